@@ -16,6 +16,7 @@ from dynamo_ray.client.transport.batching import BatchOptions, DefaultTimeout
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.client.transport.shared_sessions import SharedSession
 from dynamo_ray.client.update_queue import UpdateLock
+from dynamo_ray.core.client.misdated_puts import MISDATED
 from dynamo_ray.core.versions.expiry import TTL_MAX_MS, absolute_ttl
 from dynamo_ray.errors import BadRequestError, ClosedError, DynamoError, OperationTimeoutError
 from dynamo_ray.process import runtime
@@ -145,6 +146,21 @@ class BaseClient:
 
         If the first attempt is already in flight, `sent` is that attempt's future.
         """
+        traffic, put_id = self._shared.traffic, row[3]
+        traffic.first_sent[put_id] = traffic.loop.time()
+        try:
+            return await self._write_until_known(row, found, keeps_expiry, budget, sent)
+        finally:
+            traffic.first_sent.pop(put_id, None)
+
+    async def _write_until_known(
+        self,
+        row: Row,
+        found: Found,
+        keeps_expiry: bool,
+        budget: TimeBudget,
+        sent: asyncio.Future[bytes] | None,
+    ) -> Written:
         unknown: OperationTimeoutError | None = None
         for _ in range(UPDATE_TRIES):
             if budget.is_exhausted and unknown is not None:
@@ -157,6 +173,8 @@ class BaseClient:
                     options = self._options(self._put_options, timeout_s=left_s)
                     return await self._write(row, options.again() if unknown else options)
             except OperationTimeoutError as error:
+                if MISDATED in str(error):  # the nodes would recognise a retry, and keep the date
+                    raise
                 unknown = unknown if unknown and unknown.maybe_applied else error
             except BadRequestError as error:
                 if unknown is not None or not keeps_expiry:

@@ -6,11 +6,14 @@ fail.
 
 import asyncio
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
+from itertools import product
 
 import pytest
 
 from dynamo_ray.admin.scan import open_reader
+from dynamo_ray.client.transport import operations
 from dynamo_ray.core.client.ids import IdGenerator
 from dynamo_ray.core.exact import content, gc_rules, proposer, removal
 from dynamo_ray.core.exact.acceptor import Acceptor
@@ -246,6 +249,65 @@ def test_puts_keep_their_lifetimes_after_a_node_was_frozen(native, frozen_s, is_
         assert not program(lambda c: c.get("59")).found
 
 
+WRITES = {
+    "put": lambda c, _, ttl_s: c.put("k", b"v", ttl_s=ttl_s),
+    "context": lambda c, context, ttl_s: c.put("k", b"v", context, ttl_s=ttl_s),
+    "batch": lambda c, _, ttl_s: c.put_many({"other": b"v", "k": b"v"}, ttl_s=ttl_s),
+    "update": lambda c, _, ttl_s: c.update("k", lambda _: b"v", ttl_s=ttl_s),
+    "shared": lambda c, _, ttl_s: c.shared_set("k", ttl_s=ttl_s).add("item"),
+}
+
+
+@BOTH
+@pytest.mark.parametrize(
+    ("frozen_s", "write"), [(2, "put"), (3 * DAY_S, "put"), *product([25], WRITES)]
+)
+def test_put_from_a_frozen_machine_keeps_its_lifetime_or_fails(native, frozen_s, write):
+    with site(native, coordinators=1, link_quality=replace(LINKS, kept_by_cut=1)) as at:
+        program = at.program("program")
+        context = program(lambda c: c.get("k")).context
+        machine = program, at.cluster.coordinators[0], at.nodes[0]
+        at.cut(machine, at.nodes[1:])  # no ping waits for the machine when it wakes
+        at.freeze(frozen_s, *(one.name for one in machine))
+        for one, other in product(machine[:2], at.nodes[1:]):  # the node hears the others last
+            at.cluster.network.heal(one.name, other.name)
+            program.process.call_later(0.003, at.cluster.network.heal, other.name, one.name)
+        program.process.call_later(0.3, at.cluster.network.heal_all)
+        for _ in range(3):
+            try:
+                program(lambda c: WRITES[write](c, context, 6))
+            except DynamoError:
+                at.wait(0.5)
+            else:
+                break
+        else:
+            raise AssertionError("puts do not work again")
+        at.wait(4.5)
+        assert at.program("reader")(lambda c: c.get("k", r=3)).found
+
+
+@BOTH
+@pytest.mark.parametrize(("write", "held_s"), [("batch", 1.5), ("shared", 1.5), ("update", 2.3)])
+def test_slow_or_resent_put_with_a_ttl_succeeds(native, write, held_s):
+    with site(native, coordinators=1, suspect_s=30.0) as at:
+        program = at.program("program")
+
+        async def hold_copies(client):
+            loop = asyncio.get_running_loop()
+            if write == "update":  # its read is not held up, and its put times out once
+                return await client.update("k", lambda _: pause(loop) or b"v", ttl_s=60)
+            pause(loop)
+            return await WRITES[write](client, None, 60)
+
+        def pause(loop):
+            for node in at.nodes[1:]:
+                node.process.pause()
+                loop.call_later(held_s, node.process.resume)
+
+        program(hold_copies)
+        assert program(lambda c: c.get("k", r=3)).found
+
+
 def test_expired_values_are_hidden_after_a_coordinator_was_frozen():
     with site(coordinators=1) as at:
         program = at.program("program")
@@ -400,6 +462,10 @@ GUARDS = {
     "other tombstones from the future stay": (
         watermark_is_ignored,
         lambda _: test_one_key_with_future_ids_does_not_pass_them_on_to_its_partition(),
+    ),
+    "a put that is older than its call fails": (
+        lambda patch: patch.setattr(operations, "without_misdated", lambda reply, _: reply),
+        lambda _: test_put_from_a_frozen_machine_keeps_its_lifetime_or_fails(True, 25, "put"),
     ),
     "pings reveal a freeze": (
         without(TimeDriver, "on_heard"),

@@ -64,6 +64,8 @@ class FlowControl:
         self._bursts = 0
         # Called with True when a request is sent, and with False when none is left in flight.
         self.on_busy: Callable[[bool], None] = ignore
+        # When each put was first sent, by its id, while its call may repeat it in a new request.
+        self.first_sent: dict[bytes, float] = {}
         self.single_sender: Any = None  # the most recently used fast-path sender
 
     @property

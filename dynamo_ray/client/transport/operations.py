@@ -32,6 +32,7 @@ from dynamo_ray.client.transport.expiry_timer import STALL_GRACE_S, STALL_S
 from dynamo_ray.client.transport.failover import Request
 from dynamo_ray.client.transport.flow_control import FlowControl, TrackedRequest
 from dynamo_ray.client.transport.reply_errors import error_of_key, error_of_request
+from dynamo_ray.core.client.misdated_puts import without_misdated
 from dynamo_ray.core.client.replies import columns_of, with_columns
 from dynamo_ray.core.client.second_puts import finished, second_put, still_open
 from dynamo_ray.core.client.window import KEY_WEIGHT
@@ -396,6 +397,8 @@ class PutOperations(OperationKind):
         awaits: IsAwaited,
     ) -> TrackedRequest:
         def on_first(reply: Any, is_last: bool) -> None:
+            if isinstance(reply, PutDone) and reply.ages_ms:
+                reply = self._checked(message, reply, since)
             if not isinstance(reply, PutDone) or not reply.unfinished:
                 on_answer(reply, is_last)
             else:  # the other callers of a batch need not wait
@@ -413,6 +416,8 @@ class PutOperations(OperationKind):
 
             def on_second(second_reply: Any, is_last: bool) -> None:
                 if is_last:
+                    if isinstance(second_reply, PutDone):
+                        second_reply = self._checked(second, second_reply, since)
                     on_answer(finished(reply, rows, second, second_reply), True)
 
             share = weight * len(rows) // len(message.keys)
@@ -421,6 +426,10 @@ class PutOperations(OperationKind):
 
         traffic = self._traffic
         return TrackedRequest(traffic, message, weight, timeout_s, since, on_first, awaits)
+
+    def _checked(self, message: ClientPut, reply: PutDone, since: float) -> PutDone:
+        now, first_sent, ids = self._traffic.loop.time(), self._traffic.first_sent, message.put_ids
+        return without_misdated(reply, lambda row: now - first_sent.get(ids[row], since))
 
 
 class GetOperations(OperationKind):

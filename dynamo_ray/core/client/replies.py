@@ -30,7 +30,7 @@ COLUMNS: Mapping[type, tuple[str, ...]] = {
     ClientPut: ("keys", "values", "contexts", "put_ids", "ttls_ms"),
     ClientGet: ("keys",),
     ClientExact: ("keys", "kinds", "values", "conditions", "ttls_ms", "ids"),
-    PutDone: ("contexts", "flags"),
+    PutDone: ("contexts", "flags", "ages"),
     GetDone: ("states", "macs", "flags"),
     ExactDone: ("outcomes", "versions", "values", "left_ms"),
 }
@@ -66,7 +66,8 @@ def with_columns(
         others["degraded"] = degraded_of(columns["flags"])
     elif isinstance(reply, PutDone):
         others["unfinished"] = tuple(row for row, flag in enumerate(columns["flags"]) if flag)
-    columns = {name: column for name, column in columns.items() if name != "flags"}
+        others["ages_ms"] = columns["ages"] if any(columns["ages"]) else ()
+    columns = {name: column for name, column in columns.items() if name not in ("flags", "ages")}
     return replace(reply, failures=failures, **columns, **others)
 
 

@@ -53,7 +53,8 @@ class CombinedReply:
             for part, reply in replies
             for row, state in reply.reports
         ]
-        return Merged(any(reply.doubted for _, reply in replies), tuple(reports))
+        now_ms = max(reply.now_ms for _, reply in replies)
+        return Merged(any(reply.doubted for _, reply in replies), tuple(reports), now_ms)
 
     def _fetched(self, count: int) -> Fetched | Failed:
         states: list[bytes | None] = [None] * count

@@ -9,7 +9,9 @@ from typing import cast
 from dynamo_ray.core.messages.effects import PutOutcome
 from dynamo_ray.core.messages.messages import ALWAYS_REFUSED, Code, Failure, Merge, Mint, Minted
 from dynamo_ray.core.versions.clock import Dot
+from dynamo_ray.core.versions.dates import age_ms
 from dynamo_ray.core.versions.duplicate_puts import mark_of, with_mark
+from dynamo_ray.core.versions.expiry import TTL_MAX_MS
 from dynamo_ray.core.versions.merge import merge, merge_all
 from dynamo_ray.core.versions.mint import stored_put_id
 from dynamo_ray.core.versions.survivors import has_survivor, last_dots
@@ -33,6 +35,7 @@ class MintedKeys:
     _replies: tuple[Minted, ...] = ()  # of all nodes that have minted or recognised the puts
     _reports: tuple[tuple[int, bytes], ...] = ()  # the other nodes' states, by position
     _unfinished: Sequence[int] = ()  # the rows of the puts that have left a survivor
+    _now_ms = 0  # the latest time of the nodes to which a version seemed old
 
     def __init__(self, mint: Mint) -> None:
         self._mint = mint
@@ -66,7 +69,7 @@ class MintedKeys:
         self._merge = self._merge_of(states)
         if self._mint.overwrites:
             overwrites = [self._mint.contexts[row] is None for row in self.live]
-            self._merge = replace(self._merge, overwrites=overwrites if any(overwrites) else ())
+            self._merge = replace(self._merge, overwrites=overwrites)
         return states != minted.states
 
     def on_late(self, minted: Minted) -> bool:
@@ -93,10 +96,13 @@ class MintedKeys:
     @property
     def awaits_reports(self) -> bool:
         """Whether some put has no context, and `find_survivors` has yet to run."""
-        return bool(self._merge.overwrites)
+        return any(self._merge.overwrites)
 
     def on_reports(self, reports: Sequence[tuple[int, bytes]]) -> None:
         self._reports += tuple(reports)
+
+    def on_time(self, now_ms: int) -> None:
+        self._now_ms = max(self._now_ms, now_ms)
 
     def find_survivors(self) -> bool:
         """Flag the puts without a context that have left a survivor, given a quorum's reports.
@@ -141,10 +147,20 @@ class MintedKeys:
 
     def outcome(self, code: Code, w: int, received: int, reason: str) -> PutOutcome:
         if code == Code.OK:
-            return PutOutcome(self._contexts, tuple(self._failures), self._unfinished)
+            ages_ms = self._ages_ms() if self._now_ms else ()
+            return PutOutcome(self._contexts, tuple(self._failures), self._unfinished, ages_ms)
         failures = [Failure(row, code, w, received, reason) for row in self.live]
         failures += self._failures
         return PutOutcome([None] * len(self._mint.keys), tuple(sorted(failures)))
+
+    def _ages_ms(self) -> list[int]:
+        mint, ages_ms = self._mint, [0] * len(self._mint.keys)
+        for row, state in zip(self.live, self._merge.states, strict=True):
+            value, ttl_ms = mint.values[row], mint.ttls_ms[row]
+            if 0 < ttl_ms <= TTL_MAX_MS:  # an absolute expiry does not depend on the date
+                put_id = stored_put_id(mint.put_ids[row], value, mint.contexts[row], ttl_ms)
+                ages_ms[row] = age_ms(state, put_id, self._now_ms)
+        return ages_ms
 
     def _merge_of(self, states: Sequence[bytes | None]) -> Merge:
         keys, partitions = self._mint.keys, self._mint.partitions

@@ -127,6 +127,8 @@ class Put:
 
     def on_minted(self, node: bytes, minted: Minted) -> list[OperationEffect]:
         self._minting.on_end(node)
+        if minted.now_ms:
+            self._results.on_time(minted.now_ms)
         if self._phase is Phase.MINTING:
             return self._first_minted(node, minted)
         return self._late_minted(node, minted)
@@ -151,6 +153,8 @@ class Put:
         self, node: bytes, merged: Merged = MERGED, request: DataRequest | None = None
     ) -> list[OperationEffect]:
         self._silent.discard(node)
+        if merged.now_ms:
+            self._results.on_time(merged.now_ms)
         if self._stores_reports and isinstance(request, Merge) and request.overwrites:
             has_second = node in self._pending or node in self._acks or self.closed
             return [] if has_second else self._send(node)

@@ -79,6 +79,7 @@ class PutRequest(RowResults):
         self._routing = routing
         self._contexts: list[bytes | None] = [None] * len(message.keys)
         self._unfinished: list[int] = []
+        self._ages_ms: list[int] = []
         self._w = message.options.quorum or routing.settings.w
         _check_quorum(self, self._w, routing.settings.n)
         has_contexts = message.contexts.count(None) < len(message.contexts)
@@ -117,21 +118,26 @@ class PutRequest(RowResults):
             [outcome.contexts[at] for at in final],
             tuple(f._replace(index=index[f.index]) for f in outcome.failures if f.index in index),
             tuple(index[at] for at in outcome.unfinished),
+            outcome.ages_ms and [outcome.ages_ms[at] for at in final],
         )
         self.on_outcome(group._replace(rows=[group.rows[at] for at in final]), final_outcome)
         return groups
 
     def reply(self, wall_ms: int = 0) -> PutDone | Refused:
-        unfinished = tuple(sorted(self._unfinished))
+        optional = tuple(sorted(self._unfinished)), tuple(self._ages_ms)
         if not self._failures:
-            return PutDone(self._contexts, (), unfinished)
+            return PutDone(self._contexts, (), *optional)
         failures = tuple(sorted(self._failures))
-        return _busy(self._message, failures) or PutDone(self._contexts, failures, unfinished)
+        return _busy(self._message, failures) or PutDone(self._contexts, failures, *optional)
 
     def on_outcome(self, group: Group, outcome: PutOutcome) -> None:
         rows, clocks = group.rows, outcome.contexts
         self.left.difference_update(rows)
         self._unfinished += [rows[at] for at in outcome.unfinished]
+        if any(outcome.ages_ms):
+            self._ages_ms = self._ages_ms or [0] * len(self._contexts)
+            for row, age_ms in zip(rows, outcome.ages_ms, strict=True):
+                self._ages_ms[row] = age_ms
         if outcome.failures:
             self._failures += [f._replace(index=rows[f.index]) for f in outcome.failures]
             rows = [row for row, clock in zip(rows, clocks, strict=True) if clock is not None]
@@ -176,7 +182,8 @@ class PutRequest(RowResults):
         if len(rows) < len(message.keys):
             columns = [[column[row] for row in rows] for column in columns]
         keys, values, clocks, put_ids, ttls_ms = columns
-        again, overwrites = message.options.again, self._routing.has_reports and None in clocks
+        again = message.options.again
+        overwrites = self._routing.has_reports and (None in clocks or any(ttls_ms))
         return Mint(keys, partitions, values, clocks, put_ids, ttls_ms, b"", again, overwrites)
 
 

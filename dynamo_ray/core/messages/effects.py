@@ -157,6 +157,7 @@ class PutOutcome:
     contexts: Sequence[bytes | None]
     failures: Sequence[Failure] = ()
     unfinished: Sequence[int] = ()  # as in PutDone
+    ages_ms: Sequence[int] = ()  # likewise
 
 
 @value

@@ -113,11 +113,11 @@ def _getter_with_options(cls: Any) -> Callable[[Any], tuple[Any, ...]]:
 
 
 _GETTERS = {cls: _getter(cls) for cls in _CLASSES}
-_GETTERS |= {
-    cls: _getter_with_optional_end(cls) for cls in (Minted, Operate, Ranged, Reap, PutDone)
-}
+_GETTERS |= {cls: _getter_with_optional_end(cls) for cls in (Operate, Ranged, Reap)}
 _GETTERS |= {cls: _getter_with_optional_end(cls) for cls in (Merge, MergeBlock, RestoreMerge)}
-_GETTERS |= {cls: _getter_with_optional_end(cls, 2) for cls in (Mint, Merged, Confirm, Confirmed)}
+_GETTERS |= {cls: _getter_with_optional_end(cls, 2) for cls in (Mint, Minted, Confirm, Confirmed)}
+_GETTERS |= {PutDone: _getter_with_optional_end(PutDone, 2)}
+_GETTERS |= {Merged: _getter_with_optional_end(Merged, 3)}
 _GETTERS |= {cls: _done_getter(_GETTERS[cls]) for cls in (PutDone, GetDone)}
 # The number of columns before the RequestOptions.
 _COLUMNS = {cls: len(fields(cls)) - 1 for cls in (ClientPut, ClientGet)}

@@ -57,8 +57,8 @@ class Mint:
     The lists have one entry per put. A None in `values` deletes the key. A None in `contexts` (the
     causal contexts) overwrites whatever the node holds. If the node is a fallback replica,
     `hint_for` names the owner that it replaces. `again` is True if another node may already have
-    applied these puts. `overwrites` is True if a put has no context, and the reply must therefore
-    say whether the node doubts its data.
+    applied these puts. `overwrites` is True if a put has no context or has a TTL, and asks for the
+    optional fields of the reply.
     """
 
     KIND: ClassVar[int] = 10
@@ -79,7 +79,7 @@ class Merge:
 
     If `durable` is set, the node fsyncs them before it replies, whatever its durability level.
     `overwrites` flags the states of puts without a context, for which the node must report what
-    else it holds. It is empty if there are none.
+    else it holds. It is empty if there are none, unless a put has a TTL.
     """
 
     KIND: ClassVar[int] = 11
@@ -114,8 +114,8 @@ def with_rows(message: Any, columns: Iterable[str], rows: Sequence[int]) -> Any:
 class Minted:
     """A node's reply to a write: each key's new version (`states`) and new causal context.
 
-    Both are None for a key that the node refused, and `codes` gives the reason. `doubted` is set
-    only if the request `overwrites`, and says that this owner may have lost writes.
+    Both are None for a key that the node refused, and `codes` gives the reason. The last two fields
+    are as in Merged.
     """
 
     KIND: ClassVar[int] = 20
@@ -123,6 +123,7 @@ class Minted:
     contexts: Sequence[bytes | None]  # empty if each context equals the clock of its delta
     codes: Sequence[int] = ()  # empty if all keys are OK
     doubted: bool = False
+    now_ms: int = 0
 
     @property
     def clocks(self) -> Sequence[bytes | None]:
@@ -136,11 +137,13 @@ class Merged:
     The fields are set only if the request `overwrites`. `doubted` says that this owner may have
     lost writes. `reports` has a pair (row, state) for each such put that has not replaced all that
     the node has seen. A state that would make the reply too long is reduced to its clock.
+    `now_ms` is the node's time, if a version seems old to it (core/versions/dates.py).
     """
 
     KIND: ClassVar[int] = 21
     doubted: bool = False
     reports: Sequence[tuple[int, bytes]] = ()
+    now_ms: int = 0
 
 
 @value
@@ -246,12 +249,19 @@ class PutDone:
 
     `unfinished` lists the puts without a context that have left a survivor. The client must make
     each again with its new context, which covers the survivors (core/client/second_puts.py).
+    `ages_ms` is empty, or says how long ago each put's lifetime began, with 0 for most puts. The
+    client must fail a put that is older than its call (core/client/misdated_puts.py).
     """
 
     KIND: ClassVar[int] = 50
     contexts: Sequence[bytes | None]
     failures: Sequence[Failure] = ()
     unfinished: Sequence[int] = ()  # only for clients since release 0.8
+    ages_ms: Sequence[int] = ()  # likewise
+
+    @property
+    def ages(self) -> Sequence[int]:
+        return self.ages_ms or [0] * len(self.contexts)
 
     @property
     def flags(self) -> Sequence[bool]:

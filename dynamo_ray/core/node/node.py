@@ -308,7 +308,7 @@ class Node:
         if isinstance(message, Mint):
             return self.admission.on_mint(to, message, wall_ms)
         if isinstance(message, Merge):
-            return self.replica.on_merge(to, message)
+            return self.replica.on_merge(to, message, wall_ms)
         if isinstance(message, Fetch):
             return self.replica.on_fetch(to, message)
         if isinstance(message, ExactRequest):

@@ -38,6 +38,7 @@ from dynamo_ray.core.replica.recent_put_ids import RecentPuts
 from dynamo_ray.core.replica.unpersisted import Changes, WriteQueue
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.clock import Dot
+from dynamo_ray.core.versions.dates import has_old_date
 from dynamo_ray.core.versions.duplicate_puts import (
     mark_in,
     mark_of,
@@ -152,17 +153,20 @@ class Replica:
             return [Reply(to, NOT_READY)]
         if message.hint_for and not self.hints.has_room(_size(message.values)):
             return [Reply(to, HINTS_FULL)]
-        changes = Changes()
+        changes, recognised = Changes(), self.recognised
         minted = self._mint_all(message, now_ms, changes)
         if message.hint_for:
             held = [i for i, state in enumerate(minted.states) if state is not None]
             self._add_hints(message.hint_for, message, held, changes)
         if message.overwrites and self._doubts(message):
             minted = replace(minted, doubted=True)
+        is_resent = self.recognised > recognised  # only then can another node have dated a put
+        if message.overwrites and is_resent and self._finds_old(minted.states, now_ms):
+            minted = replace(minted, now_ms=now_ms)
         return self._persist(to, minted, changes, message.keys)
 
-    def on_merge(self, to: ReplyTo, message: Merge) -> list[Effect]:
-        """Merge the states in `message` into this node's data, and reply to `to`."""
+    def on_merge(self, to: ReplyTo, message: Merge, now_ms: int = 0) -> list[Effect]:
+        """Merge `message` into this node's data at wall time `now_ms`, and reply to `to`."""
         if not self.importer.are_canonical(message.states):
             return [Reply(to, CORRUPT)]
         # The limits on the size and the siblings of a put do not apply to merges.
@@ -177,7 +181,12 @@ class Replica:
             self._add_hints(message.hint_for, message, range(len(message.keys)), changes)
         is_doubted = bool(message.overwrites) and self._doubts(message)
         merged = Merged(is_doubted, self._reports(message, to_report) if to_report else ())
+        if message.overwrites and self._finds_old(message.states, now_ms):
+            merged = replace(merged, now_ms=now_ms)
         return self._persist(to, merged, changes, message.keys, message.durable)
+
+    def _finds_old(self, states: Sequence[bytes | None], now_ms: int) -> bool:
+        return self.knows_time and has_old_date(states, now_ms)
 
     def _doubts(self, message: Mint | Merge) -> bool:
         return not message.hint_for and not self._has_all_data(message.partitions)

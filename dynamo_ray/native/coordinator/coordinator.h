@@ -78,6 +78,7 @@ struct Group {
     uint32_t sent, replies, counted; /* `counted` replies count towards the quorum */
     bool has_quorum;
     bool overwrites;   /* as in Mint */
+    bool lacks_context; /* a put has no context, and the nodes report what it has left */
     double replied_at; /* the time of the last reply */
     struct {
         uint64_t call;

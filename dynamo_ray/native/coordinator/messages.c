@@ -66,8 +66,10 @@ static bool send_mint(Coordinator *coord, Group *group) {
     if (keys > FEW_KEYS) drop_s += (double)(keys - FEW_KEYS) * LOAD_S_PER_KEY;
     if (drop_s > group->req->drop_s) group->req->drop_s = drop_s;
     if (drop_s < left_s) left_s = drop_s;
-    for (size_t i = 0; coord->has_reports && !group->overwrites && i < group->count; i++)
-        group->overwrites = row_at(group, i)->context.ptr == NULL;
+    for (size_t i = 0; coord->has_reports && !group->lacks_context && i < group->count; i++) {
+        group->lacks_context = row_at(group, i)->context.ptr == NULL;
+        group->overwrites |= group->lacks_context || row_at(group, i)->ttl_ms;
+    }
     size_t start = begin_message(peer, group, group->overwrites ? 13 : 11, MINT, left_s);
     Buffer *out = &peer->out;
     put_keys(out, group);

@@ -79,7 +79,8 @@ static int on_reply(Coordinator *coord, Peer *peer, Call call, size_t fields, Re
     group->replies++;
     /* Rule distinct-copies: each stand-in of a route replaces a different owner. Rule
      * overwrites: an owner that doubts its data may lack a value that the put must replace. */
-    group->counted += !is_doubted && (call.owner < group->route->owners || !req->is_strict);
+    bool may_lack = is_doubted && group->lacks_context;
+    group->counted += !may_lack && (call.owner < group->route->owners || !req->is_strict);
     if (req->kind != CLIENT_EXACT) group->has_quorum = group->counted >= req->quorum;
     peer->replied_at = coord->now;
     if (is_write(req)) record_write(coord, group, call.owner);

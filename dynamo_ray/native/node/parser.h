@@ -27,7 +27,7 @@ typedef struct {
     uint64_t call, kind, expires_ms;
     Slice epoch;
     Slice hint_for;      /* the owner for which a merge makes this node a stand-in, or empty */
-    bool has_overwrites; /* of a mint or merge: a put has no context, and the sender says so */
+    bool has_overwrites; /* of a mint or merge: the sender asks for the optional reply fields */
     Row *rows;           /* reused for the next request */
     size_t count, cap;
 } Request;

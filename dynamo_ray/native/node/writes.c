@@ -295,6 +295,21 @@ bool begin_merge(Node *node, Request *request) {
     return true;
 }
 
+/* Rule majority-time: return whether the slow path may have to tell the sender of a put this node's
+ * time; see `has_old_date`. */
+static bool may_have_old_date(const Node *node, Slice state) {
+    size_t at = clock_end(state.ptr, state.size);
+    while (at != 0 && state.size - at >= VERSION_SIZE) {
+        const uint8_t *version = state.ptr + at;
+        size_t length = read_u32(version + LENGTH_IN_VERSION);
+        bool is_old = read_u64(version + WALL_IN_VERSION) + SKEW_MS < node->wall_ms;
+        if (is_old && read_u64(version + EXPIRY_IN_VERSION)) return true;
+        if (length > state.size - at - VERSION_SIZE) break;
+        at += VERSION_SIZE + length;
+    }
+    return false;
+}
+
 int merge(Node *node, Request *request) {
     if (request->hint_for.size && !has_room_for_hints(node, request)) return 0;
     if (!begin_merge(node, request)) return -1;
@@ -302,6 +317,8 @@ int merge(Node *node, Request *request) {
     for (size_t i = 0; i < request->count; i++) {
         const Row *row = &request->rows[i];
         bool overwrites = request->has_overwrites && row->overwrites;
+        if (request->has_overwrites && row->value.ptr && may_have_old_date(node, row->value))
+            return 0;
         int rc = merge_row(node, row, request->hint_for, overwrites, first);
         if (rc != 1) return rc;
     }

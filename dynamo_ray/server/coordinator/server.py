@@ -364,9 +364,10 @@ def _answer(connection: Any, call: int, message: Any) -> Refused | None:
     is_partial = isinstance(message, GetDone) and not isinstance(message.degraded, bool)
     if is_partial and not connection.supports_rows:  # a client of release 0.5 or earlier
         message = replace(message, degraded=True)
-    # A client of release 0.7 or earlier cannot decode `unfinished`.
-    if isinstance(message, PutDone) and message.unfinished and not connection.finishes_puts:
-        message = replace(message, unfinished=())
+    # A client of release 0.7 or earlier cannot decode `unfinished` and `ages_ms`.
+    if isinstance(message, PutDone) and (message.unfinished or message.ages_ms):
+        if not connection.finishes_puts:
+            message = replace(message, unfinished=(), ages_ms=())
     elif isinstance(message, Traced) and message.kind == PutDone.KIND:
         if not connection.finishes_puts:
             message = replace(message, fields=message.fields[:2])

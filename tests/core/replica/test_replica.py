@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -318,6 +319,18 @@ def test_put_retried_at_a_node_that_got_it_by_replication_creates_no_second_vers
     held = put(one, b"k", b"v")
     other.on_merge("co", merge_of(b"k", held))
     assert minted(other.on_mint("co", mint(b"k", b"v"), NOW)).states == [held]
+
+
+@pytest.mark.parametrize(("later_ms", "told_ms"), [(1000, 0), (1001, NOW + 1001)])
+def test_owner_tells_its_time_if_a_lifetime_began_over_a_second_ago(later_ms, told_ms) -> None:
+    held, other = put(replica(A), b"k", b"v", ttl_ms=5000), replica(B)
+    copy, retry = merge_of(b"k", held), mint(b"k", b"v", ttl_ms=5000)
+    for handle, asking, plain in (
+        (other.on_merge, replace(copy, overwrites=[False]), copy),
+        (other.on_mint, replace(retry, overwrites=True), retry),
+    ):
+        assert handle("co", asking, NOW + later_ms)[-1].message.now_ms == told_ms
+        assert not handle("co", plain, NOW + later_ms)[-1].message.now_ms, "as for release 0.7"
 
 
 def test_retry_of_a_put_that_was_since_overwritten_changes_nothing() -> None:

@@ -1,0 +1,27 @@
+"""Fails the puts whose lifetimes count from before their call (core/versions/dates.py)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from dynamo_ray.core.messages.messages import Code, Failure, PutDone
+from dynamo_ray.core.versions.dates import SKEW_MS
+
+MISDATED = "the value may expire early, because a node dated it by a clock that had stood still"
+
+
+def without_misdated(reply: PutDone, lasted_s: Callable[[int], float]) -> PutDone:
+    """Fail the puts in `reply` that are older than their calls. `lasted_s` times a row's call."""
+    ages = enumerate(reply.ages_ms)
+    rows = {row for row, age_ms in ages if age_ms > lasted_s(row) * 1000 + SKEW_MS}
+    if not rows:
+        return reply
+    # Rule known-outcomes: these puts were applied.
+    failures = [*reply.failures, *(Failure(row, Code.UNKNOWN, 0, 0, MISDATED) for row in rows)]
+    return replace(
+        reply,
+        contexts=[None if row in rows else one for row, one in enumerate(reply.contexts)],
+        failures=tuple(sorted(failures)),
+        unfinished=tuple(row for row in reply.unfinished if row not in rows),
+    )
