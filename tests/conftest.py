@@ -300,10 +300,11 @@ def _patient_in_real_time(request: pytest.FixtureRequest) -> Iterator[None]:
     from dynamo_ray.core.lateness import Lateness
     from dynamo_ray.process import runtime
 
-    usual = Lateness.usual_s
+    usual, clocks = Lateness.usual_s, (time.time, runtime.monotonic)
 
     def usual_s(self: Lateness[Any]) -> float:
-        is_real = runtime.wall_s is time.time and asyncio._get_running_loop() is not None
+        has_real_clocks = (runtime.wall_s, runtime.monotonic) == clocks
+        is_real = has_real_clocks and asyncio._get_running_loop() is not None
         return max(usual.fget(self), 0.2 * is_real)
 
     with pytest.MonkeyPatch.context() as patch:
