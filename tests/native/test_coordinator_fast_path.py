@@ -16,7 +16,7 @@ import pytest
 
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
-from dynamo_ray.core.membership.ring import Member, claim, partition_of
+from dynamo_ray.core.membership.ring import Member, claim, partition_of, partitions_of
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
 from dynamo_ray.core.messages.exact import ClientExact
 from dynamo_ray.core.messages.messages import ClientGet, ClientPut, Code, Mint, PutDone, Refused
@@ -87,6 +87,8 @@ class Cluster:
         self.server.coordinator._limit.size = 1 << 40
         # The fast path reports latencies only at each tick, so keep the first estimate on both.
         self.server.coordinator.speculation.lateness.on_answer = ignore
+        # Each path only estimates a mint's deadline, for which the hedge of an overwrite waits.
+        self.server.coordinator.speculation.hedge_no_sooner = ignore
         self.suspected: frozenset[bytes] = frozenset()
         self.server.detector = SimpleNamespace()  # type: ignore[assignment]
         self.answers: list[tuple[int, Any]] = []
@@ -96,7 +98,7 @@ class Cluster:
         # Undelivered messages, as (node, message, call id, frame).
         self.waiting: list[tuple[bytes, bytes, int, bytes]] = []
         self.server.exchange = ignore  # type: ignore[method-assign]
-        self.begun = self.framed = self.left = 0
+        self.begun = self.framed = self.left = self.doubted = 0
         self._count()
         self.client = Connection(
             ClientInfo("client", NOW_MS, 1, 1 << 26),
@@ -122,6 +124,10 @@ class Cluster:
 
         def left(begun: Any, is_answered: bool, info: Any, *when: Any) -> Any:
             self.left += 1
+            # All owners doubt the last partition, so its requests must fall back.
+            self.doubted += RING.partitions - 1 in partitions_of(
+                begun.message.keys, RING.partitions
+            )
             effects = take_over(begun, is_answered, info, *when)
             assert not info, "the fallback should consume all calls and replies"
             return effects
@@ -346,11 +352,11 @@ def test_coordinator_gives_same_results_with_and_without_fast_path(
         for seed in range(12):
             with_it, without = (play(seed, clock, one, plain, faults) for one in (True, False))
             assert outcome(with_it) == outcome(without), seed
-            begun, left = begun + with_it.begun, left + with_it.left
+            begun, left = begun + with_it.begun, left + with_it.left - with_it.doubted
             framed += with_it.framed
         assert begun > 12 * (20 if faults < 0.2 else 2), "too few requests took the fast path"
         assert begun > framed > begun / 3, "expected both framed and in-process requests"
-        assert (left > 20) == (plain < 1), "expected fallbacks only with non-simple puts"
+        assert left > 20 if plain < 1 else left == 0, "expected fallbacks only with non-simple puts"
 
     asyncio.run(scenario())
 
