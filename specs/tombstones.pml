@@ -7,6 +7,11 @@
  * node goes on running and never learns of that; every other node learns it at its own time.
  * Time appears only as a promise: an operation's messages expire within a message lifetime.
  *
+ * Assumed: a coordinator that uses a node which knows of the replacement learns of it before the
+ * tombstone can leave (IS_EXPOSED). After a long silence it exchanges views before it sends that
+ * node a request. Otherwise gossip has half a message lifetime. The code does not ensure this for
+ * the first exchanges of a coordinator that has just started with an old view, or was suspended.
+ *
  * Left out: crashes and disks (old_disks.pml), transfers, expiry, later puts of the key, W=1, a
  * second replacement, and clients that are suspended between a read and their write.
  */

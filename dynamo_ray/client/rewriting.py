@@ -4,8 +4,9 @@ A node that was replaced while it was cut off goes on answering the coordinators
 values whose tombstones may be gone. A read from two owners is safe, because the second knows of the
 replacement. A degraded read may come from that node, or from the last owner that is up. A write
 tells them apart, because a replaced node gets none that two nodes acknowledge. So a degraded read
-counts only if it includes a recent write of the same call. See the rule joint-removal in
-docs/internals/invariants.md.
+counts only if it includes a recent write of the same call. This needs coordinators that do not use
+a replaced stand-in together with a node that has long known of that (`awaits_exchange`). See the
+rule joint-removal in docs/internals/invariants.md.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from random import Random
 from typing import Any
 
@@ -72,6 +72,11 @@ class GossipDriver:
         # If a starting member asked all nodes at once, each would send it the same missing entries.
         self._queued[node] = None
         self._exchange_queued()
+
+    def try_again(self, nodes: Iterable[bytes]) -> None:
+        """Queue an exchange with each of `nodes` that is connected and has none in flight."""
+        for node in sorted(set(nodes) - self._exchanging):
+            self.on_connected(node)
 
     def _exchange_queued(self) -> None:
         while self._queued and len(self._exchanging) < MAX_FIRST_EXCHANGES:

@@ -223,6 +223,10 @@ class Member:
         `view` is the view that the node is now known to have, or None if the node did not reply.
         """
 
+    def awaits_exchange(self, node: bytes) -> bool:
+        """Return whether `node` counts as down until this member has exchanged views with it."""
+        return False
+
     def status(self) -> dict[str, Any]:
         """Return this server's full status, including its heartbeat statistics for each node."""
         now, silence_of = runtime.monotonic(), self.detector.silence_of
@@ -475,6 +479,10 @@ class Member:
 
     def _on_heard(self, node: bytes, at: float) -> None:
         self.time.on_heard(node)
+        if not self.awaits_exchange(node):
+            self._note_alive(node, at)
+
+    def _note_alive(self, node: bytes, at: float) -> None:
         if self.detector.on_heard(node, at):
             self._report_suspicion(frozenset())
 
@@ -490,6 +498,8 @@ class Member:
             self._answered.add(node)
             if 2 * len(self._answered) > len(self.ring.members):
                 self._answered = None
+        if view is not None and self.awaits_exchange(node):
+            self._note_alive(node, runtime.monotonic())
         self.on_gossip_done(node, view)
 
     def _spread(self, widely: bool = False) -> None:
@@ -510,6 +520,7 @@ class Member:
                 self.on_tick()
                 self._record_stall(begun)
                 self._gossip.on_tick(now)
+                self._gossip.try_again(filter(self.awaits_exchange, self.detector.suspected))
             except Exception as error:
                 stop_if_invariant_failed(error)
                 _log.exception("unexpected error in the periodic tick; retrying at the next tick")

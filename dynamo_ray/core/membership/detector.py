@@ -135,6 +135,15 @@ class FailureDetector:
         history = self._histories.get(node)
         return 0.0 if history is None else now - history.last
 
+    def is_long_silent(self, node: bytes, now: float) -> bool:
+        """Return whether `node` is suspected, and may know of a replacement that is no longer new.
+
+        A tombstone can leave one message lifetime after a replacement. After a shorter silence
+        than this, half of that time is left for gossip.
+        """
+        limit_s = self._times.max_message_lifetime_s / 2
+        return node in self.suspected and self.silence_s(node, now) > limit_s
+
     def silence_of(self, node: bytes, now: float) -> Silence:
         history = self._histories.get(node) or HeartbeatHistory(now)
         silence_s = now - history.last

@@ -93,8 +93,11 @@ class EffectRunner:
     def _send(self, effect: ToNode) -> None:
         peer = self._server.peers.get(effect.node)
         on_end = partial(self._on_end, effect.node, effect.call)
-        if isinstance(effect.message, Mint) and peer is not None and peer.connection is not None:
-            if peer.connection.unsent_bytes > self._max_unsent:
+        if peer is not None and peer.connection is not None:
+            if self._server.awaits_exchange(effect.node):
+                on_end(Failure.UNSENT)
+                return
+            if isinstance(effect.message, Mint) and peer.connection.unsent_bytes > self._max_unsent:
                 on_end(Failure.OVERLOADED)
                 return
         ask(peer, effect.message, effect.epoch, effect.timeout_s, on_end, STRAGGLER_S)

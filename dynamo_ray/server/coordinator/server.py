@@ -246,6 +246,11 @@ class CoordinatorServer(SlowPath):
             # The record is from an earlier process of this name, so publish a newer record.
             self._set_record(self.record)
 
+    def awaits_exchange(self, node: bytes) -> bool:
+        # Rule joint-removal: a stand-in may have been replaced meanwhile, which changes no epoch.
+        # Nothing else would keep its deleted values from reaching that node.
+        return self.detector.is_long_silent(node, runtime.monotonic())
+
     def on_gossip_done(self, node: bytes, view: View | None) -> None:
         """Retry the requests that `node` had refused because it had another version of the ring.
 

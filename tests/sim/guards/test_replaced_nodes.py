@@ -5,7 +5,7 @@ It may answer reads on its side of a split, but nothing that it holds may return
 """
 
 import asyncio
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import count
 from unittest import mock
 
@@ -20,9 +20,11 @@ from dynamo_ray.client.rewriting import RewriteReader
 from dynamo_ray.core.coordination import minting
 from dynamo_ray.core.coordination.get import Get
 from dynamo_ray.core.coordination.operation import Operation
+from dynamo_ray.core.membership.detector import FailureDetector
 from dynamo_ray.core.node.write_admission import READ_ONLY, WriteAdmission
 from dynamo_ray.core.repair.backed_up import BackedUp
 from dynamo_ray.core.repair.contact import Contact
+from dynamo_ray.errors import UnavailableError
 from dynamo_ray.server.gossip_driver import GossipDriver
 from dynamo_ray.sim.faults.nemesis import inject
 from dynamo_ray.sim.faults.schedule import Fault
@@ -111,12 +113,21 @@ def split(is_embedded=False, **changes):
         yield Split(told, is_embedded)
 
 
-def reconnect_late(s):
-    """Let the far coordinator reach one owner, and keep it from learning of the replacement."""
+def reconnect_without_gossip(s, owner=0):
+    """Let the far side reach one owner, and keep it from learning of the replacement."""
     # A coordinator exchanges views with only a few nodes at a time, so one may have to wait.
-    s.network.reset(s.far.name)
-    s.heal([s.far], s.nodes[:1])
+    far = s.program if s.program.is_embedded else s.far
+    s.network.reset(far.name)
+    s.heal([far], [s.nodes[owner]])
     return mock.patch.object(GossipDriver, "exchange", return_value=None)
+
+
+@contextmanager
+def reconnect_late(s):
+    """Do the same to a coordinator that knows of no long silence, as if it had just started."""
+    with reconnect_without_gossip(s), pytest.MonkeyPatch.context() as patch:
+        no_silence_is_long(patch)
+        yield
 
 
 def heal_during(s, act):
@@ -175,6 +186,41 @@ def resent_put_brings_no_siblings_from_a_replaced_owner():
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(minting, "minters", lambda *_: iter([old.id]))
             heal_during(s, put)
+        assert b"deleted" not in s.final_values()
+
+
+def update_builds_on_no_value_of_a_replaced_stand_in(is_embedded=False):
+    with split(is_embedded, nodes=4) as s:
+        s.replace(s.leave_a_hint(), s.far, s.program)
+        s.delete_for_good()
+        with reconnect_without_gossip(s):
+            s.wait(3)
+            with suppress(UnavailableError):
+                s.call(s.program, lambda x: x.update(KEY, lambda old: old and old + b"!"))
+            s.wait(1)
+        assert s.final_values() == ()
+
+
+def coordinating_client_builds_on_no_value_of_a_replaced_stand_in():
+    update_builds_on_no_value_of_a_replaced_stand_in(is_embedded=True)
+
+
+def resent_put_brings_no_siblings_from_a_replaced_stand_in():
+    with split(nodes=4, **KEPT) as s:
+        old = s.leave_a_hint()
+        s.replace(old, s.far, s.program)
+        s.delete_for_good()
+        row = put_row(KEY, b"new", CONCURRENT, None)
+
+        def put(client):
+            return client._write(row, client.with_options(w=1)._put_options.again())
+
+        s.call(s.program, put)
+        with mock.patch.object(minting, "minters", side_effect=lambda *_: iter([old.id])):
+            with reconnect_without_gossip(s, owner=1):
+                s.wait(3)
+                s.call(s.program, put)
+                s.wait(0.5)
         assert b"deleted" not in s.final_values()
 
 
@@ -370,6 +416,10 @@ def one_owner_is_enough(patch):
     patch.setattr(RewriteReader, "_read_once", read_once)
 
 
+def no_silence_is_long(patch):
+    patch.setattr(FailureDetector, "is_long_silent", lambda *_: False)
+
+
 def removal_is_ignored(patch):
     patch.setattr(Contact, "on_view", lambda *_: None)
 
@@ -388,6 +438,9 @@ MUTATIONS = (
     (read_repair_in_python_copies_nothing_from_a_replaced_owner, rerouting_everything),
     (read_repair_copies_nothing_from_a_replaced_stand_in, stand_ins_count_as_owners),
     (resent_put_brings_no_siblings_from_a_replaced_owner, rerouting_everything),
+    (resent_put_brings_no_siblings_from_a_replaced_stand_in, no_silence_is_long),
+    (update_builds_on_no_value_of_a_replaced_stand_in, no_silence_is_long),
+    (coordinating_client_builds_on_no_value_of_a_replaced_stand_in, no_silence_is_long),
     (hint_of_a_node_that_knows_of_its_replacement_is_not_delivered, removal_is_ignored),
     (hint_of_a_suspended_node_is_not_delivered, removal_is_ignored),
     (scan_takes_nothing_from_a_replaced_stand_in, scan_keeps_its_nodes),
@@ -428,3 +481,27 @@ def test_last_owner_that_is_up_still_serves_updates_and_changes(r):
         s.wait(5)
         assert s.call(s.user, lambda client: client.get(b"plain")).values == (b"12",)
         assert s.call(s.user, lambda client: client.shared_set(KEY).read()) == {"ada"}
+
+
+@pytest.mark.parametrize("is_long", [False, True])
+def test_only_a_long_silence_makes_a_coordinator_wait_for_gossip(is_long):
+    with split(timeout_max_s=10.0) as s:
+        s.cut([s.near], s.nodes[:1])
+        s.wait(15 if is_long else 3)
+        s.network.reset(s.near.name)
+        s.heal([s.near], s.nodes[:1])
+
+        def put():
+            task = s.start(s.user, lambda client: client.put(KEY, b"", w=3, strict=True))
+            assert s.world.run(60, task.done)
+            return task.exception() is None
+
+        def fail(gossip, node):
+            asyncio.get_running_loop().call_soon(gossip._on_exchanged, node, None)
+
+        with mock.patch.object(GossipDriver, "on_tick"):
+            with mock.patch.object(GossipDriver, "exchange", fail):
+                s.wait(3)
+                assert put() != is_long
+            s.wait(1)
+            assert put()
