@@ -30,6 +30,10 @@ from dynamo_ray.process import runtime
 READS = 12  # each may go to another coordinator
 RECENT_MS = 10_000  # far less than a replacement and the removal of a tombstone take
 NOT_CURRENT = "too few owners of the key answered, and those that did may have been replaced"
+NO_ROOM = (
+    "too few owners of the key answered, and the key has reached limits.siblings or"
+    " limits.sibling_bytes, which leaves no room for the write that checks such a read"
+)
 
 
 class Client(Protocol):
@@ -68,7 +72,7 @@ class RewriteReader:
                 return found
             if not self._dots or abs(runtime.wall_ms() - self._written_ms) > RECENT_MS:
                 await self._write_nothing(found)
-            elif any(map(state_of(found).clock.covers, self._dots)):
+            elif all(map(state_of(found).clock.covers, self._dots)):
                 return found
             elif self._budget.is_exhausted:
                 break
@@ -93,14 +97,14 @@ class RewriteReader:
             return await self._client.get(self._key, timeout_s=left_s, **options)
 
     async def _write_nothing(self, found: Found) -> None:
-        """Write a tombstone that replaces nothing, so that no reader sees a change."""
+        """Write a tombstone that replaces only other tombstones, so no reader sees a change."""
         row = put_row(self._key, None, CONCURRENT, None)
         try:
             written = await self._client._write_with_retries(row, found, False, self._budget)
         except OperationTimeoutError as error:
             raise OperationTimeoutError(error.required, error.received, False) from None
-        except TooManySiblingsError:
-            raise UnavailableError(2, 1, NOT_CURRENT) from None
+        except TooManySiblingsError:  # its advice would be to do what this call is trying
+            raise UnavailableError(2, 1, NO_ROOM) from None
         clock = decode(written.context[CLOCK_AT:]).clock
         dots = [*clock.beyond, *map(Dot._make, clock.vector.items())]
         self.on_written([dot for dot in dots if not is_mark(dot.writer)])

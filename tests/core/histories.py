@@ -143,6 +143,8 @@ class History:
         """Mint a put at `node` with the earlier context number `which`, or with none if None."""
         held, twin = self.held[node], self.twins[node]
         context, saw = (None, twin.seen()) if which is None else self._context(which)
+        if payload is None and context == CONCURRENT:
+            saw = twin.live() & {one for _, one, _, x in self.mints if x.kind == Kind.TOMBSTONE}
         at = self.dots[node].next_dot(KEY, held)
         assert at not in self.past, f"{at} was minted twice"
         what = body(payload, b"put %d" % len(self.mints))

@@ -2,7 +2,8 @@
 
 A put with a context replaces exactly the versions that the client read. A put without a context
 replaces whatever the minting node holds. A put with the empty context (`CONCURRENT`) replaces
-nothing and adds a sibling.
+no value and adds a sibling. A delete with it replaces the tombstones that the node holds, which no
+reader can see. They would otherwise pile up (client/rewriting.py).
 
 Each put produces a delta: a small state with the new version and a clock that consists of the put's
 context plus the new dot. Every owner merges the delta into the key's state. The client gets the
@@ -16,7 +17,7 @@ from __future__ import annotations
 from hashlib import blake2b
 from typing import NamedTuple
 
-from dynamo_ray.core.versions.clock import EMPTY, Dot
+from dynamo_ray.core.versions.clock import EMPTY, Dot, clock
 from dynamo_ray.core.versions.duplicate_puts import is_mark, with_mark
 from dynamo_ray.core.versions.merge import merge_into, replaced
 from dynamo_ray.core.versions.state_editing import RemovedVersion
@@ -107,7 +108,9 @@ def _mint_simple(dot: Dot, body: VersionBody, gone: list[RemovedVersion]) -> Min
 def _mint_by_merge(
     state: bytes | None, dot: Dot, context: bytes | None, body: VersionBody
 ) -> MintResult:
-    if context is not None:
+    if context == CONCURRENT and body.kind == Kind.TOMBSTONE and state is not None:
+        covered = clock({}, (x.dot for x in decode(state).versions if x.kind == Kind.TOMBSTONE))
+    elif context is not None:
         covered = decode_clock(context)
     else:
         covered = decode(clock_of(state)).clock if state is not None else EMPTY

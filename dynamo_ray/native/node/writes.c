@@ -144,8 +144,11 @@ static bool has_hidden_version(const State *held) {
 }
 
 /* Rule put-modes: find the clock of the versions that a put replaces. Returns false if its context
- * is not a valid clock, or if `with_outdated_covered` may extend it. */
+ * is not a valid clock, or if `with_outdated_covered` or `_mint_by_merge` may extend it. */
 static bool find_replaced(const Row *row, const State *held, State *replaced) {
+    if (held != NULL && row->value.ptr == NULL && row->context.size == CLOCK_AT)
+        FOR_EACH_VERSION(version, held)
+            if (version.fields[KIND_IN_VERSION] == TOMBSTONE) return false;
     if (row->context.ptr != NULL)
         return parse_state(replaced, row->context) && replaced->version_count == 0 &&
                (mark_count(replaced) == 0 || !has_hidden_version(held));

@@ -391,7 +391,12 @@ class History:
         if minted.context is None:
             due = {version.dot for version in seen.versions}
         elif minted.context == CONCURRENT:
-            due = set()
+            tombstones = {
+                version.dot
+                for version in (*seen.versions, *decode(minted.after).versions)
+                if version.kind == Kind.TOMBSTONE
+            }
+            due = tombstones - {minted.dot} if minted.dot in tombstones else set()
         else:
             clock = decode(minted.context).clock
             due = {v.dot for v in seen.versions if clock.covers(v.dot)}

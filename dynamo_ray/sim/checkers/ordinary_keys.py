@@ -5,7 +5,8 @@ The checkers know exactly which versions each put replaced:
 - A put with a context replaces the versions that its client had read.
 - A put without a context replaces the versions held by the node that first applied it. If its
   client then makes a second put, that is a write of its own, with a context.
-- A put that the client flags as concurrent replaces nothing, and only adds a sibling.
+- A put that the client flags as concurrent replaces nothing, and only adds a sibling. Such a
+  delete may replace other deletes.
 
 The *closure* of a set of versions is that set plus every version that they replace, directly or
 indirectly. A state's clock must cover exactly the closure of the state's versions.
@@ -120,6 +121,9 @@ class Oracle:
     def of(self, key: bytes) -> KeyOracle:
         return self.keys.setdefault(key, KeyOracle({}, {}, {}, {}, False, [], set()))
 
+    def _is_delete(self, minted: MintEvent) -> bool:
+        return self.writes[minted.write].value is None
+
     def _add_mint(self, minted: MintEvent) -> None:
         oracle = self.of(minted.key)
         if minted.dot in oracle.mints:
@@ -133,7 +137,12 @@ class Oracle:
         if minted.context is None:
             direct = frozenset(minted.replaced)
         elif minted.context == CONCURRENT:
-            direct = frozenset()
+            direct = frozenset(
+                dot
+                for dot in (minted.replaced if self._is_delete(minted) else ())
+                if dot in oracle.mints and self._is_delete(oracle.mints[dot])
+            )
+            oracle.partial = oracle.partial or direct != oracle.closure(direct)
         else:
             seen = oracle.covered(decode(minted.context).clock)
             oracle.partial = oracle.partial or seen != oracle.closure(seen)

@@ -233,6 +233,9 @@ def test_clock_after_a_put_joins_old_clock_put_context_and_new_version(history: 
     for held, at, context, content in history.mints:
         before = decode(held).clock if held is not None else Clock()
         used = before if context is None else decode_clock(context)
+        if held is not None and context == CONCURRENT and content.kind == Kind.TOMBSTONE:
+            for one in decode(held).versions:
+                used = used.with_dot(one.dot) if one.kind == Kind.TOMBSTONE else used
         minted = mint(held, at, context, content)
         assert decode(minted.state).clock == join(before, used).with_dot(at)
         assert decode_clock(minted.context) == used.with_dot(at)

@@ -505,3 +505,39 @@ def test_only_a_long_silence_makes_a_coordinator_wait_for_gossip(is_long):
                 assert put() != is_long
             s.wait(1)
             assert put()
+
+
+@contextmanager
+def last_owner(**changes):
+    """Put the key and stop two of its owners. Yield the story and the limit on siblings."""
+    with split(nodes=4, **changes) as s:
+        s.call(s.user, lambda client: client.put(KEY, b"1"))
+        s.wait(0.5)
+        for node in s.nodes[:2]:
+            node.stop()
+        s.wait(2)
+        yield s, s.cluster.config.settings.limits.siblings
+
+
+@pytest.mark.parametrize("native", [True, False], ids=["C", "Python"])
+def test_degraded_updates_that_write_nothing_do_not_fill_the_key(native):
+    async def fail_often(client, times):
+        for _ in range(times):
+            with pytest.raises(ZeroDivisionError):
+                await client.update(KEY, lambda _: 1 / 0)
+
+    with last_owner(native=native, inline_serving=native) as (s, limit):
+        s.call(s.user, lambda client: fail_often(client, limit + 1))
+        s.call(s.user, lambda client: client.update(KEY, lambda old: old + b"2"))
+        assert s.call(s.user, lambda client: client.get(KEY)).values == (b"12",)
+
+
+def test_degraded_update_of_a_full_key_names_the_limit():
+    async def fill(client, times):
+        for _ in range(times):
+            await client.put(KEY, b"1", CONCURRENT)
+
+    with last_owner() as (s, limit):
+        s.call(s.user, lambda client: fill(client, limit - 1))
+        with pytest.raises(UnavailableError, match=r"limits\.siblings"):
+            s.call(s.user, lambda client: client.update(KEY, lambda old: old))
