@@ -86,11 +86,11 @@ class Deletion:
         return True
 
     async def _with_earlier_deletes(self, found: Found) -> Found | None:
-        """Return a read that shows the emptied values, or None if another delete has just ended."""
+        """Return a read that shows the emptied values, or None if other deletes keep winning."""
         while not found.found and any(x.expiry_ms == DELETED_MS for x in state_of(found).versions):
-            if self._is_overtaken(state_of(found)):
-                return None
             if len(self._reserved) == TRIES:
+                if self._is_overtaken(state_of(found)):
+                    return None
                 raise OverloadedError(1, "too many clients are deleting this shared value at once")
             await self._reserve()
             with self._budget.step() as left_s:
@@ -98,7 +98,8 @@ class Deletion:
         return found
 
     def _is_overtaken(self, state: version.State) -> bool:
-        # A tombstone is written only after the emptied value has been acknowledged.
+        # A delete writes its tombstone only once the emptied value is acknowledged. The check of a
+        # degraded read writes one too, so a single such read is no proof.
         has_tombstone = any(one.kind == version.Kind.TOMBSTONE for one in state.versions)
         return has_tombstone and any(map(state.clock.covers, self._reserved))
 
