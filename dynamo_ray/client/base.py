@@ -141,13 +141,14 @@ class BaseClient:
         keeps_expiry: bool,
         budget: TimeBudget,
         sent: asyncio.Future[bytes] | None = None,
+        waited_s: float = 0.0,
     ) -> Written:
         """Write the new value of an `update` call, retrying after time-outs. Return a Written.
 
-        If the first attempt is already in flight, `sent` is that attempt's future.
+        If the first attempt has been in flight for `waited_s`, `sent` is that attempt's future.
         """
         traffic, put_id = self._shared.traffic, row[3]
-        traffic.first_sent[put_id] = traffic.loop.time()
+        traffic.first_sent[put_id] = traffic.loop.time() - waited_s
         try:
             return await self._write_until_known(row, found, keeps_expiry, budget, sent)
         finally:

@@ -308,6 +308,17 @@ def test_slow_or_resent_put_with_a_ttl_succeeds(native, write, held_s):
         assert program(lambda c: c.get("k", r=3)).found
 
 
+def test_node_that_cannot_compare_its_clock_fails_no_put_that_another_has_dated():
+    with site(False, coordinators=1) as at:
+        program, (first, second, third) = at.program("program"), at.nodes
+        second.stop()
+        second.set_clock(MONTH_S)
+        at.cut([second], [first, third])
+        second.start()
+        at.wait(25)  # it gives up comparing its disk, and then its clock
+        program(lambda c: c.put("k", b"v", ttl_s=60, w=3))
+
+
 def test_expired_values_are_hidden_after_a_coordinator_was_frozen():
     with site(coordinators=1) as at:
         program = at.program("program")

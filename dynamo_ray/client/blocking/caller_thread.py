@@ -60,6 +60,7 @@ class CallerThreadClient(AsyncClient):
         keeps_expiry: bool,
         budget: TimeBudget,
         sent: asyncio.Future[bytes] | None = None,
+        waited_s: float = 0.0,
     ) -> Written:
         # Unless the first attempt succeeds at once, the event loop takes over. It runs that attempt
         # and all retries as one call, so that `close` waits for them.
@@ -68,8 +69,8 @@ class CallerThreadClient(AsyncClient):
         began = runtime.monotonic()
 
         async def resume(first: asyncio.Future[bytes]) -> bytes:
-            budget.spend(runtime.monotonic() - began)
-            return (await attempts(first)).context
+            budget.spend(spent_s := runtime.monotonic() - began)
+            return (await attempts(first, spent_s)).context
 
         written: Written = self._direct.write(row, options, resume) or self._blocking._run(
             lambda _: attempts()

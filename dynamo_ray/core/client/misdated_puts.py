@@ -8,7 +8,7 @@ from dataclasses import replace
 from dynamo_ray.core.messages.messages import Code, Failure, PutDone
 from dynamo_ray.core.versions.dates import SKEW_MS
 
-MISDATED = "the value may expire early, because a node dated it by a clock that had stood still"
+MISDATED = "the value may expire early, because the node that dated it was behind another's time"
 
 
 def without_misdated(reply: PutDone, lasted_s: Callable[[int], float]) -> PutDone:

@@ -456,6 +456,7 @@ class Node:
     def on_time(self, time: ClusterTime, now_s: float) -> None:
         """Follow the cluster's time, which has been updated at the monotonic time `now_s`."""
         self.replica.knows_time = time.is_known(now_s)
+        self.replica.has_compared_time = time.is_compared
         if self.exact is not None:
             self.exact.on_time(LeaseClock.of(time), time.settled_ms(now_s) - int(now_s * 1000))
 

@@ -113,6 +113,8 @@ class Replica:
         self.pruned = PrunedEntries(int(settings.times.max_message_lifetime_s * 1000))
         self.knows_time = True
         """False while a starting node has not yet compared its clock, and so dates no expiry."""
+        self.has_compared_time = True
+        """False while the node goes by its own clock alone, and so calls no other's date old."""
         self.expired_ms = 0
         """Self-contained keys that expired by this wall time count as absent."""
         self.removed = 0
@@ -186,7 +188,7 @@ class Replica:
         return self._persist(to, merged, changes, message.keys, message.durable)
 
     def _finds_old(self, states: Sequence[bytes | None], now_ms: int) -> bool:
-        return self.knows_time and has_old_date(states, now_ms)
+        return self.has_compared_time and has_old_date(states, now_ms)
 
     def _doubts(self, message: Mint | Merge) -> bool:
         return not message.hint_for and not self._has_all_data(message.partitions)
