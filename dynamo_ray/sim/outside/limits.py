@@ -118,7 +118,7 @@ class Limits:
     def _replaced_during(self, call: Call) -> int:
         """Count the replaced nodes that may have answered a call.
 
-        nodes.md: such a node "can still serve stale reads with R=1, and acknowledge writes with W=1
-        that no other node has. Larger quorums are safe".
+        nodes.md: such a node "can still acknowledge writes with W=1 that no other node has, and
+        show deleted values to reads with R=1 and to degraded reads. Larger quorums are safe".
         """
         return sum(one.overlaps(call) for one in self.replaced)

@@ -135,7 +135,8 @@ def contexts_replace(key: KeyCalls) -> Iterator[str]:
 
 def puts_overwrite(key: KeyCalls) -> Iterator[str]:
     """README: "A put or delete without a context overwrites every value that was acknowledged
-    before it began. With strict=True, that holds through failures too."""
+    before it began. If both writes are strict, with the default quorums, that holds through
+    failures too."""
     limits, without_context = key.limits, [put for put in key.puts if put.context is None]
     for get in key.gets:
         for old in (one for one in key.shown(get) if not key.may_return(one, get)):

@@ -179,7 +179,7 @@ class LongRun(Run):
             undo()
 
     def _upset_clocks(self, fault: Fault, node: NodeHost) -> None:
-        """Inject a fault of clocks into a node's machine, on which a program runs too."""
+        """Inject a fault of clocks into a node. A program shares a wrong clock, but runs on."""
         program = self.clients[0].process
         skew_s = program.wall_offset_s
         program.wall_offset_s += float(fault.other or 0)
