@@ -90,7 +90,7 @@ class Cluster:
         # Each path only estimates a mint's deadline, for which the hedge of an overwrite waits.
         self.server.coordinator.speculation.hedge_no_sooner = ignore
         self.suspected: frozenset[bytes] = frozenset()
-        self.server.detector = SimpleNamespace()  # type: ignore[assignment]
+        self.server.detector = SimpleNamespace(is_long_silent=lambda node, now: False)
         self.answers: list[tuple[int, Any]] = []
         # All messages sent to nodes, without their call ids and deadlines.
         self.said: list[tuple[bytes, bytes]] = []

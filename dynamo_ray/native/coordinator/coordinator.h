@@ -77,9 +77,9 @@ struct Group {
     MergedKey *merged; /* one for each key, or NULL while all replies to a get are equal */
     uint32_t sent, replies, counted; /* `counted` replies count towards the quorum */
     bool has_quorum;
-    bool overwrites;   /* as in Mint */
+    bool overwrites;    /* as in Mint */
     bool lacks_context; /* a put has no context, and the nodes report what it has left */
-    double replied_at; /* the time of the last reply */
+    double replied_at;  /* the time of the last reply */
     struct {
         uint64_t call;
         double replied_at;  /* 0 until the reply arrives */
