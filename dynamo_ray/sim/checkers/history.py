@@ -152,6 +152,8 @@ class History:
     backups: list[tuple[int, dict[bytes, bytes]]] = field(default_factory=list)
     """When each finished backup began, and its states."""
     has_settled: bool = True
+    has_all_mints: bool = True
+    """False if the mints are inferred from replies, which may have shown only one duplicate."""
     by_put_id: dict[tuple[bytes, bytes], Write] = field(default_factory=dict)
     second_puts: dict[tuple[int, bytes], Write] = field(default_factory=dict)
     by_dot: dict[tuple[bytes, Dot], int] = field(default_factory=dict)

@@ -180,7 +180,11 @@ def nothing_invented(oracle: Oracle) -> Iterable[str]:
             if oracle.writes.get(write.first, write).outcome == FAILED:
                 yield f"{where} shows write {write.number} of {key!r}, which was reported as failed"
             is_purged = version.kind == Kind.PURGED and not version.expiry_ms
-            if is_purged and not oracle.history.has_duplicate(key, version.dot):
+            if oracle.history.has_all_mints:
+                is_duplicate = is_purged and oracle.history.has_duplicate(key, version.dot)
+            else:
+                is_duplicate = version.put_id in replaced_puts(whole.clock)
+            if is_purged and not is_duplicate:
                 yield f"{where} shows write {write.number} of {key!r} as expired, but it has no TTL"
             if not _matches_write(version, write):
                 yield f"{where} shows write {write.number} of {key!r} with the wrong value"

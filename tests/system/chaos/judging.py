@@ -68,6 +68,7 @@ def joined(histories: Sequence[History]) -> History:
 
 def work_out_mints(history: History) -> None:
     """Infer `history.mints` from contexts and observed versions, in order of invocation."""
+    history.has_all_mints = False
     by_dot: dict[tuple[bytes, Dot], int] = {}
     unclear: list[tuple[Write, list[Dot]]] = []
     for write in sorted(history.writes, key=lambda one: one.invoked):
