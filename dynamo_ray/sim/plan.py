@@ -211,7 +211,8 @@ def draw_plan(world: World) -> Plan:
     release = world.stream("release")
     if release.random() < MIXED_SHARE:
         earlier = Level.FIRST, Level.DELTAS, Level.EXACT, Level.BULK_ROUNDS
-        plan = replace(plan, release=release.choice(earlier))
+        level = release.choice(earlier)
+        plan = replace(plan, release=Level.BLOCKS if release.random() < 0.3 else level)
     spread = world.stream("spread")
     if spread.random() < SPREAD_SHARE:
         busy_rate = spread.choice((0, 0, 2, BUSY_RATE))

@@ -366,6 +366,10 @@ def run_seed(
     changes = {OLD_FIELDS.get(name, name): value for name, value in changes.items()}
     if "faults" in changes:
         changes["faults"] = frozenset(changes["faults"])
+        # These fields cause faults too, which the caller has not named.
+        changes = (
+            dict(wrong_clocks=0, late_links=0, slow_return=False, cut_off_oust=False) | changes
+        )
     if changes:
         plan = replace(plan or draw_plan(World(seed)), **changes)
     return Run.simulate(seed, plan, schedule, ladder)

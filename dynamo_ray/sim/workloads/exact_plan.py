@@ -17,7 +17,8 @@ COMMON_FAULTS = (*(kind for kind in FAULTS if kind != "point"), "power", "crowde
 EARLIER_RELEASES = (
     Level.BULK_ROUNDS,
     Level.EARLY_REMOVAL,
-    *[Level.CUTOFFS] * 2,
+    Level.CUTOFFS,
+    Level.BLOCKS,
     Level.MORE_EXACT,
     Level.EXACT,
 )
