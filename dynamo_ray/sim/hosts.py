@@ -113,7 +113,7 @@ class Host:
             self.world.after(TIME_SERVICE_S, None, self.correct_clock)
 
     def correct_clock(self) -> None:
-        """Let the system clock catch up with the time that it has lost in a freeze."""
+        """Advance the system clock by the time that it lost in a freeze, unless still frozen."""
         if self._wake is None:
             self.world.clocks[self.name].correct()
 

@@ -114,7 +114,7 @@ def split(is_embedded=False, **changes):
 
 
 def reconnect_without_gossip(s, owner=0):
-    """Let the far side reach one owner, and keep it from learning of the replacement."""
+    """Reconnect the far side to one owner, and return a patch that stops view exchanges."""
     # A coordinator exchanges views with only a few nodes at a time, so one may have to wait.
     far = s.program if s.program.is_embedded else s.far
     s.network.reset(far.name)
