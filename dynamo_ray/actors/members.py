@@ -34,7 +34,7 @@ from dynamo_ray.actors.placement import own_machine
 from dynamo_ray.actors.pods.node import NodeInPod
 from dynamo_ray.actors.ports import bind_error, port_range
 from dynamo_ray.actors.ray_cluster import copy_updates, head
-from dynamo_ray.actors.rejoining import introduce_members
+from dynamo_ray.actors.rejoining import introduce_members, tell_head
 from dynamo_ray.actors.relocation import monitor_machines
 from dynamo_ray.actors.replies import replies
 from dynamo_ray.core.membership.cluster_config import config_from
@@ -323,9 +323,9 @@ class NodeActor(MemberActor):
 
         if spread_dir := self.founding.get("spread_dir"):
             disk_names.check(Path(spread_dir), self.member.machine)
-        view = self._view()
+        view, saved = self._view(), read_view(Path(self.data_dir))
         # The node's new record overrides its last one, so it must first know its last weight.
-        if _was_restarted() and read_view(Path(self.data_dir)) is None:
+        if _was_restarted() and saved is None:
             if _actor_id() and not self.member.machine:  # earlier releases did not pin such a node
                 await asyncio.to_thread(head.check_node_is_there)
             known = await asyncio.to_thread(current_view, self.config.name, self.name)
@@ -347,6 +347,10 @@ class NodeActor(MemberActor):
         )
         if not server.had_peers and _actor_id() and _was_restarted():
             _in_background(introduce_members, self.config.name, self.name)
+        before = (saved or view).nodes().get(self.member.node)
+        has_moved = self.member.machine and (before is None or before.host != self.host)
+        if has_moved and _actor_id() and _was_restarted():
+            _in_background(tell_head, self.config, server.view)
         if _actor_id():
             in_loop: Callable[..., object] = asyncio.get_running_loop().call_soon_threadsafe
             apply = partial(in_loop, server.node.on_rate_limits)

@@ -1,4 +1,4 @@
-"""Reconnects a restarted node that has lost the addresses of the other members.
+"""Reconnects a restarted node that has lost the other members' addresses, or has a new one.
 
 A node keeps these addresses, and its own port, in its data directory. If it restarts with an empty
 disk, it cannot find the other members, and they do not know its new port, so gossip cannot begin.
@@ -10,11 +10,18 @@ from __future__ import annotations
 import logging
 from time import sleep
 
+import ray
+
 from dynamo_ray.actors import fleet
+from dynamo_ray.actors.placement import HEAD
 from dynamo_ray.core.backoff import Backoff
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
+from dynamo_ray.core.membership.pool import addresses_in
+from dynamo_ray.profiles.files import save_addresses
 
 FIRST_PAUSE_S, MAX_PAUSE_S = 0.2, 30.0
+HEAD_S = 120.0  # how long a new address waits for Ray's head
 _log = logging.getLogger("dynamo_ray.pool")
 
 
@@ -39,3 +46,24 @@ def _exchange_views(cluster: str, me: str) -> bool:
     # Gossip passes through other nodes, so a single node must reach each coordinator itself.
     can_gossip = len(nodes) > 1 and nodes <= {record.name for record in view.nodes().values()}
     return me in running and (can_gossip or len(running) == len(actors))
+
+
+def tell_head(config: ClusterConfig, view: View) -> None:
+    """Save the members' addresses in the cluster's profile on Ray's head, if there is one.
+
+    A program there that lacks Ray's token, such as a sidecar, has no other way to learn them.
+    """
+    found = config.name, config.cluster_id, addresses_in(view)
+
+    def save() -> None:  # a function of its own, because Ray changes the one that it is given
+        save_addresses(*found)
+
+    try:
+        call = ray.remote(save).options(num_cpus=0, resources={HEAD: 0.001}).remote()
+        try:
+            ray.get(call, timeout=HEAD_S)
+        except TimeoutError:
+            ray.cancel(call)  # later, the addresses may be out of date
+            raise
+    except Exception as error:  # Ray's head may be down
+        _log.warning("could not save the node's new address on Ray's head: %s", error)

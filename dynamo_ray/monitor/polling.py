@@ -5,11 +5,15 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.backoff import Backoff
+from dynamo_ray.core.membership.pool import addresses_in
+from dynamo_ray.errors import DynamoError
 from dynamo_ray.monitor.collecting import Collector
 from dynamo_ray.monitor.history import History
+from dynamo_ray.profiles.files import load_profile, save_addresses
 from dynamo_ray.wire.keys import client_credentials
 
 INTERVAL_S = 1.0
@@ -44,6 +48,7 @@ class Poller:
         self._collector: Collector | None = None
         self._opening: asyncio.Task[None] | None = None
         self._unanswered = 0
+        self._addresses: list[str] = []  # of the members, when they were last saved
         self._backoff = Backoff(RETRY_S, MAX_RETRY_S)
 
     @property
@@ -85,6 +90,24 @@ class Poller:
         is_all_down = not any(state != "down" for state in sample.states.values())
         self._unanswered = self._unanswered + 1 if is_all_down else 0
         self.problem = "no member answers" if is_all_down else ""
+        if self._session is not None and not is_all_down:
+            await self._save_addresses(self._session)
+
+    async def _save_addresses(self, session: Session) -> None:
+        """Keep the cluster's profile current, so that the next start needs no lookup in Ray."""
+        config, addresses = session.config, addresses_in(session.view)
+
+        def save() -> None:
+            profile = load_profile(config.name)
+            saved = profile.addresses if profile else []
+            # A running copy of the cluster has the same id, but none of the same addresses.
+            if saved != addresses and {*saved} & {*self._addresses, *addresses}:
+                save_addresses(config.name, config.cluster_id, addresses)
+
+        if addresses != self._addresses:
+            with suppress(DynamoError, OSError):  # the addresses are only a cache
+                await asyncio.to_thread(save)
+                self._addresses = addresses
 
     async def _open(self) -> None:
         try:

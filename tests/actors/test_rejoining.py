@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import signal
@@ -17,6 +18,7 @@ from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, View
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.settings import Settings
+from dynamo_ray.profiles.files import Profile, save_profile
 from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.views import save_view
 
@@ -168,3 +170,20 @@ def test_restarted_node_sends_the_merged_membership_view_to_all_live_members(
     rejoining.introduce_members("carts", "n1")
     assert [to for to, _ in sent] == [[n for n in one if one[n] != DOWN] for one in rounds]
     assert len(sent[-1][1].nodes()) == len(nodes)
+
+
+def test_new_address_is_saved_in_the_profile_on_the_head(monkeypatch, tmp_path: Path) -> None:
+    def remote(function):
+        def options(num_cpus, resources):
+            assert (num_cpus, [*resources]) == (0, ["node:__internal_head__"])
+            return Mock(remote=function)
+
+        return Mock(options=options)
+
+    monkeypatch.setenv("DYNAMO_RAY_HOME", str(tmp_path))
+    monkeypatch.setattr(rejoining, "ray", Mock(remote=remote))
+    path = save_profile(Profile("c", "00" * 16, ["old:7"], "token"))
+    config = ClusterConfig(bytes(16), "c", Settings(n=1, r=1, w=1), (Member(b"1" * 8, "n1"),))
+    record = MemberRecord(bytes(14), 0, b"1" * 8, NODE_ROLE, "n1", "new", 7)
+    rejoining.tell_head(config, View().with_records([record]))
+    assert json.loads(path.read_text())["addresses"] == ["new:7"]

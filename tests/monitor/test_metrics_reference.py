@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
+
+import yaml
 
 from dynamo_ray.monitor.samples import KNOWN_FAMILIES
 
@@ -22,6 +25,24 @@ def table() -> str:
 def test_metrics_page_lists_all_exported_metrics() -> None:
     """To regenerate the table, run `python -m tests.monitor.test_metrics_reference`."""
     assert table() == PAGE.read_text("utf-8").partition(BEGIN)[2].partition(END)[0]
+
+
+def test_sidecar_can_ask_ray_has_its_own_port_and_passes_restricted_pod_security() -> None:
+    section = PAGE.read_text("utf-8").partition("## Kubernetes")[2].replace("*image", "image")
+    (sidecar,), monitor = map(yaml.safe_load, re.findall(r"```yaml\n(.*?)```", section, re.S))
+    *_, cluster = yaml.safe_load_all((PAGE.parents[1] / "kuberay.yaml").read_text())
+    env = {one["name"]: one.get("value") or one["valueFrom"] for one in sidecar["env"]}
+    secret = {"name": cluster["spec"]["authOptions"]["secretName"], "key": "auth_token"}
+    assert env["RAY_AUTH_TOKEN"] == {"secretKeyRef": secret}
+    assert (env["RAY_ADDRESS"], env["RAY_AUTH_MODE"]) == ("127.0.0.1:6379", "token")
+    port = sidecar["ports"][0]["name"]
+    assert port != "metrics" and len(port) <= 15
+    assert monitor["spec"]["podMetricsEndpoints"][0]["port"] == port
+    assert sidecar["livenessProbe"]["httpGet"]["port"] == port
+    security = sidecar["securityContext"]
+    assert security["runAsNonRoot"] and not security["allowPrivilegeEscalation"]
+    assert security["capabilities"] == {"drop": ["ALL"]}
+    assert security["seccompProfile"] == {"type": "RuntimeDefault"}
 
 
 if __name__ == "__main__":

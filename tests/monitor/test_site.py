@@ -12,6 +12,7 @@ from typing import cast
 import pytest
 
 from dynamo_ray.client.transport.session import Session
+from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import ClusterNotFoundError
 from dynamo_ray.monitor import polling
 from dynamo_ray.monitor import site as sites
@@ -21,6 +22,7 @@ from dynamo_ray.monitor.http_server import Request
 from dynamo_ray.monitor.polling import Poller
 from dynamo_ray.monitor.samples import Sample
 from dynamo_ray.monitor.site import Service, Site
+from dynamo_ray.profiles.files import Profile, save_profile
 from tests.monitor.samples import sample
 from tests.support.loopback import Loopback, until
 from tests.support.loopback import run_for_real as run
@@ -170,3 +172,29 @@ def test_polling_continues_after_a_failed_poll(caplog: pytest.LogCaptureFixture)
 
     run(scenario())
     assert len(caplog.records) == 1
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("is_copy", [False, True])
+def test_exporter_saves_new_addresses_but_not_those_of_a_running_copy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_copy: bool
+) -> None:
+    monkeypatch.setenv("DYNAMO_RAY_HOME", str(tmp_path / "home"))
+
+    async def scenario() -> None:
+        async with Loopback(
+            tmp_path, nodes=1, coordinators=1, settings=Settings(n=1, r=1, w=1)
+        ) as cluster:
+            first = f"127.0.0.1:{1 if is_copy else cluster.addresses[0][1]}"
+            profile = Profile("loopback", cluster.config.cluster_id.hex(), [first], cluster.token)
+            path = save_profile(profile)
+            async with _served(cluster) as served:
+                await until(lambda: _up(served), 20)
+                await cluster.start_coordinator("c2")
+                await until(lambda: "c2" in _up(served), 20)
+                seen = served.poller.history.latest
+                await until(lambda: served.poller.history.latest is not seen, 20)
+            saved = json.loads(path.read_text())["addresses"]
+            assert (f"127.0.0.1:{cluster.addresses[1][1]}" in saved) != is_copy
+
+    run(scenario(), 100)

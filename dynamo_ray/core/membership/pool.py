@@ -153,3 +153,8 @@ def _next_incarnation(incarnation: bytes, wall_ms: int, chance: bytes) -> bytes:
     known_ms = int.from_bytes(incarnation[:TIME_BYTES], "big")
     fresh = wall_ms.to_bytes(TIME_BYTES, "big") + chance
     return fresh if fresh > incarnation else (known_ms + 1).to_bytes(TIME_BYTES, "big") + chance
+
+
+def addresses_in(view: View) -> list[str]:
+    """Return the "host:port" of every member, the coordinators first."""
+    return [f"{one.host}:{one.port}" for one in (*serving(view), *view.nodes().values())]
