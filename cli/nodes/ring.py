@@ -175,7 +175,9 @@ async def transfers(
     as_json: bool = JSON,
 ) -> None:
     """Show which partition copies are moving between nodes. Exits with code 9 if any are."""
-    bar = TransferBar("moving", 1.0)
+    from dynamo_ray.cluster.node_changes import SentCounter
+
+    bar, sent = TransferBar("moving", 1.0), SentCounter()
     while True:
         async with connected(target, members_only=True) as connection:
             status = await connection.status()
@@ -184,7 +186,8 @@ async def transfers(
         left = max(requested, sum(node.handover.get("left", 0) for node in status.nodes))
         if not watch or not left:
             break
-        bar.moved(left, sum(node.handover.get("bytes", 0) for node in status.nodes))
+        sent.update({node.name: node.handover for node in status.nodes})
+        bar.moved(left, sent.totals["bytes"])
         await asyncio.sleep(POLL_S)
     bar.clear()
     giving = [

@@ -46,7 +46,7 @@ class Transfers:
     """The progress of partition transfers, while nodes are added, drained or replaced.
 
     `left` counts the replicas still to move. `giving` maps each sending node to the status of its
-    moves (docs/operating/nodes.md). `keys` and `bytes` are the totals sent since the nodes started.
+    moves (docs/operating/nodes.md). `keys` and `bytes` are what has been sent during this call.
     """
 
     left: int
@@ -62,14 +62,29 @@ def no_progress(transfers: Transfers) -> None:
     """Do nothing. This is the default progress callback."""
 
 
+class SentCounter:
+    """The `keys` and `bytes` that transfers have sent since each node was first asked."""
+
+    def __init__(self) -> None:
+        self.totals = {"keys": 0, "bytes": 0}
+        self._last: dict[tuple[str, str], int] = {}  # a node counts from its own start
+
+    def update(self, transfers_by_node: dict[str, dict[str, Any]]) -> None:
+        for node, status in transfers_by_node.items():
+            for what in self.totals.keys() & status.keys():
+                now = status[what]
+                last = self._last.get((node, what), now)
+                self.totals[what] += now - last if now >= last else now  # less means a restart
+                self._last[node, what] = now
+
+
 def observe(name: str) -> tuple[Placement, Transfers, dict[str, dict[str, Any]]]:
     """Query the cluster `name`; return (replica placement, transfer progress, node statuses)."""
     place, described = actors.fleet.survey(name)
     placement = placed(place.config, place.view)
     giving = {node: one["handover"] for node, one in described.items() if "handover" in one}
     moving = {node: one for node, one in giving.items() if one["left"] or one["step"]}
-    keys, size = (sum(one[what] for one in giving.values()) for what in ("keys", "bytes"))
-    return placement, Transfers(len(placement.under_way), keys, size, moving), described
+    return placement, Transfers(len(placement.under_way), 0, 0, moving), described
 
 
 def commit(name: str, forced: bool = False, known: Plan | None = None) -> int:
@@ -102,10 +117,12 @@ def settle(
     live copies. Raises TimeoutError after `timeout_s`. Moves that have begun continue in both
     cases. `known` is an earlier plan, which is reused if the ring has not changed.
     """
+    sent = SentCounter()
 
     def remaining() -> str:
-        _, transfers, _ = observe(name)
-        moved(transfers)
+        _, transfers, described = observe(name)
+        sent.update({node: one.get("handover", {}) for node, one in described.items()})
+        moved(Transfers(transfers.left, giving=transfers.giving, **sent.totals))
         count = transfers.left or commit(name, forced, known)
         return f"{count} partition copies are still being moved" if count else ""
 

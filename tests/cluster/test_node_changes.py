@@ -208,3 +208,20 @@ def test_ring_commit_with_too_few_live_replicas_needs_force(
         commit("carts")
     assert sent_views == []
     assert commit("carts", forced=True) > 0 and len(sent_views) == 1
+
+
+def test_progress_counts_only_what_this_change_has_sent(monkeypatch):
+    # n1 has sent data before, misses one poll, and then restarts.
+    polls = iter([(3, 5000), (2, 5300), (2, None), (1, 5400), (0, 70)])
+
+    def observe(name):
+        left, size = next(polls)
+        status = {} if size is None else {"handover": {"keys": size // 10, "bytes": size}}
+        return None, Transfers(left, 0, 0, {}), {"n1": status}
+
+    monkeypatch.setattr(changing, "observe", observe)
+    monkeypatch.setattr(changing, "commit", lambda *_: 0)
+    monkeypatch.setattr(changing, "POLL_S", 0)
+    seen = []
+    changing.settle("carts", 60, lambda one: seen.append((one.keys, one.bytes)))
+    assert seen == [(0, 0), (30, 300), (30, 300), (40, 400), (47, 470)]
