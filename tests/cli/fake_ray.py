@@ -89,7 +89,7 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> FakeRay:
     ray = FakeRay()
     monkeypatch.setattr(running, "launch", ray.launch)
     monkeypatch.setattr(running, "use", lambda ray_info: None)
-    monkeypatch.setattr(launch, "machines", lambda ray_address: ray.machines)
+    monkeypatch.setattr(launch, "machines", lambda *_, **__: ray.machines)
     monkeypatch.setattr(launch, "is_only_on_disks", lambda *_: False)
     monkeypatch.setattr(running, "leave", lambda ray_info: None)
     monkeypatch.setattr(running, "neighbours", lambda name: ray.neighbours)

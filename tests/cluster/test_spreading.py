@@ -14,7 +14,7 @@ import pytest
 
 from dynamo_ray.actors import briefing, disk_names, fleet
 from dynamo_ray.actors.members import NodeActor
-from dynamo_ray.cluster import directory, node_plans, preparing
+from dynamo_ray.cluster import directory, launch, node_plans, preparing
 from dynamo_ray.cluster.start_arguments import StartArguments
 from dynamo_ray.core.membership.machines import (
     Disk,
@@ -175,3 +175,15 @@ def test_brief_node_status_omits_membership_entries_that_the_requester_already_h
     answer = briefing.brief(actor, briefing.digests(known.to_rows()))
     assert fleet.merged(known, [answer]) == newer != known
     assert len(msgpack.packb(answer)) < len(msgpack.packb(status)) / 20
+
+
+@pytest.mark.parametrize("spread", [True, False])
+def test_no_cluster_is_created_while_no_labelled_machine_answers(spread, tmp_path, monkeypatch):
+    monkeypatch.setattr(launch.attaching, "attach_ray", lambda _: None)
+    monkeypatch.setattr(launch.placement, "has_labels", lambda: True)
+    monkeypatch.setattr(launch.placement, "machines", list)
+    given = StartArguments({}, None, (), (), spread=spread)
+    with pytest.raises(SettingsError, match="none of the machines with the label"):
+        launch.with_machines(given, tmp_path, None)
+    with pytest.raises(SettingsError, match="none of the machines with the label"):
+        launch.planned(given, tmp_path, "127.0.0.1:1")
