@@ -35,7 +35,13 @@ from dynamo_ray.core.setting_changes import with_values
 from dynamo_ray.errors import DataDirectoryError, UnavailableError
 from dynamo_ray.profiles import copies
 from dynamo_ray.profiles.copies import Content
-from dynamo_ray.profiles.files import CONFIG_FILE, load_profile, sync_folder, write_private
+from dynamo_ray.profiles.files import (
+    CONFIG_FILE,
+    advice_for,
+    load_profile,
+    sync_folder,
+    write_private,
+)
 from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.errors import StorageError
@@ -386,7 +392,7 @@ def holds_other_files(folder: Path) -> bool:
         is_empty = all(name.startswith(f".{CONFIG_FILE}.") for name in names)
     except OSError as error:
         raise DataDirectoryError(
-            f"the data directory {folder} cannot be read ({error.strerror}); check its permissions"
+            f"the data directory {folder} cannot be read ({error.strerror}); {advice_for(error)}"
         ) from error
     return not is_empty and not _exists(folder / CONFIG_FILE)
 
@@ -470,7 +476,9 @@ def read_file(path: Path, name: str = "", given: Content | None = None) -> Store
     except DataDirectoryError:
         raise
     except (OSError, ValueError, KeyError, TypeError, ClusterConfigError) as error:
+        advice = "restore it from a copy, or choose another data directory"
+        if isinstance(error, OSError) and not isinstance(error, FileNotFoundError):
+            advice = advice_for(error)
         raise DataDirectoryError(
-            f"the cluster's settings file {path} cannot be read ({error}); restore it from a copy,"
-            " or choose another data directory"
+            f"the cluster's settings file {path} cannot be read ({error}); {advice}"
         ) from error

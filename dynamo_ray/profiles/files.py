@@ -6,23 +6,26 @@ DYNAMO_RAY_HOME to use a directory other than `~/.dynamo_ray`.
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import re
 import shutil
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field, fields, replace
 from pathlib import Path
 from tempfile import mkstemp
 from typing import Any
 
-from dynamo_ray.errors import BadRequestError, shown
+from dynamo_ray.errors import BadRequestError, DataDirectoryError, shown
 
 NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
 RUNNING, STOPPED, FOUND = "clusters", "stopped", "found"
 CONFIG_FILE = "CLUSTER.json"
 LOCAL_ADDRESS = "local"  # Ray's name for a new Ray cluster on this machine
+NO_HOME = Path("/nonexistent")  # the usual home directory of a user who has none
+NO_SPACE = errno.ENOSPC, errno.EDQUOT
 
 
 def existing_ray(ray_address: str | None = None) -> str:
@@ -64,7 +67,31 @@ _found: dict[str, Profile] = {}
 
 
 def home() -> Path:
-    return Path(os.environ.get("DYNAMO_RAY_HOME") or Path.home() / ".dynamo_ray")
+    if given := os.environ.get("DYNAMO_RAY_HOME"):
+        return user_path(given)
+    try:
+        return Path.home() / ".dynamo_ray"
+    except RuntimeError:  # a container's arbitrary user id, without HOME
+        return NO_HOME / ".dynamo_ray"
+
+
+def user_path(given: str | os.PathLike[str]) -> Path:
+    """Return a path with a leading `~` expanded, unless it exists as written.
+
+    Earlier releases did not expand it, and so have stored data in folders named `~`.
+    """
+    return Path(given if os.path.lexists(given) else os.path.expanduser(given))
+
+
+def advice_for(error: OSError) -> str:
+    """Return what to do about an error of the system, which says nothing about a file's content."""
+    if error.errno in (errno.EMFILE, errno.ENFILE):
+        return "close some files, or raise the limit of open files (`ulimit -n`)"
+    if error.errno in (errno.EACCES, errno.EPERM):
+        return "check its permissions, or run as its owner"
+    if error.errno in NO_SPACE:
+        return "free some space on its disk"
+    return "check the path, its disk and the machine's memory, and try again"
 
 
 def check_name(name: str) -> str:
@@ -111,7 +138,7 @@ def remove_profile(name: str, ray_goes_on: bool = False) -> None:
     kept, so that it can be shut down later.
     """
     with suppress(BadRequestError, OSError):
-        profile = load_profile(name) or load_stopped(name)
+        profile = last_record(name)
         if profile is not None and profile.data_dir:
             _save(STOPPED, _without_members(profile, profile.ray if ray_goes_on else {}))
     _delete(RUNNING, FOUND, name=name)
@@ -123,7 +150,32 @@ def list_profiles() -> list[str]:
 
 def note_start(profile: Profile) -> None:
     """Record that a cluster is starting, so that `stop` can clean up if startup is interrupted."""
-    _save(STOPPED, replace(profile, is_unfinished=True))
+    try:
+        _save(STOPPED, replace(profile, is_unfinished=True))
+    except OSError as error:
+        raise DataDirectoryError(
+            f"cannot write to the profile directory {home()} ({error.strerror});"
+            f" {advice_for(error)}"
+        ) from error
+
+
+def last_record(name: str) -> Profile | None:
+    """Return the record of a cluster's last start. Raises BadRequestError if it is unreadable."""
+    return load_profile(name) or load_stopped(name)
+
+
+@contextmanager
+def keeping_data_dir(name: str) -> Iterator[None]:
+    """Keep the recorded data directory of a cluster if a start in another one is rolled back."""
+    before = next(load_all(name), None)
+    try:
+        yield
+    except BaseException:
+        with suppress(BadRequestError, OSError):
+            now = last_record(name)
+            if before and not (now and (now.is_unfinished or now.data_dir == before.data_dir)):
+                _save(STOPPED, _without_members(before, {}))
+        raise
 
 
 def note_undone(name: str) -> None:
@@ -217,9 +269,14 @@ def _load(kind: str, name: str) -> Profile | None:
     try:
         stored = json.loads(path.read_text())
         profile = Profile(**{what: value for what, value in stored.items() if what in known})
-    except FileNotFoundError:
+    except (FileNotFoundError, NotADirectoryError):
         return None
-    except (OSError, ValueError, TypeError, AttributeError) as error:
+    except OSError as error:
+        raise BadRequestError(
+            f"the profile {path} of cluster {name!r} cannot be opened ({error.strerror});"
+            f" {advice_for(error)}"
+        ) from error
+    except (ValueError, TypeError, AttributeError) as error:
         raise BadRequestError(
             f"the profile {path}, which records where cluster {name!r} is, cannot be read"
             f" ({error}); remove the file"
@@ -236,15 +293,40 @@ def _load(kind: str, name: str) -> Profile | None:
 def _save(kind: str, profile: Profile) -> Path:
     if profile.data_dir and cluster_in(profile.data_dir) is not None:
         profile = replace(profile, mount=_mount_of(profile.data_dir))
-    written = asdict(profile)
-    if kind == RUNNING:
-        if profile.mount:
-            _save(STOPPED, _without_members(profile, {}))
-        # Clients of the first release reject unknown fields.
-        del written["mount"], written["is_unfinished"]
-    path = _path(kind, profile.name)
-    write_private(path, json.dumps(written, indent=1))
+    written, path = asdict(profile), _path(kind, profile.name)
+    try:
+        if kind == RUNNING:
+            if profile.mount:
+                stopped = asdict(_without_members(profile, {}))
+                write_private(_path(STOPPED, profile.name), json.dumps(stopped, indent=1))
+            # Clients of the first release reject unknown fields.
+            del written["mount"], written["is_unfinished"]
+        write_private(path, json.dumps(written, indent=1))
+    except OSError as error:
+        if kind == FOUND or error.errno not in NO_SPACE or not _save_in_place(path, profile):
+            raise
     return path
+
+
+def _save_in_place(path: Path, profile: Profile) -> bool:
+    """Save a profile on a full disk, in the block of the record that it succeeds, if there is one.
+
+    A cluster that has run always has a record, either as running or as stopped.
+    """
+    records = path, _path(STOPPED, profile.name), _path(RUNNING, profile.name)
+    if (old := next(filter(Path.exists, records), None)) is None:
+        return False
+    path.parent.mkdir(exist_ok=True, mode=0o700)
+    content = json.dumps(asdict(profile)).encode()
+    with old.open("r+b") as file:
+        # JSON may end in spaces, so the old record stays whole if the new one does not fit.
+        size = file.seek(0, os.SEEK_END)
+        file.write(b" " * (len(content) - size))
+        file.flush()
+        os.pwrite(file.fileno(), content.ljust(size), 0)
+        os.fsync(file.fileno())
+    old.replace(path)
+    return True
 
 
 def _delete(*kinds: str, name: str) -> None:

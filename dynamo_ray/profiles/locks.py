@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
 import time
@@ -12,7 +13,7 @@ from pathlib import Path
 from typing import NamedTuple, TextIO
 
 from dynamo_ray.errors import ClusterExistsError, DataDirectoryError
-from dynamo_ray.profiles.files import NAME_PATTERN, home
+from dynamo_ray.profiles.files import NAME_PATTERN, NO_SPACE, advice_for, home
 
 TRIES, RETRY_S = 10, 0.01
 
@@ -44,9 +45,11 @@ def starting(what: str, name: str, wait: bool = False) -> Iterator[None]:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
     except OSError as error:
+        advice = "set DYNAMO_RAY_HOME to a writable directory"
+        if error.errno in (errno.EMFILE, errno.ENFILE, *NO_SPACE):  # another lacks the clusters
+            advice = advice_for(error)
         raise DataDirectoryError(
-            f"cannot write to the profile directory {home()} ({error.strerror}); set"
-            " DYNAMO_RAY_HOME to a writable directory"
+            f"cannot write to the profile directory {home()} ({error.strerror}); {advice}"
         ) from error
     try:
         with os.fdopen(descriptor, "r+") as file:
@@ -100,8 +103,8 @@ def under_way() -> dict[str, StartStopLock]:
 @contextmanager
 def _record_holder(file: TextIO, name: str, is_stop: bool = False) -> Iterator[None]:
     file.truncate(0)
-    file.write(f"{os.getpid()} {name}{' stops' if is_stop else ''}")
-    file.flush()
+    with suppress(OSError):  # on a full disk, the lock works without its holder's name
+        os.write(file.fileno(), f"{os.getpid()} {name}{' stops' if is_stop else ''}".encode())
     try:
         yield
     finally:
