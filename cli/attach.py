@@ -2,39 +2,120 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
 
 import dynamo_ray
+from dynamo_ray.errors import ClusterNotFoundError
 from dynamo_ray.profiles.files import Profile, existing_ray, load_profile
 from dynamo_ray.profiles.lookup import missing
+from dynamo_ray.profiles.ray_addresses import other_ray
 
-from .connect import name_of
-from .exits import CommandError, Exit
+from .connect import announce, check_not_empty, chosen, connect_args
+from .exits import CommandError, Exit, UsageError
 from .options import Target
 
 if TYPE_CHECKING:
     from dynamo_ray.admin.restore import ClusterInternals
+    from dynamo_ray.cluster.choice import Choice
     from dynamo_ray.cluster.handle import Cluster
     from dynamo_ray.core.membership.cluster_config import ClusterConfig
 
 
-def attached(target: Target) -> Cluster:
-    name = name_of(target)
-    return attached_to(name, load_profile(name))
+def managed(target: Target, name: str | None = None, changes: bool = True, **more: Any) -> Choice:
+    """Return the choice for a command that works through Ray or on files, and so by name.
+
+    No member sees such a command's address or token, so both are checked here. `changes` is false
+    if it only reads. `more` goes to `choose`.
+    """
+    if changes and not name:
+        check_not_empty(target)
+    choice = chosen(target, name, **more)
+    if choice.addresses:
+        choice = replace(choice, name=_name_at_addresses(choice))
+    if choice.token:
+        _check_token(choice)
+    if changes:
+        choice.check_may_change()
+    return choice
+
+
+def _name_at_addresses(choice: Choice) -> str:
+    from dynamo_ray.cluster.connecting import run_in_thread
+    from dynamo_ray.cluster.finding import in_ray
+
+    for profile in choice.profiles_at_addresses():
+        # The port of a cluster that has ended may be another's by now.
+        asked = replace(profile, addresses=[*choice.addresses])
+        if {*choice.addresses} <= {*profile.addresses}:
+            if run_in_thread(in_ray.answers(asked, in_ray.ANSWER_S)):
+                return profile.name
+    raise UsageError(
+        "this command needs the cluster's Ray or its files, which --address does not lead to; give"
+        " its name (--cluster) instead of --address, and RAY_ADDRESS if it runs elsewhere"
+    )
+
+
+def _check_token(choice: Choice) -> None:
+    """Check a token at the cluster's members, or if none answers, against its files."""
+    from dynamo_ray.cluster import by_address
+    from dynamo_ray.cluster.connecting import run_in_thread
+
+    try:
+        run_in_thread(by_address.tokens(connect_args(Target(choice.name, None, choice.token))))
+    except ClusterNotFoundError:
+        if not (tokens := choice.saved_tokens()):
+            raise
+        choice.check_token(tokens)
+
+
+def attached(target: Target, changes: bool = True) -> Cluster:
+    """Return the handle of the target cluster. If the command `changes` it, say which it is."""
+    name = managed(target, changes=changes).name
+    profile = load_profile(name)
+    cluster = attached_to(name, profile)
+    if changes:
+        announce_managed(name, profile)
+    return cluster
 
 
 def attached_to(name: str, profile: Profile | None) -> Cluster:
+    from dynamo_ray.cluster.choice import token_variable
+
     check_known(name, profile)
     address = connect_ray(profile)
-    cluster = dynamo_ray.attach(name, ray_address=address)
+    with token_variable(None):  # `managed` has checked it
+        cluster = dynamo_ray.attach(name, ray_address=address)
     check_identity(cluster.config, name, profile, address)
     return cluster
+
+
+def announce_managed(name: str, profile: Profile | None) -> None:
+    """Say which cluster a command is about to change. Without a profile, join its Ray first."""
+    from dynamo_ray.cluster.running import data_dirs_in_ray
+
+    if profile:
+        announce(name, [profile.data_dir], profile.addresses)
+    else:
+        announce(f"{name} on Ray at {existing_ray()}", data_dirs_in_ray(name), [])
 
 
 def check_known(name: str, profile: Profile | None) -> None:
     if not _ray_address(profile):
         unknown = f"unknown cluster {name!r}; set RAY_ADDRESS to the address of its Ray cluster"
         raise CommandError(Exit.CANNOT_CONNECT, missing(name, unknown))
+    if profile:
+        check_ray(profile)
+
+
+def check_ray(profile: Profile) -> None:
+    """Raise CommandError if a Ray was launched for the cluster, and RAY_ADDRESS names another."""
+    if profile.ray and (wanted := other_ray(profile)):
+        raise CommandError(
+            Exit.REFUSED,
+            f"your cluster {profile.name!r} runs on this machine, and not on Ray at {wanted}; unset"
+            " RAY_ADDRESS to use it, or set DYNAMO_RAY_HOME to another folder to use one there",
+        )
 
 
 def _ray_address(profile: Profile | None) -> str | None:
@@ -71,7 +152,9 @@ def internals_of(name: str) -> ClusterInternals:
     from dynamo_ray.cluster.handle import internals
 
     profile = load_profile(name)
+    check_known(name, profile)
     address = connect_ray(profile)
     found = internals(name, address)
     check_identity(found.config, name, profile, address)
+    announce_managed(name, profile)
     return found

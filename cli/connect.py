@@ -2,22 +2,22 @@
 
 from __future__ import annotations
 
-import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from dynamo_ray.profiles.files import list_profiles, load_profile
+from dynamo_ray.profiles.files import data_dirs_of, load_profile
+from dynamo_ray.profiles.ray_addresses import other_ray
 
-from .exits import CommandError, Exit
+from . import render
+from .exits import UsageError
 from .options import Target
 
 if TYPE_CHECKING:
     from dynamo_ray.admin.status import Status
     from dynamo_ray.client.async_client import AsyncClient
+    from dynamo_ray.cluster.choice import Choice
     from dynamo_ray.cluster.connecting import ConnectArguments
-
-TOKEN_VARIABLE = "DYNAMO_RAY_TOKEN"
 
 
 class ClusterAccess(NamedTuple):
@@ -29,27 +29,62 @@ class ClusterAccess(NamedTuple):
 
         return await status(self.client.session, self.credentials)
 
+    def announce(self) -> None:
+        """Say that a command is about to change this cluster."""
+        session = self.client.session
+        addresses = [f"{one.host}:{one.port}" for one in session.view.nodes().values()]
+        announce(session.config.name, data_dirs_of(session.cluster_id)[:1], addresses)
+
+
+def chosen(target: Target, name: str | None = None, **more: Any) -> Choice:
+    """Return the choice of `target` and a command's NAME argument. `more` goes to `choose`."""
+    from dynamo_ray.cluster.choice import choose
+
+    if name and target.cluster not in (None, "", name):
+        raise UsageError(f"the command names two clusters, {name} and {target.cluster}; omit one")
+    name = name or target.cluster or None
+    return choose(name, target.address or None, target.token or None, **more)
+
+
+def chosen_by_name(target: Target, name: str | None, **more: Any) -> Choice:
+    """Return the choice for a command on a stopped cluster, which has no address."""
+    if target.address:
+        raise UsageError(
+            "this command takes no --address; give the cluster's name, and --ray-address if it"
+            " belongs to another Ray cluster"
+        )
+    return chosen(target, name, **more)
+
 
 def connect_args(target: Target) -> ConnectArguments:
-    from dynamo_ray.cluster.connecting import ConnectArguments, parse_addresses
+    from dynamo_ray.cluster.connecting import ConnectArguments
 
-    token = target.token or os.environ.get(TOKEN_VARIABLE)
-    if target.address:
-        addresses = parse_addresses(target.address)
-        return ConnectArguments(
-            address=",".join(addresses), token=token or _token_for(target, addresses)
-        )
-    name = name_of(target)
+    choice = chosen(target)
+    name, token = choice.name, choice.token
+    if choice.addresses:
+        address = ",".join(choice.addresses)
+        return ConnectArguments(None, address, choice.token_for_addresses(), expected_name=name)
     profile = load_profile(name)
-    if profile is None:
+    if profile is None or other_ray(profile):
         return ConnectArguments(name, token=token)  # looked up in the Ray cluster at RAY_ADDRESS
-    return ConnectArguments(name, ",".join(profile.addresses), token or profile.token)
+    origin = None if token else (name, profile.cluster_id)
+    return ConnectArguments(
+        name, ",".join(profile.addresses), token or profile.token, origin=origin
+    )
 
 
-def name_of(target: Target) -> str:
-    from dynamo_ray.cluster.running import only_cluster
+def check_not_empty(target: Target) -> None:
+    """Raise UsageError for an empty --cluster or --address, which would select another cluster."""
+    if "" in (target.cluster, target.address) and not (target.cluster or target.address):
+        option = "--cluster" if target.cluster == "" else "--address"
+        raise UsageError(f"{option} must not be empty here; is a shell variable unset?")
 
-    return target.cluster or only_cluster()
+
+def announce(name: str, folders: Sequence[object], addresses: Sequence[str]) -> None:
+    """Say which cluster a command is about to change, because a name need not be unique."""
+    at = f" at {addresses[0]}" if addresses else ""
+    data = f", with its data in {', '.join(map(str, folders))}" if any(folders) else ""
+    render.log(f"this concerns cluster {name}{at}{data}")
 
 
 @asynccontextmanager
@@ -62,16 +97,3 @@ async def connected(target: Target, members_only: bool = False) -> AsyncIterator
         yield ClusterAccess(client, client.session.restricted(credentials_of(token)))
     finally:
         await client.close(0.2)
-
-
-def _token_for(target: Target, addresses: list[str]) -> str:
-    for name in [target.cluster] if target.cluster else list_profiles():
-        profile = load_profile(name)
-        if profile and (target.cluster or {*addresses} & {*profile.addresses}):
-            return profile.token
-    raise CommandError(
-        Exit.CANNOT_CONNECT,
-        f"connecting to {target.address} needs the cluster's token: set {TOKEN_VARIABLE} to the "
-        "client token, which is in ~/.dynamo_ray/clusters/NAME.json on the machine that started "
-        "the cluster",
-    )

@@ -73,8 +73,8 @@ class Target:
         empty=True,
     )
     token: str | None = option(
-        "The client token for --address. $DYNAMO_RAY_TOKEN is safer, because other users of this "
-        "machine can read your command line.",
+        "The client token or the read-only one. $DYNAMO_RAY_TOKEN is safer, because other users of "
+        "this machine can read your command line.",
         metavar="TOKEN",
         empty=True,
     )

@@ -8,13 +8,16 @@ import re
 from collections.abc import Callable, Coroutine
 from dataclasses import fields, is_dataclass, replace
 from functools import cache, wraps
+from pathlib import Path
 from typing import Any, get_type_hints
 
 import typer
 
 import dynamo_ray
+from dynamo_ray.profiles.files import user_path
 
 from .completion import completer_for
+from .exits import UsageError
 from .help import Command, Group
 from .interrupts import silent_interrupt
 from .options import Target, flag, known_names
@@ -23,6 +26,11 @@ from .render import masked_error
 NEGATIVE = re.compile(r"^-\d*\.?\d+$")
 # Lets negative numbers through as arguments. _StrictArguments still rejects unknown options.
 SETTINGS = {"ignore_unknown_options": True}
+# The commands for which an empty --token counts as omitted, because it gains them no rights.
+ONLY_READ = {
+    *("get", "keys", "wait", "dump", "where", "verify", "status", "logs", "top", "ui", "metrics"),
+    *("staleness", "ring", "ring plan", "ring transfers", "repair status"),
+}
 _KEYWORD = inspect.Parameter.KEYWORD_ONLY
 
 
@@ -121,8 +129,14 @@ def _expand_groups(function: Callable[..., Any]) -> Callable[..., Any]:
 
     @wraps(function)
     def call(ctx: typer.Context, **kwargs: Any) -> Any:
+        kwargs = {name: _expanded(value) for name, value in kwargs.items()}
         for name, group in groups.items():
             kwargs[name] = _build_group(group, kwargs, ctx.obj)
+        if "target" not in groups and "ctx" not in hints:
+            _refuse_target(ctx)
+        elif ctx.invoked_subcommand is None and _typed_name(ctx) not in ONLY_READ:
+            if kwargs.get("target", ctx.obj).token == "":  # the profile's has full access
+                raise UsageError("--token must not be empty here; is a shell variable unset?")
         result = function(ctx=ctx, **kwargs) if "ctx" in hints else function(**kwargs)
         return _run_coroutine(result) if inspect.iscoroutine(result) else result
 
@@ -132,6 +146,22 @@ def _expand_groups(function: Callable[..., Any]) -> Callable[..., Any]:
     vars(call)["__signature__"] = inspect.Signature(parameters)
     call.__annotations__ = {one.name: one.annotation for one in parameters}
     return call
+
+
+def _expanded(value: Any) -> Any:
+    # A shell leaves the `~` in `--data-dir=~/shop`.
+    return user_path(value) if isinstance(value, Path) else value
+
+
+def _typed_name(ctx: typer.Context) -> str:
+    return ctx.command_path.partition(" ")[2]
+
+
+def _refuse_target(ctx: typer.Context) -> None:
+    """Raise UsageError if a cluster was selected ahead of a command that uses none."""
+    for one in fields(Target):
+        if getattr(ctx.obj, one.name, None):
+            raise UsageError(f"--{one.name} has no effect on `{_typed_name(ctx)}`; omit it")
 
 
 def _run_coroutine(work: Coroutine[Any, Any, Any]) -> Any:

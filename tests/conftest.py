@@ -140,6 +140,7 @@ def ray_here(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
     before = dict(os.environ)
     os.environ.pop("RAY_ADDRESS", None)
+    os.environ.pop("DYNAMO_RAY_TOKEN", None)
     os.environ["DYNAMO_RAY_HOME"] = str(tmp_path_factory.mktemp("home"))
     local_ray.start_here()
     import ray

@@ -54,8 +54,6 @@ def redis(
             return render.show(status.url_with(token))
     else:
         wanted = port_from(port)
-        if target.address:
-            raise UsageError("--port needs access to Ray, so give --cluster instead of --address")
         cluster = attached(target)
         if (changed := set_port(cluster, wanted, change)) is None:
             return None

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import typer
+
 from .. import render
 from ..confirm import confirmed
+from ..connect import chosen_by_name
 from ..options import JSON, Change, known_names, option, required
 from .list_clusters import size_of
 
 
 def delete_cluster(
+    ctx: typer.Context,
     change: Change,
     name: str = required("NAME", "The cluster's name.", autocompletion=known_names),
     data_dir: Path | None = option(
@@ -24,13 +28,18 @@ def delete_cluster(
 ) -> None:
     """Permanently delete a stopped cluster and all its data. Backups are kept."""
     from dynamo_ray.cluster import deleting
+    from dynamo_ray.cluster.choice import token_variable
 
-    stopped = deleting.find_stopped(name, data_dir, ray_address)
+    choice = chosen_by_name(ctx.obj, name)
+    with token_variable(None):
+        stopped = deleting.find_stopped(name, data_dir, ray_address)
+    choice.check_full_access(stopped.secrets)
     where = f" on {', '.join(stopped.machines)} and any added machines" if stopped.machines else ""
     size = render.size(size_of(stopped.folder))
     if not confirmed(change, f"delete cluster {name} for good: {size} in {stopped.folder}{where}"):
         return
-    deleting.delete_cluster(name, data_dir=data_dir, ray_address=ray_address)
+    with token_variable(None):
+        deleting.delete_cluster(name, data_dir=stopped.folder, ray_address=ray_address)
     if as_json:
         render.show_result("delete_cluster/1", name=name, data_dir=str(stopped.folder))
     else:

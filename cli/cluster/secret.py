@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from .. import render
 from ..attach import attached
 from ..confirm import confirmed
@@ -23,7 +25,11 @@ async def token(
     """
     from dynamo_ray.cluster.by_address import tokens
 
-    full, reading = await tokens(connect_args(target))
+    arguments = connect_args(target)
+    full, reading = await tokens(arguments)
+    if arguments.name and arguments.given_token and full != reading:
+        # The given token is valid, but after `secret rotate` it is the old one.
+        full, reading = await tokens(replace(arguments, address=None, token=None))
     if full == reading and not read_only:
         raise UsageError("a read-only token cannot give the client token; add --read-only")
     chosen = reading if read_only else full

@@ -37,7 +37,7 @@ def settings(
     from dynamo_ray.cluster import reconfiguring
 
     given = parse_settings(values or ())
-    name = attached(target).name
+    name = attached(target, changes=bool(given)).name
     if given:
         confirm_and_restart(
             name, partial(reconfiguring.change, name, given, force, wait_s=wait), change, as_json

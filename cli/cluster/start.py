@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-import os
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import asdict, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
+
+import typer
 
 import dynamo_ray
 from dynamo_ray.profiles.files import (
@@ -17,6 +19,7 @@ from dynamo_ray.profiles.files import (
     cluster_in,
     existing_ray,
     home,
+    keeping_data_dir,
     load_profile,
     load_stopped,
     note_start,
@@ -24,24 +27,28 @@ from dynamo_ray.profiles.files import (
     save_profile,
 )
 from dynamo_ray.profiles.locks import starting
-from dynamo_ray.profiles.lookup import check_mounted, data_dir_to_start, known_clusters
+from dynamo_ray.profiles.lookup import check_mounted, known_clusters
+from dynamo_ray.profiles.ray_addresses import is_same_ray
 
 from .. import render
 from ..add_ons import redis_port
-from ..attach import attached_to
+from ..attach import attached_to, check_ray, managed
+from ..connect import chosen_by_name
 from ..exits import CommandError, Exit
 from ..interrupts import signals_ignored, signals_interrupt
-from ..options import JSON, Change, argument, flag, known_names
+from ..options import JSON, Change, Target, argument, flag, known_names
 from .start_options import SiteOptions, StartOptions
 from .stop import release_ray
 
 if TYPE_CHECKING:
+    from dynamo_ray.cluster.choice import Choice
     from dynamo_ray.cluster.start_arguments import StartArguments
 
 DEFAULT_NAME = "default"
 
 
 def start(
+    ctx: typer.Context,
     flags: StartOptions,
     site: SiteOptions,
     change: Change,
@@ -55,16 +62,15 @@ def start(
 
     If the data directory already exists, the cluster restarts with the same nodes and data.
     """
-    name = name or _name_to_start(site.data_dir)
-    with nullcontext() if change.dry_run else starting(name, name, wait=exist_ok):
-        _start(name, flags, site, exist_ok, as_json, change)
+    default_name = partial(_name_to_start, site.data_dir)
+    choice = chosen_by_name(ctx.obj, name, data_dir=site.data_dir, default_name=default_name)
+    with nullcontext() if change.dry_run else starting(choice.name, choice.name, wait=exist_ok):
+        _start(choice, flags, site, exist_ok, as_json, change)
 
 
 def _name_to_start(folder: Path | None) -> str:
     from dynamo_ray.cluster.running import profile_of_running
 
-    if name_from_env := os.environ.get("DYNAMO_RAY_CLUSTER"):
-        return name_from_env
     if folder is not None:
         return cluster_in(folder) or DEFAULT_NAME
     known = known_clusters()
@@ -83,23 +89,33 @@ def _name_to_start(folder: Path | None) -> str:
 
 
 def _start(
-    name: str, flags: StartOptions, site: SiteOptions, exist_ok: bool, as_json: bool, change: Change
+    choice: Choice,
+    flags: StartOptions,
+    site: SiteOptions,
+    exist_ok: bool,
+    as_json: bool,
+    change: Change,
 ) -> None:
     from dynamo_ray.cluster import preparing
     from dynamo_ray.cluster.add_ons import PORTS
+    from dynamo_ray.cluster.choice import token_variable
     from dynamo_ray.cluster.finding import originals
 
+    name = choice.name
     old, arguments = load_profile(name), flags.arguments()
     running, site = _find_running(old, site) if old else (None, site)
     if running:
+        managed(Target(name, None, choice.token))
         if site.data_dir and running.data_dir:
             used = [Path(running.data_dir)]
             originals.check_is_running_one(site.data_dir, running.cluster_id, used)
+            preparing.check_same_dir(name, site.data_dir, used)
         if _adjust_running(name, running, arguments, site, exist_ok, change):
             _report_started(name, as_json)
         return None
-    folder = site.data_dir or data_dir_to_start(name)
+    folder = choice.data_dir()
     check_mounted(name, folder)
+    preparing.check_token(choice, folder)
     ray_address = existing_ray(site.ray_address)
     if ray_address:
         from dynamo_ray.cluster import launch
@@ -118,6 +134,8 @@ def _start(
             add_on.check_free(arguments, site.host or "127.0.0.1")
         with render.print_logs("dynamo_ray.start"):  # now, while the profile is still the old one
             originals.keep_apart(folder.absolute(), dry_run=change.dry_run)
+    for notice in preparing.notices(choice, folder):
+        render.log(notice, "yellow")
     render.log(f"Ray: {f'the one at {ray_address}' if ray_address else 'a new one, here'}")
     if change.dry_run:
         if as_json:
@@ -149,13 +167,15 @@ def _start(
             )
 
     if ray_address:
-        begin(ray_address)
+        with token_variable(choice.token):  # only Ray may know the cluster
+            begin(ray_address)
         if exist_ok and load_profile(name) in (None, old):  # it ran already, unknown to this disk
             from dynamo_ray.cluster import launch
 
             launch.save_profile(name)
     else:
-        with signals_interrupt():
+        # Ray's tasks would inherit the token, and keep it after a change of the secret.
+        with signals_interrupt(), keeping_data_dir(name), token_variable(None):
             _start_with_ray(name, folder, begin, old or load_stopped(name))
     return _report_started(name, as_json)
 
@@ -233,25 +253,17 @@ def _find_running(old: Profile, site: SiteOptions) -> tuple[Profile | None, Site
 
 
 def _check_same_place(old: Profile, site: SiteOptions) -> None:
-    """Raise CommandError if --data-dir or --ray-address does not match the running cluster."""
-    ray_address = site.ray_address
-    if old.ray.get("started_here") and _normalised(ray_address or "") == LOCAL_ADDRESS:
-        ray_address = None
-    for option, wanted, actual in (
-        ("--data-dir", site.data_dir and str(site.data_dir.absolute()), old.data_dir),
-        ("--ray-address", ray_address, old.ray.get("address") or old.ray_address),
-    ):
-        if wanted and actual and _normalised(wanted) != _normalised(actual):
-            raise CommandError(
-                Exit.REFUSED,
-                f"cluster {old.name!r} is already running with {option} {actual}, not {wanted}; "
-                f"omit {option}, or choose another cluster name",
-            )
+    """Refuse a --host, --ray-address or RAY_ADDRESS that does not match the running cluster."""
+    from dynamo_ray.cluster import preparing
 
-
-def _normalised(address: str) -> str:
-    # Our own Ray instances report IPv4-mapped IPv6 addresses, such as [::ffff:1.2.3.4]:80.
-    return address.strip().replace("[::ffff:", "").replace("]:", ":")
+    preparing.check_same_host(old.name, site.host, old.addresses)
+    wanted, actual = (site.ray_address or "").strip(), old.ray.get("address") or old.ray_address
+    if not wanted:
+        check_ray(old)
+    elif wanted == LOCAL_ADDRESS and old.ray.get("started_here"):
+        return
+    elif actual and not is_same_ray(wanted, actual):
+        raise preparing.runs_otherwise(old.name, "--ray-address", actual, wanted)
 
 
 def _plan(name: str, arguments: StartArguments, folder: Path) -> str:

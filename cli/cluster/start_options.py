@@ -151,7 +151,9 @@ class SiteOptions:
     PANEL = "Ray"
 
     data_dir: Path | None = option(  # noqa: RUF009 (frozen)
-        "The data directory; by default ~/.dynamo_ray/data/NAME.", metavar="DIR", empty=True
+        "The data directory; by default the last one, or ~/.dynamo_ray/data/NAME.",
+        metavar="DIR",
+        empty=True,
     )
     host: str | None = option(
         "The address that members listen on and clients connect to.",

@@ -8,17 +8,15 @@ from dynamo_ray.errors import ClusterNotFoundError, DynamoError
 from dynamo_ray.profiles.files import (
     Profile,
     existing_ray,
-    load_profile,
-    load_stopped,
+    last_record,
     remove_profile,
 )
 from dynamo_ray.profiles.locks import is_held, stopping, under_way
 from dynamo_ray.profiles.lookup import data_dir_of, is_kept, known_clusters, nothing_runs
 
 from .. import render
-from ..attach import attached_to, check_known
+from ..attach import announce_managed, attached_to, check_known, managed
 from ..confirm import confirmed
-from ..connect import name_of
 from ..exits import CommandError, Exit
 from ..options import JSON, NAME, Change, Target
 
@@ -27,8 +25,9 @@ def stop(target: Target, change: Change, name: str | None = NAME, as_json: bool 
     """Stop a cluster, and its Ray instance if `start` launched one. The data is kept."""
     from dynamo_ray.cluster.running import clear_abandoned, clusters_sharing, profile_of_running
 
-    name = name or _name_to_stop(target)
-    if name is None:
+    try:
+        name = managed(target, name, default_name=_name_to_stop).name
+    except _NothingToStopError:
         return _report_stopped("", nothing_runs(), as_json)
     profile = profile_of_running(name)
     if profile is None and _is_stopped(name):
@@ -38,6 +37,9 @@ def stop(target: Target, change: Change, name: str | None = NAME, as_json: bool 
     instance = profile.ray if profile and profile.ray.get("started_here") else {}
     others = [one.name for one in clusters_sharing(name, instance)] if instance else []
     check_known(name, profile)  # before the user is asked
+    if profile is None:
+        attached_to(name, None)
+    announce_managed(name, profile)
     plan = f"stop cluster {name}"
     if others:
         plan += f"; its Ray goes on for {', '.join(others)}"
@@ -53,16 +55,22 @@ def stop(target: Target, change: Change, name: str | None = NAME, as_json: bool 
     )
 
 
-def _name_to_stop(target: Target) -> str | None:
-    from dynamo_ray.cluster.running import unfinished_clusters
+class _NothingToStopError(Exception):
+    """No cluster was named or runs, and several are stopped."""
+
+
+def _name_to_stop() -> str:
+    from dynamo_ray.cluster.running import only_cluster, unfinished_clusters
 
     try:
-        return name_of(target)
+        return only_cluster()
     except ClusterNotFoundError:
         if not (known := known_clusters()):
             raise
     left = unfinished_clusters() or known
-    return left[0] if len(left) == 1 else None
+    if len(left) > 1:
+        raise _NothingToStopError
+    return left[0]
 
 
 def _is_stopped(name: str) -> bool:
@@ -73,7 +81,7 @@ def _is_stopped(name: str) -> bool:
 def _remove_leftovers(name: str) -> None:
     from dynamo_ray.cluster import running
 
-    left = load_profile(name) or load_stopped(name)
+    left = last_record(name)
     if left and left.ray.get("started_here"):
         running.end(left.ray)
     running.clear_abandoned()

@@ -31,7 +31,14 @@ NODES, N, R, W = 5, 3, 2, 2
 SHAPE = (f"--nodes={NODES}", f"--n={N}", f"--r={R}", f"--w={W}")
 START_S = 150.0
 HOME_VARIABLE = "DYNAMO_RAY_HOME"
-RAY_VARIABLES = ("RAY_ADDRESS", "RAY_AUTH_MODE", "RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH")
+# These belong to the user's own clusters.
+OTHER_VARIABLES = (
+    "DYNAMO_RAY_TOKEN",
+    "RAY_ADDRESS",
+    "RAY_AUTH_MODE",
+    "RAY_AUTH_TOKEN",
+    "RAY_AUTH_TOKEN_PATH",
+)
 
 
 def demo(
@@ -107,7 +114,7 @@ def _summary(measures: Measurements) -> str:
 def _environment(keep: bool, narrator: Narrator) -> Iterator[Path]:
     folder = Path(tempfile.mkdtemp(prefix="dynamo-ray-demo-"))
     before = dict(os.environ)
-    for name in RAY_VARIABLES:
+    for name in OTHER_VARIABLES:
         os.environ.pop(name, None)
     os.environ[HOME_VARIABLE] = str(folder / "home")
     try:

@@ -12,7 +12,7 @@ from dynamo_ray.errors import BatchError, DynamoError
 from .. import render
 from ..add_ons import shared
 from ..confirm import confirmed
-from ..connect import connected
+from ..connect import check_not_empty, connected
 from ..exits import CommandError, Exit, UsageError
 from ..options import (
     EXACT,
@@ -113,7 +113,9 @@ async def _delete_prefix(
 
     `options` are passed to the client's `delete_many`. Raises CommandError if some deletes fail.
     """
+    check_not_empty(target)
     async with connected(target) as connection:
+        connection.announce()
         space, found = key_space(connection.client, exact), []
         with render.Progress("looking", 0) as progress:
             async for key in space.keys(key_bytes(prefix), timeout_s=options["timeout_s"]):

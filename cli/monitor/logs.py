@@ -8,9 +8,8 @@ from typing import TYPE_CHECKING
 from dynamo_ray.profiles.files import load_profile
 
 from .. import render
-from ..attach import check_known, connect_ray
-from ..connect import name_of
-from ..exits import CommandError, Exit, UsageError
+from ..attach import check_known, check_ray, connect_ray, managed
+from ..exits import CommandError, Exit
 from ..options import JSON, Target, required
 
 if TYPE_CHECKING:
@@ -26,9 +25,7 @@ def logs(
 
     The member may be dead, or on another machine. Members log only warnings and errors.
     """
-    if target.address:
-        raise UsageError("logs are read through Ray; select the cluster with -c, not --address")
-    name = name_of(target)
+    name = managed(target, changes=False).name
     found = _collect(name, member)
     if found.processes and as_json:
         processes = [one._asdict() for one in found.processes]
@@ -56,6 +53,7 @@ def _collect(name: str, member: str) -> Logs:
 
     profile = load_profile(name)
     if profile and profile.ray.get("started_here"):
+        check_ray(profile)
         return local_logs(name, member, profile.ray["temp_dir"])
     check_known(name, profile)
     return logs_through_ray(name, member, connect_ray(profile) or "")

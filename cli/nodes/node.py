@@ -9,7 +9,7 @@ import signal
 from .. import render
 from ..attach import attached
 from ..confirm import confirmed
-from ..connect import connected
+from ..connect import check_not_empty, chosen, connected
 from ..exits import CommandError, Exit, UsageError
 from ..options import JSON, Change, Target, argument, option, required
 from .changes import FORCE, WAIT, WAIT_ADVICE, preview_plan, progress_bar, report
@@ -131,7 +131,10 @@ async def kill(target: Target, change: Change, node: str = NODE, as_json: bool =
     """Send SIGKILL to a storage node on this machine, to test recovery. Ray restarts the node."""
     from dynamo_ray.cluster import running
 
+    check_not_empty(target)
+    chosen(target).check_may_change()  # a signal needs no token
     async with connected(target, members_only=True) as connection:
+        connection.announce()
         status = await connection.status()
     found = next((one for one in status.nodes if one.name == node), None)
     if found is None:

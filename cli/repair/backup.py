@@ -11,9 +11,9 @@ from dynamo_ray import __version__
 from dynamo_ray.uris import without_secrets
 
 from .. import render
-from ..attach import internals_of
+from ..attach import internals_of, managed
 from ..confirm import UNCHANGED, confirmed
-from ..connect import connected, name_of
+from ..connect import connected
 from ..exits import CommandError, Exit
 from ..options import JSON, NAME, Change, Target, flag, key_bytes, option, required
 
@@ -154,7 +154,8 @@ async def restore(
 
     with accessing():
         folder, found = await asyncio.to_thread(opened, backup)
-    name = name or name_of(target)
+    name = managed(target, name).name
+    internals = await asyncio.to_thread(internals_of, name)
     keys = f"the keys that begin with {prefix!r} from " if prefix else ""
     how = OVERWRITING if overwrite else "by merging"
     plan = f"restore {keys}{found.name} ({_sizes(found)}) into cluster {name}, {how}"
@@ -171,7 +172,6 @@ async def restore(
         render.log(f"{plan}; comparing")
     elif not confirmed(change, plan):
         return
-    internals = await asyncio.to_thread(internals_of, name)
     with _Bar("comparing" if change.dry_run else "restoring", 1) as bar:
         done = await run_restore(
             internals, folder, found, bar.draw, change.dry_run, overwrite=overwrite, prefix=start

@@ -6,9 +6,9 @@ import asyncio
 from typing import TYPE_CHECKING
 
 from .. import render
-from ..attach import internals_of
+from ..attach import internals_of, managed
 from ..confirm import confirmed
-from ..connect import ClusterAccess, connected, name_of
+from ..connect import ClusterAccess, connected
 from ..exits import CommandError, Exit, UsageError
 from ..options import JSON, NAME, Change, Target, option
 
@@ -76,7 +76,7 @@ async def accept_loss(
     """
     from dynamo_ray.admin.votes import accept_losses, losses
 
-    name = name or name_of(target)
+    name = managed(target, name).name
     inside = await asyncio.to_thread(internals_of, name)
     found = await losses(inside)
     if found.away:

@@ -15,7 +15,6 @@ from collections.abc import (
     AsyncIterator,
     Coroutine,
     Hashable,
-    Iterable,
     Iterator,
     Sequence,
 )
@@ -35,12 +34,12 @@ from dynamo_ray.client.arguments import bool_of, quorum_of, timeout_of
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.blocking.client import Client
 from dynamo_ray.client.blocking.kept_sessions import kept_sessions
-from dynamo_ray.client.bounds import KEY_BYTES, read_into
 from dynamo_ray.client.options import ConnectOptions, TypedCodec
 from dynamo_ray.client.transport.channels import Channel, OpenChannel
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.client.transport.shared_sessions import SharedSession, share_session
-from dynamo_ray.cluster.running import only_cluster
+from dynamo_ray.cluster.choice import Choice, choose, parse_address, wrong_token
+from dynamo_ray.cluster.choice import credentials_of as credentials_of
 from dynamo_ray.codecs import CodecName
 from dynamo_ray.core.membership.cluster_config import config_from
 from dynamo_ray.core.membership.membership import view_from
@@ -60,13 +59,16 @@ from dynamo_ray.profiles.files import (
     check_name,
     existing_ray,
     found_before,
+    load_all,
     load_profile,
     remember_found,
+    update_profile,
 )
 from dynamo_ray.profiles.lookup import is_kept, missing
+from dynamo_ray.profiles.ray_addresses import other_ray
 from dynamo_ray.resolvers import Resolver, resolver_of
-from dynamo_ray.wire.errors import RefusalCode, RefusedError, TokenError
-from dynamo_ray.wire.keys import Credentials, client_credentials, is_read_only, token_id
+from dynamo_ray.wire.errors import RefusalCode, RefusedError
+from dynamo_ray.wire.keys import Credentials, is_read_only, token_id
 from dynamo_ray.wire.options import Options
 
 if TYPE_CHECKING:
@@ -93,6 +95,13 @@ class ConnectArguments:
     defaults: tuple[tuple[str, Any], ...] = ()
     origin: tuple[str, str] | None = None
     """The cluster's name and id, if `token` was looked up, and may be looked up again."""
+    expected_name: str = ""
+    """The name that the cluster at `address` must have, if a command was given both."""
+
+    @property
+    def given_token(self) -> str | None:
+        """The token if the user gave it. No lookup may replace such a token."""
+        return None if self.origin else self.token
 
     @property
     def way(self) -> Hashable:
@@ -102,6 +111,8 @@ class ConnectArguments:
 
 # The pickles of earlier releases lack the last fields, which then get their defaults.
 ConnectArguments.__setstate__ = lambda self, state: self.__init__(*state)  # type: ignore[attr-defined]
+# Those releases fail on further fields, and no client that is pickled has one.
+ConnectArguments.__getstate__ = lambda self: [getattr(self, one) for one in self.__slots__[:-1]]  # type: ignore[method-assign, attr-defined]
 Way = ConnectArguments  # its name in the clients that earlier releases have pickled
 
 
@@ -131,8 +142,9 @@ def connect(
     """Connect to the cluster `name`, or to the one at `address` ("host:port", or a list of them).
 
     If neither is given, connects to the cluster named in DYNAMO_RAY_CLUSTER, or else to the only
-    running cluster. `address` also needs `token`, the cluster's client token. With
-    `Cluster.read_only_token` as `token`, every write raises ReadOnlyTokenError.
+    running cluster. The token is `token`, or else DYNAMO_RAY_TOKEN, or else it is looked up in the
+    cluster's profile or in Ray. With `Cluster.read_only_token`, every write raises
+    ReadOnlyTokenError.
 
     Values are bytes, unless `codec` converts them: a name such as "objects", a type such as a
     dataclass, or an object with `encode` and `decode`.
@@ -259,41 +271,6 @@ def _client(arguments: ConnectArguments, session: Session | SharedSession) -> As
     return client.with_options(**dict(arguments.defaults)) if arguments.defaults else client
 
 
-def credentials_of(token: str) -> Credentials:
-    """Derive credentials from a client token. Raises AuthenticationError if it is malformed."""
-    if not isinstance(token, str):
-        raise WrongTypeError(f"token must be a string (Cluster.token), not {type(token).__name__}")
-    try:
-        return client_credentials(token.strip())  # a token read from a file ends in a newline
-    except TokenError as error:
-        raise AuthenticationError(
-            f"cannot authenticate: {error}; the correct token is in `Cluster.token`"
-        ) from error
-
-
-def parse_address(text: str) -> tuple[str, int]:
-    """Split "host:port" into (host, port). Raises BadRequestError if it is malformed."""
-    host, _, port = text.strip().rpartition(":")
-    is_port = port.isascii() and port.isdigit() and len(port) < 20 and 0 < int(port) < 65_536
-    if not host or not is_port or any(map(str.isspace, host)) or "://" in host:
-        raise BadRequestError(f"{shown(text)} is not an address; write it as host:port")
-    return host.strip("[]"), int(port)
-
-
-def parse_addresses(given: str | Sequence[str]) -> list[str]:
-    several: list[Any] = []
-    is_one = isinstance(given, str) or not isinstance(given, Iterable)
-    read_into(several, [given] if is_one else given, KEY_BYTES, several.extend)
-    if not all(isinstance(one, str) for one in several):
-        raise WrongTypeError(f"{shown(given)} is not an address; write it as 'host:port'")
-    addresses = [one.strip() for one in ",".join(several).split(",") if one.strip()]
-    if not addresses:
-        raise BadRequestError(f"the cluster address {given!r} is empty; write it as host:port")
-    for one in addresses:
-        parse_address(one)
-    return addresses
-
-
 def connect_args(
     name: str | None,
     address: str | Sequence[str] | None,
@@ -307,13 +284,8 @@ def connect_args(
         raise BadRequestError(
             "connect takes a cluster's name or address=..., not both; omit one of them"
         )
-    if address is None:
-        name = only_cluster() if name is None else name
-        check_name(name)
-    if address is not None and token is None:
-        raise AuthenticationError(
-            "connect(address=...) needs token=... too; pass the cluster's token (Cluster.token)"
-        )
+    choice = choose(name, address, token)
+    token = choice.token_for_addresses() if choice.addresses else choice.token
     are_texts = isinstance(coordination, str) and isinstance(transport, str)
     if not are_texts or coordination not in ("server", "client") or transport not in TRANSPORTS:
         raise BadRequestError(
@@ -344,10 +316,10 @@ def connect_args(
             timeout_of(value)
         else:
             bool_of(option, value)
-    joined = None if address is None else ",".join(parse_addresses(address))
+    joined = ",".join(choice.addresses) or None
     options = tuple(sorted(defaults.items()))
     return ConnectArguments(
-        name, joined, token, resolver_of(resolver), coordination, transport, options
+        choice.name or None, joined, token, resolver_of(resolver), coordination, transport, options
     )
 
 
@@ -370,8 +342,8 @@ async def _connect_first(
         addresses = [*filter(None, arguments.address.split(","))]
         locations = iter([Location(addresses, arguments.token or "")])
         locations = chain(locations, _moved(arguments))
-    if is_read_only(arguments.token):  # a lookup by name finds the full token
-        locations = (replace(one, token=arguments.token or "") for one in locations)
+    if (given := arguments.given_token) is not None:
+        locations = (replace(one, token=given) for one in locations)
     if known is not None:
         locations = chain([known], locations)
     problem: DynamoError = ClusterNotFoundError(NO_ADDRESS.format(arguments.name))
@@ -385,7 +357,10 @@ async def _connect_first(
             problem = error
     refusal = problem.__cause__
     is_tls_error = isinstance(refusal, RefusedError) and refusal.code is RefusalCode.CERTIFICATE
-    if arguments.name and is_kept(arguments.name) and not is_tls_error:
+    if arguments.name and given and getattr(refusal, "code", None) is RefusalCode.WRONG_TOKEN:
+        raise wrong_token(arguments.name, given) from problem
+    is_refused = given and isinstance(problem, AuthenticationError)
+    if arguments.name and not is_refused and is_kept(arguments.name) and not is_tls_error:
         what, _, _ = str(problem).partition(" (")
         raise type(problem)(
             f"{what}; if cluster {arguments.name!r} is stopped, `dynamo-ray start {arguments.name}`"
@@ -425,6 +400,8 @@ async def _session(arguments: ConnectArguments, location: Location, members_only
     finder = _Finder(arguments, location.token)
     channels: dict[str, Channel] | None = None  # None means TCP
     opens: OpenChannel | None = None
+    if (arguments.coordination, arguments.transport) != ("server", "wire"):
+        Choice(name, token=arguments.given_token).check_full_access(location.details["secrets"])
     if arguments.transport == "ray":
         from dynamo_ray.actors.ray_channels import ray_channel, ray_channels
 
@@ -443,9 +420,20 @@ async def _session(arguments: ConnectArguments, location: Location, members_only
     timeout_s = dict(arguments.defaults).get("timeout_s") or CONNECT_S
     await session.open(min(CONNECT_S, timeout_s, location.patience_s), members_only)
     finder.cluster_id = session.cluster_id
-    if (name or arguments.origin) and not is_read_only(location.token):
+    if arguments.expected_name and not _has_name(session, arguments.expected_name):
+        session.close()
+        raise BadRequestError(
+            f"the cluster at {arguments.address} is {session.config.name!r}, not"
+            f" {arguments.expected_name!r}; give either its name or its address"
+        )
+    if arguments.given_token is None:
         session.renew = finder.renew
     return session
+
+
+def _has_name(session: Session, name: str) -> bool:
+    is_profile = any(one.cluster_id == session.cluster_id for one in load_all(name))
+    return is_profile or session.config.name == name
 
 
 async def _embedded(location: Location) -> EmbeddedChannel:
@@ -496,12 +484,13 @@ def locations_of(
             cluster_id = details["charter"]["cluster_id"]
             yield Location(details["addresses"], details["token"], CONNECT_S, details, cluster_id)
     # If RAY_ADDRESS is set, ignore a local cluster of the same name in another Ray cluster.
-    if profile is not None and (
-        not ray_address or not ray_is_from_env or _is_in(profile, ray_address)
-    ):
+    elsewhere = other_ray(profile) if profile and ray_is_from_env else ""
+    if profile is not None and not elsewhere:
         yield Location(profile.addresses, profile.token, cluster_id=profile.cluster_id)
         if by_ray and not ray_address and not is_connected():
             yield from _moved(ConnectArguments(name))
+    elif problem is not None and elsewhere:
+        raise type(problem)(f"{problem}; for your own cluster {name!r}, unset RAY_ADDRESS")
     elif problem is not None and (local_profile or isinstance(problem, AuthenticationError)):
         raise problem
     elif not is_found:
@@ -512,8 +501,8 @@ def _moved(arguments: ConnectArguments) -> Iterator[Location]:
     """Ask Ray where the cluster of a profile is now, after its saved addresses have failed."""
     saved = load_profile(arguments.name) if arguments.name else None
     if saved and (found := address_lookup.search(saved).profile):
-        given = None if arguments.token == saved.token else arguments.token
-        yield Location(found.addresses, given or found.token, cluster_id=found.cluster_id)
+        if arguments.origin in (None, (found.name, found.cluster_id)):
+            yield Location(found.addresses, found.token, cluster_id=found.cluster_id)
 
 
 def _is_in(known: Profile, ray_address: str) -> bool:
@@ -527,7 +516,9 @@ def _query_ray(name: str, ray_address: str) -> dict[str, Any]:
     if ":" in ray_address:  # do not cache "auto", which may mean another Ray cluster next time
         cluster_id, addresses = details["charter"]["cluster_id"], details["addresses"]
         token = details["token"]
-        remember_found(Profile(name, cluster_id, addresses, token, ray_address=ray_address))
+        found = Profile(name, cluster_id, addresses, token, ray_address=ray_address)
+        remember_found(found)
+        update_profile(replace(found, ray_address=details.get("ray_address", ray_address)))
     return details
 
 
@@ -535,7 +526,7 @@ def with_address(arguments: ConnectArguments) -> ConnectArguments:
     """Look up the cluster by name, and add its address and token to the `connect` arguments."""
     location = next(locations_of(arguments, remembered=False))
     arguments = replace(arguments, address=",".join(location.addresses))
-    if is_read_only(arguments.token):
+    if arguments.given_token is not None:
         return arguments
     origin = arguments.name or "", location.cluster_id
     return replace(arguments, token=location.token, origin=origin)

@@ -21,7 +21,7 @@ from dynamo_ray import actors
 from dynamo_ray.actors.disk_names import delete_name
 from dynamo_ray.actors.ray_cluster import ray_selection
 from dynamo_ray.cluster import directory
-from dynamo_ray.cluster.arguments import wrong_type_text
+from dynamo_ray.cluster.choice import choose
 from dynamo_ray.cluster.directory import StoredCluster, cluster_of, node_folders, read_stored
 from dynamo_ray.cluster.finding import on_disks
 from dynamo_ray.cluster.running import clear_abandoned, profile_of_running
@@ -33,12 +33,11 @@ from dynamo_ray.errors import (
     ClusterExistsError,
     ClusterNotFoundError,
     DataDirectoryError,
-    WrongTypeError,
 )
 from dynamo_ray.profiles.copies import delete_copy
 from dynamo_ray.profiles.files import check_name, forget
 from dynamo_ray.profiles.locks import is_held, starting
-from dynamo_ray.profiles.lookup import data_dir_to_start, missing
+from dynamo_ray.profiles.lookup import is_kept, missing, mount_missing, unused_default
 from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.errors import DirectoryInUseError, StorageError
@@ -75,7 +74,8 @@ def delete_cluster(
         with suppress(OSError):  # keep the directory if it contains unrelated files
             stopped.folder.rmdir()
     clear_abandoned()
-    forget(name)
+    if not (is_kept(name) or mount_missing(name)):  # otherwise another directory has it too
+        forget(name)
 
 
 def find_stopped(
@@ -85,10 +85,13 @@ def find_stopped(
 
     Raises ClusterExistsError if the cluster is running, and ClusterNotFoundError if there is none.
     """
-    check_name(name)
-    if data_dir is not None and not isinstance(data_dir, str | os.PathLike):
-        raise WrongTypeError(wrong_type_text("data_dir", data_dir, "the path of a folder"))
-    folder = Path(data_dir_to_start(name) if data_dir is None else data_dir).absolute()
+    choice = choose(check_name(name), data_dir=data_dir)
+    folder = choice.data_dir().absolute()
+    if data_dir is None and (unused := unused_default(name)):
+        raise DataDirectoryError(
+            f"cluster {name!r} ran last in {folder}, but {unused} holds one of that name too; give"
+            " the directory to delete with --data-dir (data_dir=...)"
+        )
     if is_held(folder) or profile_of_running(name) is not None:
         raise ClusterExistsError(f"cluster {name!r} is running; stop it: `dynamo-ray stop {name}`")
     stored = read_stored(folder)
@@ -104,6 +107,7 @@ def find_stopped(
             f"{folder} belongs to cluster {config.name!r}, not to {name!r}; check the cluster's"
             " name and its data directory"
         )
+    choice.check_full_access(stored.secrets)
     return stored
 
 

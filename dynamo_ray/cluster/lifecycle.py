@@ -18,9 +18,10 @@ from dynamo_ray.client.arguments import bool_of
 from dynamo_ray.cluster import directory, following, preparing
 from dynamo_ray.cluster.add_ons import PORTS
 from dynamo_ray.cluster.arguments import wrong_type_text
+from dynamo_ray.cluster.choice import Choice, choose
 from dynamo_ray.cluster.finding import on_disks, originals
 from dynamo_ray.cluster.handle import Cluster
-from dynamo_ray.cluster.running import clear_abandoned, only_cluster
+from dynamo_ray.cluster.running import clear_abandoned, data_dirs_in_ray
 from dynamo_ray.cluster.start_arguments import StartArguments, coordinator_pool
 from dynamo_ray.core.settings import Limits, Times, check_names
 from dynamo_ray.errors import ClusterExistsError, ClusterNotFoundError, WrongTypeError
@@ -69,9 +70,9 @@ def start(
     restart can change `r`. It cannot change `nodes`, `n`, `w`, `zones` or `weights`, so omit those
     or pass the original values.
 
-    `data_dir` is the data directory (default ~/.dynamo_ray/data/NAME). The settings `durability`,
-    `partitions`, `limits` and `times` are described in docs/reference/settings.md, which also says
-    which of them a restart can change.
+    `data_dir` is the data directory: by default that of the last start, or else
+    ~/.dynamo_ray/data/NAME. The settings `durability`, `partitions`, `limits` and `times` are
+    described in docs/reference/settings.md, which also says which of them a restart can change.
 
     Members run in the Ray cluster that this process is connected to, or the one at `ray_address` or
     RAY_ADDRESS, or else in a new local one. Further options, such as `namespace` and `runtime_env`,
@@ -113,10 +114,8 @@ def start(
     SettingsError, BadRequestError or DataDirectoryError for unusable arguments or directories.
     """
     ray_selection.check_options(start, ray_options)
-    files.check_name(name)
+    choice = choose(files.check_name(name), data_dir=data_dir)
     exist_ok = bool_of("exist_ok", exist_ok)
-    if data_dir is not None and not isinstance(data_dir, str | os.PathLike):
-        raise WrongTypeError(wrong_type_text("data_dir", data_dir, "the path of a folder"))
     for what, given in (("host", host), ("ray_address", ray_address)):
         if given is not None and not isinstance(given, str):
             raise WrongTypeError(wrong_type_text(what, given, "an address as text"))
@@ -140,15 +139,15 @@ def start(
     ).plain()
     check_names(Limits, "limits", arguments.settings["limits"])
     check_names(Times, "times", arguments.settings["times"])
-    folder = lookup.data_dir_to_start(name) if data_dir is None else Path(data_dir)
-    with locks.starting(str(folder.absolute()), name, wait=exist_ok):
+    folder = choice.data_dir()
+    with locks.starting(str(folder.absolute()), name, wait=exist_ok), files.keeping_data_dir(name):
         return _start(
-            name, arguments, coordinator_names, folder, host, exist_ok, ray_address, ray_options
+            choice, arguments, coordinator_names, folder, host, exist_ok, ray_address, ray_options
         )
 
 
 def _start(
-    name: str,
+    choice: Choice,
     arguments: StartArguments,
     coordinators: Sequence[str],
     folder: Path,
@@ -157,6 +156,7 @@ def _start(
     ray_address: str | None,
     ray_options: StartOptions,
 ) -> Cluster:
+    name = choice.name
     if ray_selection.needs_new_ray(ray_address):  # validate before starting a Ray cluster
         lookup.check_mounted(name, folder)
         preparing.check_start(folder, name, arguments)
@@ -168,7 +168,8 @@ def _start(
             if exist_ok:
                 address_lookup.follow_head(name)
                 ray_selection.attach_to_ray_of(name, None, ray_options)
-            return _running(name, arguments, exist_ok, folder)
+            return _running(choice, arguments, exist_ok, host)
+        preparing.check_token(choice, folder)
         preparing.check_writable(folder)
         for add_on in PORTS:
             add_on.check_free(arguments, host or LOOPBACK)
@@ -178,7 +179,7 @@ def _start(
     from dynamo_ray.cluster import launch  # loads Ray
 
     if actors.fleet.member_names(name, actors.fleet.NODE):
-        return _running(name, arguments, exist_ok, folder)
+        return _running(choice, arguments, exist_ok, host)
     if host in WILDCARD_HOSTS:
         _log.warning(
             "members will advertise the address %s, which other machines cannot connect to; if"
@@ -188,6 +189,9 @@ def _start(
     lookup.check_mounted(name, folder)
     if found := launch.find_on_disks(name, arguments, folder):
         on_disks.restore(on_disks.wait_for_secret(name, found))
+    preparing.check_token(choice, folder)
+    for notice in preparing.notices(choice, folder):
+        _log.warning("%s", notice)
     arguments = launch.with_machines(arguments, folder, host)
     machines = arguments.machines
     if not machines:
@@ -226,7 +230,7 @@ def _start(
     except ClusterExistsError:  # another process started the cluster first
         if not exist_ok:
             raise
-        cluster = _running(name, arguments, exist_ok, folder)
+        cluster = _running(choice, arguments, exist_ok, host)
     except BaseException:
         uninterrupted(launch.undo, stored)
         raise
@@ -235,18 +239,22 @@ def _start(
     return cluster
 
 
-def _running(name: str, arguments: StartArguments, exist_ok: bool, folder: Path) -> Cluster:
+def _running(
+    choice: Choice, arguments: StartArguments, exist_ok: bool, host: str | None
+) -> Cluster:
     """Attach to an already running cluster if `exist_ok`, or else raise ClusterExistsError."""
+    name = choice.name
     if not exist_ok:
         aim = "set its Redis port" if arguments.redis_port else "attach to it"
         raise ClusterExistsError(
             f"cluster {name!r} is running already; pass exist_ok=True to {aim}, or stop it first"
         )
     cluster = attach(name)
-    is_given = folder != lookup.data_dir_of(name)  # the default may hold an outdated copy
-    if is_given and not locks.is_held(folder) and directory.read_stored(folder):
-        used = actors.fleet.data_dirs(actors.fleet.survey(name)[1])
+    if (folder := choice.given_dir) is not None:
+        used = data_dirs_in_ray(name)
         originals.check_is_running_one(folder, cluster.config.cluster_id.hex(), used)
+        preparing.check_same_dir(name, folder, used)
+    preparing.check_same_host(name, host, cluster.addresses)
     check_running(cluster, arguments)
     if arguments.redis_port:
         cluster.set_redis_port(arguments.redis_port)
@@ -270,13 +278,15 @@ def attach(
 
     Looks in the Ray cluster that this process is connected to, or the one at `ray_address` or
     RAY_ADDRESS, or else the one recorded by `start` on this machine. Raises ClusterNotFoundError.
+    The handle has full access, so DYNAMO_RAY_TOKEN must be unset or the cluster's client token.
 
     Connects this process to Ray as `ray.init` does, and takes its options, such as `namespace` and
     `runtime_env`. If the process is connected already, options that would change the connection
     raise BadRequestError, unless `ignore_reinit_error` is set.
     """
     ray_selection.check_options(attach, ray_options)
-    name = files.check_name(only_cluster() if name is None else name)
+    choice = choose(name)
+    name = choice.name
     address_lookup.follow_head(name, ray_address)
     ray_selection.attach_to_ray_of(name, ray_address, ray_options)
     from dynamo_ray.actors.ray_cluster import attaching
@@ -292,5 +302,6 @@ def attach(
             f" this process is connected to the one at {attaching.ray_address()}; to only read and"
             " write, use `connect` instead"
         ) from error
+    choice.check_full_access(place.secrets)
     config = rate_limits.applied_to(place.config)
     return Cluster(config, place.addresses, place.token, "", place.node_memory, place.encrypt)

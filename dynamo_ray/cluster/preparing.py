@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import errno
 import logging
+import os
 import secrets
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryFile
 
 from dynamo_ray.actors.disk_names import RESTORE_SPREAD
 from dynamo_ray.actors.ports import bind_error, port_range
+from dynamo_ray.cluster.choice import Choice, described, parse_address
 from dynamo_ray.cluster.directory import (
     StoredCluster,
     encryption_in,
@@ -31,7 +33,8 @@ from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.setting_changes import differences
 from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.errors import BadRequestError, ClusterExistsError, DataDirectoryError
-from dynamo_ray.profiles.files import CONFIG_FILE, load_profile
+from dynamo_ray.profiles.files import CONFIG_FILE, NO_SPACE, advice_for, last_record, load_profile
+from dynamo_ray.profiles.lookup import unused_default
 from dynamo_ray.storage.errors import StorageError
 from dynamo_ray.storage.ownership import check_ownership
 from dynamo_ray.wire.errors import CertificateError
@@ -76,6 +79,48 @@ def check_start(folder: Path, name: str, arguments: StartArguments) -> ClusterCo
     return config
 
 
+def check_token(choice: Choice, folder: Path) -> None:
+    """Refuse a given token that does not give full access to the cluster in `folder`, if any."""
+    if choice.token and (stored := read_stored(folder, choice.name)):
+        choice.check_full_access(stored.secrets)
+
+
+def notices(choice: Choice, folder: Path) -> Iterator[str]:
+    """Yield a warning for each token or directory that a start in `folder` leaves unused."""
+    name, is_new = choice.name, read_stored(folder) is None
+    if is_new and choice.token:
+        yield f"the new cluster gets its own tokens, and will refuse {described(choice.token)}"
+    if choice.given_dir is not None:
+        return
+    if unused := unused_default(name):
+        yield f"using {folder}, where cluster {name!r} ran last, and not the data in {unused}"
+    elif (last := last_record(name)) and last.data_dir not in ("", str(folder.absolute())):
+        yield (
+            f"cluster {name!r} ran last in {last.data_dir}, which is gone, so {folder} is used; if"
+            " the data has moved elsewhere, stop the cluster and start it with --data-dir"
+        )
+
+
+def check_same_dir(name: str, given: Path, used: Sequence[Path]) -> None:
+    """Raise ClusterExistsError if a running cluster's data is in `used`, and not in `given`."""
+    if used and os.path.realpath(given) not in map(os.path.realpath, used):
+        raise runs_otherwise(name, "--data-dir", used[0], given.absolute())
+
+
+def check_same_host(name: str, given: str | None, addresses: Sequence[str]) -> None:
+    """Raise ClusterExistsError if a running cluster has `addresses`, and none at `given`."""
+    hosts = [parse_address(one)[0] for one in addresses]
+    if given and hosts and given not in hosts:
+        raise runs_otherwise(name, "--host", hosts[0], given)
+
+
+def runs_otherwise(name: str, option: str, actual: object, given: object) -> ClusterExistsError:
+    return ClusterExistsError(
+        f"cluster {name!r} is already running with {option} {actual}, not {given}; omit {option},"
+        " or choose another cluster name"
+    )
+
+
 def check_writable(folder: Path) -> None:
     """Raise DataDirectoryError unless `folder` and the node directories in it are writable."""
     place = folder.absolute()
@@ -87,11 +132,13 @@ def check_writable(folder: Path) -> None:
             with TemporaryFile(dir=one) as file:
                 file.write(b"x")
         except OSError as error:
-            if nodes and error.errno in (errno.ENOSPC, errno.EDQUOT):
+            if nodes and error.errno in NO_SPACE:
                 continue  # existing nodes can still serve reads on a full disk
+            advice = "choose another data directory, or get write permission"
+            if nodes or error.errno in (errno.EMFILE, errno.ENFILE, *NO_SPACE):
+                advice = advice_for(error)
             raise DataDirectoryError(
-                f"nothing can be written in {one} ({error.strerror}); choose another data"
-                " directory, or get write permission"
+                f"nothing can be written in {one} ({error.strerror}); {advice}"
             ) from error
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import socket
 from collections.abc import Iterable
@@ -35,16 +34,13 @@ launch, use, leave, end = local_ray.launch, local_ray.use, local_ray.leave, loca
 
 PROBE_S = 1.0
 RAYLET = "session_latest/sockets/raylet"
-CLUSTER_VARIABLE = "DYNAMO_RAY_CLUSTER"
 
 
 def only_cluster() -> str:
-    """Return the name of the default cluster: DYNAMO_RAY_CLUSTER, or else the only running one.
+    """Return the name of the only running cluster.
 
     Raises ClusterNotFoundError if no cluster is running, and BadRequestError if several are.
     """
-    if name := os.environ.get(CLUSTER_VARIABLE):
-        return name
     known = _clusters_in_ray() or running_clusters()
     if not known:
         raise ClusterNotFoundError(nothing_runs())
@@ -111,6 +107,12 @@ def end_leftover_ray(name: str) -> None:
 
 def neighbours(name: str) -> list[str]:
     return [one for one in _clusters_in_ray() if one != name]
+
+
+def data_dirs_in_ray(name: str) -> list[Path]:
+    """Return the data directories that a cluster's nodes report, or [] if Ray is not joined."""
+    statuses = actors.fleet.survey(name)[1] if is_connected() else {}
+    return sorted({*actors.fleet.data_dirs(statuses)}) if statuses else []
 
 
 def has_exited(profile: Profile) -> bool:

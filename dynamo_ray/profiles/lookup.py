@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import os
 from collections.abc import Iterator
+from contextlib import suppress
 from difflib import get_close_matches
 from pathlib import Path
 
@@ -14,31 +16,73 @@ from dynamo_ray.profiles.files import (
     RUNNING,
     STOPPED,
     Profile,
+    advice_for,
     check_name,
     cluster_in,
     home,
+    last_record,
     load_all,
     names_in,
 )
 from dynamo_ray.profiles.locks import holder_of
 
 
+def default_data_dir(name: str) -> Path:
+    return home() / "data" / check_name(name)
+
+
 def data_dir_of(name: str) -> Path:
-    """Return the data directory that `start` uses for the cluster `name`."""
-    default = home() / "data" / check_name(name)
-    if cluster_in(default) is None:
-        for profile in load_all(name):
-            if profile.data_dir and cluster_in(profile.data_dir) == name:
-                return Path(profile.data_dir)
-    return default
+    """Return the data directory of a cluster's last start, or the default if that one is gone."""
+    for profile in load_all(name):
+        if profile.data_dir and _may_hold(Path(profile.data_dir), name):
+            return Path(profile.data_dir)
+    return default_data_dir(name)
+
+
+def _may_hold(folder: Path, name: str) -> bool:
+    """Return whether `folder` holds the cluster, or data whose CLUSTER.json cannot be read."""
+    if found := cluster_in(folder):
+        return found == name
+    try:
+        return (folder / CONFIG_FILE).exists() or any(folder.glob("*/LOCK"))
+    except OSError:
+        return True
 
 
 def data_dir_to_start(name: str) -> Path:
-    """Return a cluster's data directory. Raises DataDirectoryError if its disk is not mounted."""
-    if not is_kept(name):
-        for profile in _on_missing_disks(name):
-            raise _not_mounted(profile)
-    return data_dir_of(name)
+    """Return the data directory for a start that names none.
+
+    Raises DataDirectoryError if the last one is not mounted, or if only an older copy is left.
+    """
+    last, folder = last_record(name), data_dir_of(name)
+    if last is None or not last.data_dir or Path(last.data_dir) == folder:
+        return folder
+    for profile in _on_missing_disks(name):
+        raise _not_mounted(profile)
+    if _is_older_copy(folder, last):
+        raise DataDirectoryError(
+            f"cluster {name!r} ran last in {last.data_dir}, which is gone, and {folder} holds an"
+            " older copy; give the directory that you mean with --data-dir (data_dir=...)"
+        )
+    return folder
+
+
+def _is_older_copy(folder: Path, last: Profile) -> bool:
+    from dynamo_ray.core.membership.cluster_config import data_id  # slow, and rarely needed
+
+    with suppress(OSError, ValueError, LookupError, TypeError):
+        stored = json.loads((folder / CONFIG_FILE).read_text())
+        has_moved_here = stored.get("started_in") == os.path.realpath(last.data_dir)
+        ids = {data_id(bytes.fromhex(one)) for one in (stored["cluster_id"], last.cluster_id)}
+        return len(ids) == 1 and not has_moved_here
+    return False
+
+
+def unused_default(name: str) -> Path | None:
+    """Return the default data directory if it holds a cluster `name`, but another one ran last."""
+    default = default_data_dir(name)
+    is_used = os.path.realpath(data_dir_of(name)) == os.path.realpath(default)
+    return default if not is_used and cluster_in(default) == name else None
 
 
 def check_mounted(name: str, folder: str | os.PathLike[str]) -> None:
@@ -96,6 +140,11 @@ def missing(name: str, otherwise: str = "") -> str:
 
 
 def nothing_runs() -> str:
+    try:
+        with suppress(FileNotFoundError, NotADirectoryError):
+            os.listdir(home() / RUNNING)
+    except OSError as error:
+        return f"the profiles in {home()} cannot be read ({error.strerror}); {advice_for(error)}"
     stopped = known_clusters()
     if not stopped:
         return (

@@ -27,6 +27,7 @@ def answer(served, at_home, monkeypatch):
     save_profile(Profile("carts", cluster_id, GONE, token, str(at_home / "data/carts"), OLD_HEAD))
     monkeypatch.setattr(address_lookup, "_call", lambda *_: known)
     monkeypatch.setattr(address_lookup, "_is_closed", lambda address: address == OLD_HEAD)
+    monkeypatch.setattr("dynamo_ray.profiles.files._found", {})
     monkeypatch.setattr(connecting, "is_connected", lambda: False)
     monkeypatch.setattr(running, "any_listening", lambda _: True)  # as when connections time out
     connect = connecting._session

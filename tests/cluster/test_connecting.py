@@ -215,7 +215,7 @@ def test_malformed_or_missing_token_is_refused(cluster: Threaded, token: str) ->
     for wrong in ("secret", "", token[:-3], token[:-1] + "é", token.replace("drc1.", "")):
         with pytest.raises(dynamo_ray.AuthenticationError, match="token"):
             connect(address=cluster.address, token=wrong)
-    with pytest.raises(dynamo_ray.AuthenticationError, match="needs token"):
+    with pytest.raises(dynamo_ray.AuthenticationError, match="needs the cluster's token"):
         connect(address=cluster.address)
 
 

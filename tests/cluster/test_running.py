@@ -63,7 +63,7 @@ def test_connect_without_name_lists_several_running_clusters(
     with pytest.raises(dynamo_ray.BadRequestError, match=r"several clusters are running .one, "):
         dynamo_ray.connect()
     monkeypatch.setenv("DYNAMO_RAY_CLUSTER", "two")
-    assert only_cluster() == "two"
+    assert connect_args(None, None, None, None, "server", "wire", {}).name == "two"
 
 
 def test_connect_error_suggests_starting_a_stopped_cluster_if_none_is_running(

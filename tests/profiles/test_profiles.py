@@ -98,7 +98,7 @@ def test_data_directory_falls_back_to_the_last_used_one(tmp_path: Path, at_home:
     save_profile(Profile("carts", "00", [], "", str(tmp_path / "elsewhere")))
     assert data_dir_of("carts") == tmp_path / "elsewhere", "the last used directory applies"
     create_or_read(usual, "carts", SAID)
-    assert data_dir_of("carts") == usual, "a cluster in the default directory takes precedence"
+    assert data_dir_of("carts") == tmp_path / "elsewhere", "also if the default holds a cluster"
 
 
 def test_saved_profile_has_no_field_that_earlier_releases_would_reject(tmp_path: Path) -> None:
@@ -162,7 +162,9 @@ def test_starting_a_cluster_from_python_is_refused_if_the_data_disk_is_not_mount
         ray_selection, "ensure", lambda *_: not is_chosen and pytest.fail("Ray was started")
     )
     monkeypatch.setattr(fleet, "member_names", lambda *_: running)
-    monkeypatch.setattr(launch, "_machines", lambda _: pytest.fail("a new cluster was created"))
+    monkeypatch.setattr(
+        launch, "_machines", lambda *_, **__: pytest.fail("a new cluster was created")
+    )
     monkeypatch.setattr(cluster, "_running", lambda *_: "running")
     if is_chosen:
         assert dynamo_ray.start("carts", data_dir=disk / "carts", exist_ok=True) == "running"

@@ -24,6 +24,7 @@ from dynamo_ray.actors.ray_cluster.log_filter import protect_stdout
 from dynamo_ray.actors.ray_cluster.process_state import check_process, wanted_address
 from dynamo_ray.errors import AuthenticationError, BadRequestError, ClusterNotFoundError
 from dynamo_ray.profiles.files import LOCAL_ADDRESS
+from dynamo_ray.profiles.ray_addresses import is_same_ray
 from dynamo_ray.ray_compat import ray_internals
 from dynamo_ray.ray_compat.ray_options import IMPLICIT, QUIET, with_defaults
 from dynamo_ray.server.ray_settings import DAY_S
@@ -66,6 +67,7 @@ def attach_ray(address: str | None = None, options: Mapping[str, Any] = IMPLICIT
     """
     check_process()
     if ray.is_initialized():
+        _check_is_joined(address or "")
         keep_token_private()
         return False
     if configured := os.environ.get("RAY_ADDRESS"):
@@ -107,6 +109,15 @@ def attach_ray(address: str | None = None, options: Mapping[str, Any] = IMPLICIT
             ) from error
         raise _connect_error(error, wanted) from error
     return True
+
+
+def _check_is_joined(address: str) -> None:
+    """Raise BadRequestError if `address` is a HOST:PORT of another Ray than this process's."""
+    if ":" in address and "://" not in address and not is_same_ray(address.strip(), ray_address()):
+        raise BadRequestError(
+            f"this process is connected to the Ray cluster at {ray_address()}, so it cannot use the"
+            f" one at {address}; omit ray_address, or call ray.shutdown() first"
+        )
 
 
 def _latest_local() -> str:

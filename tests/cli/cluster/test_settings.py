@@ -15,7 +15,9 @@ from tests.system.upgrade.test_reconfiguring import ALL, Configured, interrupt
 def fake(tmp_path, monkeypatch):
     cluster = Configured(tmp_path / "data", monkeypatch)
     for command in ("settings", "restart"):
-        monkeypatch.setattr(f"cli.cluster.{command}.attached", lambda _: cluster.place.config)
+        monkeypatch.setattr(
+            f"cli.cluster.{command}.attached", lambda *_, **__: cluster.place.config
+        )
     return cluster
 
 

@@ -48,7 +48,7 @@ def test_failed_coordinator_scale_exits_with_error_code(
     dr("start", "carts")
     fake.failure = failure
     done = dr("coordinator", "scale", "3", "--yes", "--json")
-    assert done.code == code == done.json["exit_code"] and done.err.startswith("error: ")
+    assert done.code == code == done.json["exit_code"] and "\nerror: " in done.err
 
 
 def test_scaling_coordinators_is_refused_if_the_running_cluster_id_differs_from_the_saved_one(
