@@ -19,6 +19,7 @@ from typing import Any
 
 from dynamo_ray.core.secret_shares import masked, secret_id, share_of
 from dynamo_ray.profiles.files import CONFIG_FILE, sync_folder, write_private
+from dynamo_ray.ray_compat import ray_internals
 
 # With this name, older releases regard a directory that has nothing else as empty.
 COPY_FILE = f".{CONFIG_FILE}.copy"
@@ -68,15 +69,17 @@ class Copy:
 
 
 def _ray_token() -> bytes:
-    if os.environ.get("RAY_AUTH_MODE", "").lower() != "token":
+    """Return the key that encrypts shares, which is empty only if Ray has no token."""
+    mode = os.environ.get("RAY_AUTH_MODE", "").lower()
+    # Without the variable, it depends on Ray's release. If Ray cannot tell, assume a token.
+    if mode == "disabled" or (mode != "token" and ray_internals.uses_token() is False):
         return b""
-    if given := os.environ.get("RAY_AUTH_TOKEN"):
-        return given.strip().encode()
-    path = Path(os.environ.get("RAY_AUTH_TOKEN_PATH") or Path.home() / ".ray" / "auth_token")
-    try:
-        return path.read_bytes().strip()
-    except OSError:  # Ray authenticates in another way; a useless share is safer than a plain one
-        return _NO_TOKEN
+    token = os.environ.get("RAY_AUTH_TOKEN", "").strip().encode()
+    path = os.environ.get("RAY_AUTH_TOKEN_PATH") or os.path.expanduser("~/.ray/auth_token")
+    with suppress(OSError):
+        token = token or Path(path).read_bytes().strip()
+    # Ray may authenticate in another way; a useless share is safer than a plain one.
+    return token or _NO_TOKEN
 
 
 def without_secrets(content: Mapping[str, Any], secrets: Sequence[bytes]) -> Content:

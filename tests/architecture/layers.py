@@ -45,7 +45,7 @@ LAYERS |= {
     "resolvers": BASE,
     "codecs": BASE,
     "codecs.add_ons": {"resolvers"} | BASE,
-    "profiles": BASE,
+    "profiles": {RAY_INTERNALS} | BASE,
     "profiles.restarts": {"profiles"} | BASE,
     "native": BASE,
     "wire": {"native", RUNTIME, GREEN} | BASE,

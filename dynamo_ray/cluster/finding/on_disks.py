@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import reduce
+from itertools import combinations
 from pathlib import Path
 from typing import Any
 
@@ -109,8 +110,13 @@ def wait_for_secret(name: str, found: Rebuilt) -> Rebuilt:
 
 
 def _secret(wanted_id: str, disks: Sequence[DiskReport]) -> bytes | None:
-    holders = (one.copy for one in disks if wanted_id in one.copy.shares)
-    return combine(wanted_id, {one.machine: int(one.shares[wanted_id], 16) for one in holders})
+    holders = [one.copy for one in disks if wanted_id in one.copy.shares]
+    # A share may have been saved unencrypted, by release 0.7 or before Ray had a token. Decrypting
+    # it a second time gives it back, and the secret's id shows which form is right.
+    holders += [one.decrypted() for one in holders]
+    shares = [(one.machine, int(one.shares[wanted_id], 16)) for one in holders]
+    found = (combine(wanted_id, dict(pair)) for pair in combinations(shares, 2))
+    return next(filter(None, found), None)
 
 
 def with_secret(stored: StoredCluster) -> StoredCluster:

@@ -88,15 +88,50 @@ def test_one_disk_has_no_secret_and_never_a_second_share(disks):
     assert disks.copy("a").read_text() == before
 
 
-@pytest.mark.parametrize("token", ["right", "other"])
-def test_all_disks_give_the_secret_only_with_rays_token(disks, monkeypatch, token):
-    monkeypatch.setenv("RAY_AUTH_MODE", "token")
-    monkeypatch.setenv("RAY_AUTH_TOKEN", "right")
-    for host in "abc":
+def save_shares(disks, patch, hosts, uses_token, mode=""):
+    patch.setattr(ray_internals, "uses_token", lambda: uses_token)
+    patch.setenv("RAY_AUTH_MODE", mode)
+    patch.setenv("RAY_AUTH_TOKEN", "right")
+    for host in hosts:
         disks.run_node(host)
+
+
+def secret_on_disks(disks):
+    wanted = secret_id(disks.first.secrets[0])
+    shares = {host: read_copy(disks.copy(host).parent).shares[wanted] for host in "abc"}
+    return combine(wanted, {host: int(one, 16) for host, one in shares.items()})
+
+
+@pytest.mark.parametrize("token", ["right", "other"])
+@pytest.mark.parametrize("uses_token, mode", [(True, "token"), (True, ""), (None, "")])
+def test_all_disks_give_the_secret_only_with_rays_token(
+    disks, monkeypatch, token, uses_token, mode
+):
+    save_shares(disks, monkeypatch, "abc", False)
+    assert secret_on_disks(disks) == disks.first.secrets[0]
+    save_shares(disks, monkeypatch, "abc", uses_token, mode)
+    assert secret_on_disks(disks) is None
     disks.lose_head()
     monkeypatch.setenv("RAY_AUTH_TOKEN", token)
     assert (disks.started().secrets == disks.first.secrets) == (token == "right")
+
+
+def test_emptied_token_file_does_not_expose_the_shares(disks, monkeypatch):
+    save_shares(disks, monkeypatch, "", True)
+    monkeypatch.delenv("RAY_AUTH_TOKEN")
+    monkeypatch.setenv("RAY_AUTH_TOKEN_PATH", "/dev/null")
+    for host in "abc":
+        disks.run_node(host)
+    assert secret_on_disks(disks) is None
+
+
+@pytest.mark.parametrize("rewritten", ["", "a"])
+def test_unencrypted_shares_give_the_secret_in_a_ray_with_a_token(disks, monkeypatch, rewritten):
+    save_shares(disks, monkeypatch, "abc", False)
+    save_shares(disks, monkeypatch, rewritten, True)
+    disks.copy("c").unlink()
+    disks.lose_head()
+    assert disks.started().secrets == disks.first.secrets
 
 
 def test_any_two_intact_shares_give_the_secret():
