@@ -14,7 +14,7 @@ import ray
 
 from dynamo_ray.actors.hosting import HostedServer
 from dynamo_ray.actors.placement import TASK_S
-from dynamo_ray.actors.pods.risks import is_ephemeral, risks_of
+from dynamo_ray.actors.pods import risks
 from dynamo_ray.core.following.readiness import keeps_pod_ready
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.process.polling import follow_changes
@@ -29,21 +29,22 @@ _log = logging.getLogger("dynamo_ray.server")
 class NodeInPod:
     def __init__(self, member: Member, folder: Path) -> None:
         self._member, self._folder = member, folder
-        self._is_ephemeral = is_ephemeral(folder)
+        self._is_ephemeral = risks.is_ephemeral(folder)
         self._pod = pod_of(os.environ.get(RAYLET, ""))
-        self._risks: list[str] = []
+        self._risks: list[str] = []  # shared with the server, which shows them in its status
+        self._unknown: list[str] = []  # shown only at a start, as nothing need be wrong
         self._has_looked = threading.Event()
         # A cluster on one machine is told so anyway, and outside Kubernetes it is often a trial.
-        self._matters = bool(member.machine or os.environ.get("KUBERNETES_SERVICE_HOST"))
+        self._matters = bool(member.machine or risks.is_in_kubernetes())
 
     def status(self) -> dict[str, Any]:
         return {"ephemeral": self._is_ephemeral, "ray_node": self._pod and self._pod.ray_node}
 
     def risks(self) -> list[str]:
-        """Return the warnings about the node's machine, once they are known."""
+        """Return what a start says about the node's machine, once that is known."""
         if self._matters and self._pod:
             self._has_looked.wait(TASK_S)
-        return self._risks
+        return self._risks + self._unknown
 
     def run(self, hosted: HostedServer, stopping: threading.Event) -> None:
         """Keep the node and the readiness check informed, until `stopping`."""
@@ -52,12 +53,7 @@ class NodeInPod:
         if not self._matters:
             return
         context = ray.get_runtime_context()
-        try:
-            labels: Mapping[str, Any] = context.get_node_labels()
-            found = risks_of(self._folder, labels)
-            self._risks = [f"{self._member.name}: {text}" for text in found]
-        finally:
-            self._has_looked.set()
+        threading.Thread(target=self._look, args=(context, stopping), daemon=True).start()
         while hosted.server is None:
             if stopping.wait(POLL_S / 10):
                 return
@@ -69,6 +65,23 @@ class NodeInPod:
             lambda error: _log.warning("could not ask Ray for drains, will retry: %r", error),
             lambda: stopping.wait(POLL_S),
         )
+
+    def _look(self, context: Any, stopping: threading.Event) -> None:
+        def named(*texts: str) -> list[str]:
+            return [f"{self._member.name}: {text}" for text in texts]
+
+        def pause(pause_s: float) -> bool:
+            self._has_looked.set()  # a start waits only for the first attempt
+            return stopping.wait(pause_s)
+
+        try:
+            labels: Mapping[str, str] = context.get_node_labels()
+            self._risks += named(*risks.risks_of(self._folder, labels))
+            self._unknown = named(*risks.unknown_risks(self._member, self._folder, labels))
+            if risks.is_autoscaled(pause):
+                self._risks += named(risks.AUTOSCALED)
+        finally:
+            self._has_looked.set()
 
 
 def _beat(pod: Pod, hosted: HostedServer, stopping: threading.Event) -> None:

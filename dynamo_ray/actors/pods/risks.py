@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
 import ray
 
 from dynamo_ray.actors.placement import HEAD, TASK_S
-from dynamo_ray.core.membership.machines import is_spot
+from dynamo_ray.core.membership.machines import RAY_MARKET, RAY_ZONE, ZONE, is_spot
+from dynamo_ray.core.membership.ring import Member
 
 MOUNTS = Path("/proc/self/mountinfo")
 EPHEMERAL = (
@@ -27,15 +28,42 @@ AUTOSCALED = (
     " (maxReplicas) is lowered, and that loses data; to shrink, run `dynamo-ray node remove`, and"
     " wait until the idle worker has left"
 )
+UNKNOWN_MARKET = (
+    "Ray does not say whether the machine is a spot worker, so it counts as on-demand; start Ray on"
+    f" each worker with the label {RAY_MARKET}=spot or {RAY_MARKET}=on-demand"
+)
+UNKNOWN_ZONE = (
+    "the zone is unknown, so all copies of a key may be in one zone; start Ray on each worker with"
+    f" the label {ZONE} or {RAY_ZONE} before it gets a node"
+)
+UNKNOWN_CLAIM = (
+    "a pod cannot see whether its volume outlives it; make sure that the data is on a"
+    " `persistentVolumeClaim`, as the claim of an `ephemeral` volume is deleted with the pod"
+)
+RETRY_S, MAX_RETRY_S = 10.0, 3600.0
 # An autoscaler sets one of these for its workers. KubeRay does so even without one.
 AUTOSCALER_VARIABLES = ("RAY_NODE_TYPE_NAME", "RAY_OVERRIDE_RESOURCES")
 
 
 def risks_of(folder: Path, labels: Mapping[str, str]) -> list[str]:
     """Return the warnings for a node in this process, whose data directory is `folder`."""
-    is_autoscaled = any(map(os.environ.get, AUTOSCALER_VARIABLES)) and has_autoscaler()
-    found = {EPHEMERAL: is_ephemeral(folder), SPOT: is_spot(labels), AUTOSCALED: is_autoscaled}
+    found = {EPHEMERAL: is_ephemeral(folder), SPOT: is_spot(labels)}
     return [text for text, applies in found.items() if applies]
+
+
+def unknown_risks(member: Member, folder: Path, labels: Mapping[str, str]) -> list[str]:
+    """Return what the operator must set or check, because the platform does not tell."""
+    has_market = is_spot(labels) or labels.get(RAY_MARKET, "").lower() == "on-demand"
+    found = {
+        UNKNOWN_MARKET: member.machine and not has_market,
+        UNKNOWN_ZONE: member.machine and not member.zone,
+        UNKNOWN_CLAIM: is_in_kubernetes() and not is_ephemeral(folder),
+    }
+    return [text for text, applies in found.items() if applies]
+
+
+def is_in_kubernetes() -> bool:
+    return bool(os.environ.get("KUBERNETES_SERVICE_HOST"))
 
 
 def is_ephemeral(folder: Path) -> bool:
@@ -54,8 +82,18 @@ def is_ephemeral(folder: Path) -> bool:
     return result
 
 
-def has_autoscaler() -> bool:
-    """Ask Ray's head whether an autoscaler can end machines. Without an answer, assume so."""
+def is_autoscaled(pause: Callable[[float], bool]) -> bool:
+    """Return whether an autoscaler can end this machine. Asks until `pause` returns True."""
+    if not any(map(os.environ.get, AUTOSCALER_VARIABLES)):
+        return False
+    pause_s = RETRY_S
+    while (answer := has_autoscaler()) is None and not pause(pause_s):
+        pause_s = min(2 * pause_s, MAX_RETRY_S)
+    return bool(answer)
+
+
+def has_autoscaler() -> bool | None:
+    """Ask Ray's head whether an autoscaler can end machines. Return None without an answer."""
 
     # A nested function is pickled by value, so the head needs no particular release.
     def look() -> bool:
@@ -75,4 +113,4 @@ def has_autoscaler() -> bool:
         return bool(ray.get(call, timeout=TASK_S))
     except (ray.exceptions.RayError, TimeoutError):
         ray.cancel(call, force=True)
-        return True
+        return None
