@@ -1,7 +1,7 @@
 """The `dynamo-ray` command-line tool, installed as the package `dynamo_ray_cli`.
 
-main.py is the entry point. Commands import slow modules (Ray, pyarrow, uvloop) only when they run,
-so that `--help` and `get` start quickly.
+entry.py is the entry point, and main.py has the commands. These import slow modules (Ray, pyarrow,
+uvloop) only when they run, so that `--help` and `get` start quickly.
 """
 
 from .interrupts import silent_interrupt

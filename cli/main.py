@@ -1,4 +1,4 @@
-"""The entry point of `dynamo-ray`: registers the commands, and turns failures into exit codes."""
+"""Registers the commands of `dynamo-ray`, and turns failures into exit codes."""
 
 from __future__ import annotations
 

@@ -5,11 +5,15 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 from importlib import import_module
-from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
 from importlib.util import find_spec
 from types import CodeType, ModuleType
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from importlib.abc import Loader
+else:
+    Loader = object  # importlib.abc takes as long to import as the rest of `import dynamo_ray`
 
 # (old package, new package): the modules or packages that moved, as "name" or "old:new".
 _MOVES = {
@@ -156,7 +160,7 @@ def _new_path(path: str) -> str | None:
     return MOVED.get(path) or (f"{MOVED[package]}.{name}" if package in MOVED else None)
 
 
-class Moved(MetaPathFinder, Loader):
+class Moved(Loader):
     """An import hook that redirects a module's path in earlier releases to its current path."""
 
     def find_spec(
@@ -169,6 +173,9 @@ class Moved(MetaPathFinder, Loader):
         """Return code that runs a moved module, since older releases call `python -m OLD_PATH`."""
         run = f"import runpy; runpy.run_module({_new_path(name)!r}, run_name='__main__')"
         return compile(run, name, "exec")
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
 
     def exec_module(self, module: ModuleType) -> None:
         assert module.__spec__ is not None

@@ -15,12 +15,10 @@ def ready(as_json: bool = JSON) -> None:
     """
     from dynamo_ray.monitor.ready import check
 
-    is_ready, problem = check()
+    is_ready, problem = verdict = check()
     if as_json:
         render.show_result("ready/1", ready=is_ready, problem=problem)
-    elif is_ready:
-        render.show(f"ready, but other machines are not: {problem}" if problem else "ready")
     else:
-        render.show(f"not ready: {problem}")
+        render.show(str(verdict))
     if not is_ready:
         raise SystemExit(Exit.DEGRADED)

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import fcntl
-import subprocess
+import os
 import time
+import zlib
+from typing import IO
 
-from dynamo_ray.core.following.readiness import Readiness
-from dynamo_ray.process.subprocesses import command_for
+from dynamo_ray.core.following.verdict import Readiness
 from dynamo_ray.profiles.pod import Pod, pods_here
 
 WAIT_S, POLL_S = 7.0, 0.1
@@ -20,34 +21,42 @@ def check() -> Readiness:
 
 def _check(pod: Pod) -> Readiness:
     deadline = time.monotonic() + WAIT_S
-    if pod.verdict() is None:
-        _start_checking(pod)
     while (verdict := pod.verdict()) is None:
+        _start_checking(pod)
         if time.monotonic() > deadline:
             why = (
                 f"Ray has not answered yet; if that lasts, check its head, and {pod.folder / 'log'}"
             )
             return Readiness(False, why)
         time.sleep(POLL_S)
+    if not verdict.is_ready:
+        pod.ask(_variables())  # they may have been corrected since the check began
     return verdict
+
+
+def _variables() -> str:
+    """Return a checksum of the variables for joining Ray, which is too short to reveal a token."""
+    names = sorted(one for one in os.environ if one.startswith(("RAY_", "DYNAMO_RAY_", "HOME")))
+    return str(zlib.crc32(ascii([(one, os.environ[one]) for one in names]).encode()) % 2**16)
 
 
 def _start_checking(pod: Pod) -> None:
     pod.folder.mkdir(parents=True, exist_ok=True)
     with open(pod.folder / "lock", "w") as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            return
         # Otherwise the old verdict would hold again as soon as the pod's own nodes are whole.
-        (pod.folder / "verdict").unlink(missing_ok=True)
-        command = command_for("dynamo_ray.actors.pods.checking", "main", [pod.raylet])
-        with open(pod.folder / "log", "w") as log:
-            subprocess.Popen(
-                command,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                pass_fds=[lock.fileno()],
-                start_new_session=True,
-            )
+        if _take(lock) and pod.verdict() is None:
+            pod.forget_verdict()
+    pod.ask(_variables())
+    with open(pod.folder / "parent", "w") as lock:
+        if _take(lock):
+            from dynamo_ray.monitor import ready_parent
+
+            ready_parent.start(pod, _variables(), lock.fileno())
+
+
+def _take(lock: IO[str]) -> bool:
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True

@@ -5,6 +5,8 @@ They belong to one run of Ray on one machine, and hold no secret:
     verdict    what the checking process (actors/pods/checking.py) has last found
     lock       locked while that process runs
     log        its errors
+    parent     locked while the process that starts it (monitor/ready_parent.py) runs
+    request    left by a probe that wants a check, with a checksum of the probe's variables
     node-PID   renewed by a node while it has its data and votes
 """
 
@@ -15,17 +17,17 @@ import os
 import time
 from collections.abc import Collection
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
-from dynamo_ray.core.following.readiness import Readiness
+from dynamo_ray.core.following.verdict import Readiness
 
 PROCESSES = Path("/proc")
 BEAT_S, STALE_S = 2.0, 10.0
+OTHER_VARIABLES = 3  # the exit code of a check that gives way to a probe with other variables
 
 
-@dataclass(frozen=True, slots=True)
-class Pod:
+class Pod(NamedTuple):
     raylet: str  # its process id
     ray_node: str
     ray_address: str
@@ -38,6 +40,19 @@ class Pod:
     def beat(self, is_whole: bool) -> None:
         """Record whether the node in this process has its data and votes."""
         self._write(f"node-{os.getpid()}", time.monotonic() if is_whole else None)
+
+    def ask(self, variables: str | None) -> None:
+        """Request a check for a probe with this checksum, or withdraw the request with None."""
+        self._write("request", variables)
+
+    def request(self) -> str | None:
+        with suppress(OSError, ValueError):
+            variables: str | None = json.loads((self.folder / "request").read_text())
+            return variables
+        return None
+
+    def forget_verdict(self) -> None:
+        (self.folder / "verdict").unlink(missing_ok=True)
 
     def save(self, verdict: Readiness, nodes: Collection[int] = ()) -> None:
         """Record a verdict. `nodes` has the process ids of the nodes here that it covers."""
@@ -74,8 +89,9 @@ def _is_fresh(at_s: float | None) -> bool:
 def pod_of(pid: str) -> Pod | None:
     """Return the pod of the raylet with this process id, or None if there is no such raylet."""
     with suppress(OSError, KeyError):
-        program, *words = (PROCESSES / pid / "cmdline").read_text(errors="replace").split("\0")
-        if Path(program).name == "raylet":
+        with open(f"{PROCESSES}/{pid}/cmdline", "rb") as file:
+            program, *words = os.fsdecode(file.read()).split("\0")
+        if os.path.basename(program) == "raylet":
             flags = dict(word.split("=", 1) for word in words if "=" in word)
             folder = Path(flags["--session_dir"], "dynamo_ray", flags["--node_id"])
             return Pod(pid, flags["--node_id"], flags["--gcs-address"], folder)

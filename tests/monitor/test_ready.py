@@ -1,15 +1,29 @@
 """Tests of the files from which the readiness probe answers."""
 
 import os
-from types import SimpleNamespace
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from dynamo_ray.core.following.readiness import Readiness
-from dynamo_ray.monitor import ready
+from dynamo_ray.actors.pods import checking
+from dynamo_ray.core.following.verdict import Readiness
+from dynamo_ray.errors import AuthenticationError
+from dynamo_ray.monitor import ready, ready_parent
 from dynamo_ray.profiles import pod as pods
 
 READY = Readiness(True)
+PROBE = """
+import pathlib, sys
+from dynamo_ray.profiles import pod
+pod.PROCESSES, pod.STALE_S = pathlib.Path(sys.argv.pop(1)), 1000
+from cli.entry import run
+run()
+"""
 
 
 @pytest.fixture
@@ -25,10 +39,9 @@ def pod(tmp_path, monkeypatch):
 
 @pytest.fixture
 def locks(monkeypatch):
-    """The lock that each started checking process holds."""
+    """The lock that each started parent of checks holds."""
     held = []
-    start = lambda *_, pass_fds, **__: held.append(os.dup(pass_fds[0]))  # noqa: E731
-    monkeypatch.setattr(ready, "subprocess", SimpleNamespace(Popen=start, DEVNULL=None))
+    monkeypatch.setattr(ready_parent, "start", lambda _, __, lock: held.append(os.dup(lock)))
     yield held
     for one in held:
         os.close(one)
@@ -63,3 +76,76 @@ def test_cluster_is_checked_again_if_the_node_of_a_ready_pod_changes(pod, locks,
     assert not ready.check().is_ready
     pod.save(READY, [os.getpid()])
     assert ready.check() == READY
+
+
+def probe(*words):
+    command = [sys.executable, "-X", "importtime", "-c", PROBE, pods.PROCESSES, *words]
+    root = Path(__file__).parents[2]
+    return subprocess.run(command, capture_output=True, text=True, timeout=120, cwd=root)
+
+
+@pytest.mark.parametrize(
+    "verdict, code, said", [(READY, 0, "ready\n"), (Readiness(False, "x"), 9, "not ready: x\n")]
+)
+def test_probe_imports_neither_the_commands_nor_the_store(pod, verdict, code, said):
+    pod.folder.mkdir(parents=True)
+    pod.save(verdict)
+    done = probe("ready")
+    assert (done.returncode, done.stdout) == (code, said)
+    imported = {line.split()[-1] for line in done.stderr.splitlines()}
+    assert "dynamo_ray.monitor.ready" in imported
+    assert not imported & {"typer", "dataclasses", "subprocess", "dynamo_ray.core.membership"}
+
+
+@pytest.mark.extended
+def test_probe_does_not_ignore_options(pod):
+    pod.folder.mkdir(parents=True)
+    pod.save(READY)
+    assert probe("ready", "--cluster", "other").returncode == 2
+
+
+@pytest.mark.parametrize("end", ["Ray stops", "files deleted", "other variables"])
+def test_one_parent_runs_and_reaps_every_check(pod, locks, monkeypatch, end):
+    pids, code = pod.folder / "pids", 0
+    monkeypatch.setattr(ready_parent, "POLL_S", 0.005)
+    monkeypatch.setattr(
+        ready_parent, "command_for", lambda *_: ["sh", "-c", f"echo $$ >>'{pids}'; exit {code}"]
+    )
+    ready.check()
+    parent = threading.Thread(target=ready_parent.main, args=("7", "", locks[0]), daemon=True)
+    parent.start()
+    for turn in range(2):
+        if turn:
+            ready.check()
+        deadline = time.monotonic() + 30
+        while pod.request():
+            assert time.monotonic() < deadline
+            time.sleep(0.005)
+    assert [Path("/proc", pid).exists() for pid in pids.read_text().split()] == [False, False]
+    assert parent.is_alive() and len(locks) == 1
+    if end == "other variables":
+        code = pods.OTHER_VARIABLES
+        ready.check()
+    else:
+        (pods.PROCESSES / "7/cmdline" if end == "Ray stops" else pod.folder / "parent").unlink()
+    parent.join(30)
+    assert not parent.is_alive()
+
+
+def test_refused_check_gives_way_only_to_a_probe_with_other_variables(pod, locks, monkeypatch):
+    tokens = ["right", "wrong"]
+
+    def probe_again(_):
+        monkeypatch.setenv("RAY_AUTH_TOKEN", tokens.pop())
+        assert ready.check() == (False, "refused")
+
+    monkeypatch.setattr(checking, "_join", Mock(side_effect=AuthenticationError("refused")))
+    monkeypatch.setattr(checking, "_end_with", Mock())
+    monkeypatch.setattr(checking, "attaching", Mock(is_attached=lambda: False))
+    monkeypatch.setattr(checking, "os", Mock(_exit=sys.exit))
+    monkeypatch.setattr(checking, "time", Mock(monotonic=time.monotonic, sleep=probe_again))
+    monkeypatch.setenv("RAY_AUTH_TOKEN", "wrong")
+    ready.check()
+    with pytest.raises(SystemExit) as ended:
+        checking.main("7", pod.request())
+    assert ended.value.code == pods.OTHER_VARIABLES and not tokens

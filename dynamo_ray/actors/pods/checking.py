@@ -13,22 +13,25 @@ from dataclasses import replace
 import ray
 
 from dynamo_ray.actors import fleet
-from dynamo_ray.actors.ray_cluster import attaching
-from dynamo_ray.core.following.readiness import Readiness, readiness
+from dynamo_ray.actors.ray_cluster import attaching, local_ray
+from dynamo_ray.core.following.readiness import readiness
+from dynamo_ray.core.following.verdict import Readiness
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.errors import ClusterNotFoundError, DynamoError
-from dynamo_ray.profiles.pod import Pod, pod_of
-from dynamo_ray.ray_compat import ray_options
+from dynamo_ray.profiles.files import load_all
+from dynamo_ray.profiles.pod import OTHER_VARIABLES, Pod, pod_of
+from dynamo_ray.ray_compat import ray_internals, ray_options
 
 POLL_S, MAX_POLL_S = 0.5, 2.0
 CONFIRMATIONS = 2  # the statuses of one round are not of one moment
 
 
-def main(raylet: str) -> None:
+def main(raylet: str, variables: str = "") -> None:
     """Save a verdict on the pod of `raylet` every few seconds, until its clusters are healthy.
 
     A pod without a node is checked for ever, because it may be the spare for the next lost one.
+    `variables` is the checksum of the probe whose environment this process has.
     """
     if (pod := pod_of(raylet)) is None:
         return
@@ -36,9 +39,12 @@ def main(raylet: str) -> None:
     began, healthy = time.monotonic(), 0
     while True:
         try:
-            attaching.attach_ray(pod.ray_address, ray_options.QUIET)
+            if not attaching.is_attached():
+                _join(pod)
             verdict, nodes = _check(pod)
         except (DynamoError, ray.exceptions.RayError) as error:
+            if not attaching.is_attached() and pod.request() not in (None, variables):
+                os._exit(OTHER_VARIABLES)
             verdict, nodes = Readiness(False, str(error)), []
         healthy = 0 if verdict.problem else healthy + 1
         if not 0 < healthy < CONFIRMATIONS:
@@ -47,6 +53,17 @@ def main(raylet: str) -> None:
             os._exit(0)  # disconnecting from Ray would take time
         pause_s = min(MAX_POLL_S, POLL_S + (time.monotonic() - began) / 30)
         time.sleep(POLL_S if healthy == 1 else pause_s)
+
+
+def _join(pod: Pod) -> None:
+    """Connect to the pod's Ray. If `dynamo-ray start` launched it, a profile names its token."""
+    address = pod.ray_address
+    for instance in (dict(one.ray) for one in load_all() if "token_path" in one.ray):
+        if pod.folder.resolve().is_relative_to(os.path.realpath(instance["temp_dir"])):
+            local_ray.use(instance)
+            address = instance.get("address", address)
+    ray_internals.reread_token_settings()  # the token's file may have been corrected
+    attaching.attach_ray(address, ray_options.QUIET)
 
 
 def _end_with(pod: Pod) -> None:

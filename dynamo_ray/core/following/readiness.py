@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Mapping
-from typing import Any, NamedTuple
+from typing import Any
 
+from dynamo_ray.core.following.verdict import Readiness
 from dynamo_ray.core.membership.health import Statuses, problems
 from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.core.membership.slots import Placement
@@ -18,11 +19,6 @@ from dynamo_ray.core.membership.slots import Placement
 # are left out, or one lost pod would take all pods out of their Services.
 OWN_PROBLEMS = frozenset({"state", "doubted", "votes", "check", "drain"})
 CAUSES = ("state", "lost votes")  # which are shown before the problems that follow from them
-
-
-class Readiness(NamedTuple):
-    is_ready: bool
-    problem: str = ""  # empty once the cluster is healthy
 
 
 def readiness(
