@@ -53,7 +53,7 @@ file_mounts:
   # Only its owner can read it, so `ssh_user` must also have uid 1000. A changed token reaches the
   # containers only after `ray down`. (`dynamo-ray start` creates the store's own secret.)
   ~/.ray/auth_token: ~/.ray/auth_token
-  # This directory holds the wheel and constraints.txt (see docs/operating/machines.md). Mount the directory:
+  # This directory holds the wheel (see docs/operating/machines.md). Mount the directory:
   # if a single mounted file is replaced, docker keeps showing the old one.
   ~/dynamo_ray: dist
 rsync_exclude: ["**/.git", "**/.venv"]
@@ -61,7 +61,7 @@ rsync_exclude: ["**/.git", "**/.venv"]
 # Install the newest wheel of this release, because older builds may remain in the directory.
 # The extra `lua` runs the scripts, and so the locks, of Redis clients.
 setup_commands:
-  - pip install --constraint ~/dynamo_ray/constraints.txt "$(ls -t ~/dynamo_ray/dynamo_ray-0.8.0.dev0-*.whl | head -1)[lua]"
+  - pip install "$(ls -t ~/dynamo_ray/dynamo_ray-0.8.0.dev0-*.whl | head -1)[lua]"
   # Force a reinstall, because pip would skip a rebuilt wheel that has the same version number.
   - pip install --force-reinstall --no-deps $(ls -t ~/dynamo_ray/dynamo_ray-0.8.0.dev0-*.whl | head -1)
 
@@ -72,11 +72,14 @@ setup_commands:
 #                                      other machines dead, which would restart all storage nodes.
 #   RAY_grpc_client_keepalive_timeout… By default, gRPC drops an unresponsive peer after 2 minutes.
 #                                      Ray declares the machine dead 15 s later, and shuts down Ray
-#                                      on it when it is reachable again. With a limit of one hour,
-#                                      only TCP's own time-out of about 15 minutes applies.
+#                                      on it when it is reachable again. With a limit of one hour on
+#                                      the head, only TCP's own time-out of about 15 minutes applies.
 #                                      --follow-machines does not wait for that.
 #   RAY_grpc_client_keepalive_time_ms  0 switches the head's gRPC keepalive off. With it, a ping
 #                                      fails after a minute, whatever the limit above.
+#                                      Workers have short times for both, so that they drop the
+#                                      connection to a lost head within 30 s, and look up its name
+#                                      again. Only the head's own connections decide who is dead.
 #   RAY_timeout_ms_…, …heartbeat_ms    Makes Ray detect and restart a killed actor sooner.
 #   RAY_memory_monitor_refresh_ms=0    Stops Ray from killing members when any program uses up the
 #                                      machine's memory. Members limit their own memory.
@@ -120,6 +123,7 @@ worker_start_ray_commands:
   # Ray uses the machine label to place each storage node on the machine that has its data. The name
   # is read from the data disk, so it moves with the disk. A zone is a group of machines that can
   # fail together, such as a rack. The copies of a key are spread over as many zones as possible.
+  # Change the market type to `spot` if a cloud may take the machines back.
   # To make members listen on a different address than Ray, for example on a second network, add
   # the label dynamo-ray/address=ADDRESS.
   - >-
@@ -127,7 +131,8 @@ worker_start_ray_commands:
     RAY_gcs_rpc_server_reconnect_timeout_s=86400
     RAY_gcs_rpc_server_connect_timeout_s=60
     RAY_health_check_timeout_ms=600000
-    RAY_grpc_client_keepalive_timeout_ms=3600000
+    RAY_grpc_client_keepalive_time_ms=10000
+    RAY_grpc_client_keepalive_timeout_ms=20000
     RAY_timeout_ms_task_wait_for_death_info=100
     RAY_core_worker_internal_heartbeat_ms=100
     RAY_event_stats_print_interval_ms=86400000
@@ -135,4 +140,4 @@ worker_start_ray_commands:
     RAY_worker_niceness=0
     RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S=60
     ray start --address=$RAY_HEAD_IP:6379 --metrics-export-port=8080 --disable-usage-stats
-    --labels="dynamo-ray/machine=$(cat /var/lib/dynamo_ray/machine),dynamo-ray/zone=$(cat /var/lib/dynamo_ray/zone)"
+    --labels="dynamo-ray/machine=$(cat /var/lib/dynamo_ray/machine),dynamo-ray/zone=$(cat /var/lib/dynamo_ray/zone),ray.io/market-type=on-demand"

@@ -1,4 +1,5 @@
 # A Ray cluster for dynamo_ray on Kubernetes, by KubeRay 1.7: `kubectl apply -f docs/kuberay.yaml`.
+# First apply kuberay-storage.yaml. It has the disks and the token, so that deleting this file keeps them.
 #
 # NOT TRIED ON KUBERNETES. It was checked against the schema of KubeRay 1.7's RayCluster, and the tests
 # hold it to what a store needs. Then, with the cluster up:
@@ -6,7 +7,7 @@
 #   kubectl exec -it HEAD_POD -- \
 #     dynamo-ray start carts --data-dir /var/lib/dynamo_ray/carts --ray-address auto
 #
-# Replace: the token, the image, the zones and the sizes.
+# Replace: the image, the zones, the market types (`on-demand` or `spot`) and the sizes.
 #
 # To encrypt all connections of the store (docs/operating/encryption.md), add `--encrypt ray` where KubeRay gives
 # the pods certificates (RayClusterMTLS, which sets RAY_TLS_SERVER_CERT and the like), or `--encrypt
@@ -15,38 +16,6 @@
 # For Redis clients, add `--redis-port 6379` and the Service in docs/operating/machines.md. They connect to the
 # workers' pods: port 6379 of the head's pod is Ray's.
 
-# The token without which nobody joins Ray: `openssl rand -hex 32`. Anybody who has it can run code.
-apiVersion: v1
-kind: Secret
-metadata: {name: dynamo-ray-token}
-type: Opaque
-stringData: {auth_token: REPLACE-ME}
----
-# A disk for each machine. Who has the disk has the machine's name, so each belongs to one worker
-# group, and not to the cluster: it stays when the cluster is deleted. A storage class that binds at
-# the first consumer (WaitForFirstConsumer) makes it in the zone of the pod; take local or zonal disks.
-apiVersion: v1
-kind: PersistentVolumeClaim
-metadata: {name: dynamo-ray-m1}
-spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 100Gi}}}
----
-apiVersion: v1
-kind: PersistentVolumeClaim
-metadata: {name: dynamo-ray-m2}
-spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 100Gi}}}
----
-apiVersion: v1
-kind: PersistentVolumeClaim
-metadata: {name: dynamo-ray-m3}
-spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 100Gi}}}
----
-# What `start` writes where it runs, on the head: the cluster config with its secret (CLUSTER.json)
-# and the profile. No keys and values.
-apiVersion: v1
-kind: PersistentVolumeClaim
-metadata: {name: dynamo-ray-head}
-spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
----
 # Lets Kubernetes evict one storage pod at a time. Keep minAvailable at their number less one:
 # maxUnavailable and percentages do not work for the pods of a RayCluster.
 apiVersion: policy/v1
@@ -77,15 +46,19 @@ spec:
     template:
       spec:
         terminationGracePeriodSeconds: 60
-        # The image's user `ray` must be able to write on the disk.
-        securityContext: {fsGroup: 1000}
+        # The image's user `ray` must be able to write on the disk. The rest, with the container's
+        # securityContext, is for Pod Security `restricted`.
+        securityContext: &user
+          {fsGroup: 1000, runAsUser: 1000, runAsNonRoot: true, seccompProfile: {type: RuntimeDefault}}
         containers:
           - name: ray-head
-            # With a wheel and constraints.txt in `dist`, as in docs/operating/machines.md:
+            # With a wheel in `dist`, as in docs/operating/machines.md:
             # FROM rayproject/ray:2.61.0-py311
             # COPY dist /tmp/dist
-            # RUN pip install --constraint /tmp/dist/constraints.txt "$(ls /tmp/dist/dynamo_ray-0.8.0.dev0-*.whl)[lua]"
+            # RUN pip install "$(ls /tmp/dist/dynamo_ray-0.8.0.dev0-*.whl)[lua]"
             image: &image registry.example/dynamo-ray:0.8.0.dev0
+            # KubeRay copies this to the init containers that it adds.
+            securityContext: &unprivileged {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
             # What each is for is in cluster.yaml.
             env:
               - {name: RAY_grpc_client_keepalive_time_ms, value: "0"}
@@ -112,23 +85,25 @@ spec:
       replicas: 1
       minReplicas: 1
       maxReplicas: 1
-      labels: {dynamo-ray/machine: m1, dynamo-ray/zone: a}
+      labels: {dynamo-ray/machine: m1, dynamo-ray/zone: a, ray.io/market-type: REPLACE}
       rayStartParams: {}
       template:
         metadata: {labels: {dynamo-ray/storage: "true"}}
         spec:
           # The time of Ray's drain, and 30 s in which the pod ends and closes its node's log.
           terminationGracePeriodSeconds: 90
-          securityContext: {fsGroup: 1000}
+          securityContext: *user
           nodeSelector: {topology.kubernetes.io/zone: REPLACE-zone-a}
           containers: &storage
             - name: ray-worker
               image: *image
+              securityContext: *unprivileged
               env:
                 - {name: RAY_gcs_rpc_server_reconnect_timeout_s, value: "86400"}
                 - {name: RAY_gcs_rpc_server_connect_timeout_s, value: "60"}
                 - {name: RAY_health_check_timeout_ms, value: "600000"}
-                - {name: RAY_grpc_client_keepalive_timeout_ms, value: "3600000"}
+                - {name: RAY_grpc_client_keepalive_time_ms, value: "10000"}
+                - {name: RAY_grpc_client_keepalive_timeout_ms, value: "20000"}
                 - {name: RAY_timeout_ms_task_wait_for_death_info, value: "100"}
                 - {name: RAY_core_worker_internal_heartbeat_ms, value: "100"}
                 - {name: RAY_event_stats_print_interval_ms, value: "86400000"}
@@ -161,13 +136,13 @@ spec:
       replicas: 1
       minReplicas: 1
       maxReplicas: 1
-      labels: {dynamo-ray/machine: m2, dynamo-ray/zone: b}
+      labels: {dynamo-ray/machine: m2, dynamo-ray/zone: b, ray.io/market-type: REPLACE}
       rayStartParams: {}
       template:
         metadata: {labels: {dynamo-ray/storage: "true"}}
         spec:
           terminationGracePeriodSeconds: 90
-          securityContext: {fsGroup: 1000}
+          securityContext: *user
           nodeSelector: {topology.kubernetes.io/zone: REPLACE-zone-b}
           containers: *storage
           volumes: [{name: data, persistentVolumeClaim: {claimName: dynamo-ray-m2}}]
@@ -175,13 +150,13 @@ spec:
       replicas: 1
       minReplicas: 1
       maxReplicas: 1
-      labels: {dynamo-ray/machine: m3, dynamo-ray/zone: c}
+      labels: {dynamo-ray/machine: m3, dynamo-ray/zone: c, ray.io/market-type: REPLACE}
       rayStartParams: {}
       template:
         metadata: {labels: {dynamo-ray/storage: "true"}}
         spec:
           terminationGracePeriodSeconds: 90
-          securityContext: {fsGroup: 1000}
+          securityContext: *user
           nodeSelector: {topology.kubernetes.io/zone: REPLACE-zone-c}
           containers: *storage
           volumes: [{name: data, persistentVolumeClaim: {claimName: dynamo-ray-m3}}]

@@ -424,18 +424,22 @@ def test_cluster_file_has_required_settings() -> None:
         assert "RAY_AUTH_MODE=token" in command
         assert "RAY_gcs_rpc_server_reconnect_timeout_s=86400" in command
         assert "RAY_health_check_timeout_ms=600000" in command
-        assert "RAY_grpc_client_keepalive_timeout_ms=3600000" in command, "needed for long outages"
+    assert "RAY_grpc_client_keepalive_timeout_ms=3600000" in head, "needed for long outages"
+    ping_ms, wait_ms = map(int, re.findall(r"keepalive_time(?:out)?_ms=(\d+)", workers))
+    assert 0 < ping_ms < ping_ms + wait_ms <= 30_000, "workers must give up a lost head's address"
     assert "RAY_gcs_storage=rocksdb" in head and "--num-cpus=0" in head and "--labels" not in head
     assert "RAY_grpc_client_keepalive_time_ms=0" in head, "otherwise a ping fails after a minute"
     assert "RAY_enable_autoscaler_v2=0" in head, "otherwise Ray omits the last machine"
     (labels,) = re.findall(r'--labels="(.*)"', workers)
-    assert [one.split("=")[0] for one in labels.split(",")] == [MACHINE, ZONE]
+    assert [one.split("=")[0] for one in labels.split(",")] == [MACHINE, ZONE, "ray.io/market-type"]
     assert f"-v {DATA}:{DATA}" in given["docker"]["run_options"]
     # Mount folders only: Docker keeps showing the old content of a replaced file.
     files = [what for what in given["file_mounts"].values() if Path(what).suffix]
     assert not files and given["file_mounts"]["~/dynamo_ray"] == "dist"
     assert labels.count(f"$(cat {DATA}/") == 2, "labels must be read from the data disk"
-    assert settings_of(head) >= {one for one in settings_of(workers) if "DRAIN" not in one}
+    assert settings_of(head) >= {
+        one for one in settings_of(workers) if not re.search("DRAIN|keepalive", one)
+    }
     assert "NOT TESTED" in text
 
 
@@ -453,6 +457,7 @@ def settings_of(command: str) -> set[str]:
 # ---- docs/kuberay.yaml
 
 KUBERAY = list(yaml.safe_load_all((ROOT / "docs/kuberay.yaml").read_text("utf-8")))
+STORAGE = list(yaml.safe_load_all((ROOT / "docs/kuberay-storage.yaml").read_text("utf-8")))
 RAY_CLUSTER = KUBERAY[-1]["spec"]
 # A valid Kubernetes label name (IsQualifiedName), as KubeRay requires.
 LABEL = re.compile(r"[a-z0-9]([-a-z0-9.]*[a-z0-9])?/[A-Za-z0-9]([-\w.]*[A-Za-z0-9])?")
@@ -463,8 +468,6 @@ def test_kuberay_manifest_uses_only_valid_kinds_and_fields() -> None:
 
     The allowed fields are listed by hand, because the whole schema is 900 KB.
     """
-    kinds = ["Secret", *["PersistentVolumeClaim"] * 4, "PodDisruptionBudget", "RayCluster"]
-    assert [one["kind"] for one in KUBERAY] == kinds
     assert RAY_CLUSTER.keys() <= set(
         "rayVersion authOptions gcsFaultToleranceOptions enableInTreeAutoscaling upgradeStrategy"
         " headGroupSpec workerGroupSpecs".split()
@@ -477,7 +480,8 @@ def test_kuberay_manifest_uses_only_valid_kinds_and_fields() -> None:
         assert all(LABEL.fullmatch(name) for name in group["labels"])
     for spec in pods():
         assert spec["containers"][0].keys() <= set(
-            "name image env resources ports livenessProbe readinessProbe volumeMounts".split()
+            "name image env resources ports livenessProbe readinessProbe volumeMounts"
+            " securityContext".split()
         )
 
 
@@ -501,7 +505,7 @@ def test_kuberay_manifest_has_required_settings() -> None:
     assert len({group["labels"][MACHINE] for group in groups}) == len(groups) >= 3
     assert len({group["labels"][ZONE] for group in groups}) == len(groups)
     claims = [spec["volumes"][0]["persistentVolumeClaim"]["claimName"] for spec in pods()]
-    defined = [one["metadata"]["name"] for one in KUBERAY if one["kind"] == "PersistentVolumeClaim"]
+    defined = [one["metadata"]["name"] for one in STORAGE if one["kind"] == "PersistentVolumeClaim"]
     assert sorted(claims) == sorted(defined), "each pod needs its own volume"
     for spec in pods():
         assert spec["containers"][0]["volumeMounts"][0]["mountPath"] == DATA
@@ -510,9 +514,32 @@ def test_kuberay_manifest_has_required_settings() -> None:
 def test_kuberay_manifest_sets_the_same_ray_variables_as_cluster_yaml() -> None:
     given = yaml.safe_load((ROOT / "cluster.yaml").read_text("utf-8"))
     asked = settings_of(given["worker_start_ray_commands"][-1]) - {"RAY_AUTH_MODE=token"}
+    names = {one.partition("=")[0] for one in asked}
+    head = {
+        x for x in settings_of(given["head_start_ray_commands"][-1]) if x.split("=")[0] in names
+    }
     for at, spec in enumerate(pods()):
         env = {f"{one['name']}={one['value']}" for one in spec["containers"][0]["env"]}
-        assert env >= {one for one in asked if at or "DRAIN" not in one}  # the head has no data
+        assert env >= (asked if at else head)
+
+
+def test_deleting_the_kuberay_manifest_keeps_the_disks_and_the_token() -> None:
+    assert [one["kind"] for one in KUBERAY] == ["PodDisruptionBudget", "RayCluster"]
+    assert [one["kind"] for one in STORAGE] == ["Secret", *["PersistentVolumeClaim"] * 4]
+    assert RAY_CLUSTER["authOptions"]["secretName"] == STORAGE[0]["metadata"]["name"]
+    assert RAY_CLUSTER["gcsFaultToleranceOptions"]["storage"]["deletionPolicy"] == "Retain"
+
+
+def test_kuberay_pods_and_the_sidecar_pass_pod_security_restricted() -> None:
+    [block] = [x for _, x in FENCE.findall(PAGES["docs/reference/metrics.md"]) if "*image" in x]
+    sidecar = yaml.safe_load(block.replace("*image", "image"))
+    for spec in pods():
+        for container in spec["containers"] + spec.get("initContainers", []) + sidecar:
+            context = spec["securityContext"] | container["securityContext"]
+            assert context["runAsNonRoot"] and context["runAsUser"] > 0
+            assert context["seccompProfile"] == {"type": "RuntimeDefault"}
+            assert context["allowPrivilegeEscalation"] is False
+            assert context["capabilities"] == {"drop": ["ALL"]}
 
 
 def test_kuberay_manifest_lets_one_storage_pod_go_at_a_time_and_finish_its_drain() -> None:
