@@ -6,6 +6,7 @@ import fcntl
 import os
 import time
 import zlib
+from contextlib import suppress
 from typing import IO
 
 from dynamo_ray.core.following.verdict import Readiness
@@ -30,7 +31,8 @@ def _check(pod: Pod) -> Readiness:
             return Readiness(False, why)
         time.sleep(POLL_S)
     if not verdict.is_ready:
-        pod.ask(_variables())  # they may have been corrected since the check began
+        with suppress(OSError):
+            pod.ask(_variables())  # they may have been corrected since the check began
     return verdict
 
 

@@ -15,6 +15,7 @@ from dynamo_ray.core.following.verdict import Readiness
 from dynamo_ray.errors import AuthenticationError
 from dynamo_ray.monitor import ready, ready_parent
 from dynamo_ray.profiles import pod as pods
+from dynamo_ray.profiles.files import Profile, save_profile
 
 READY = Readiness(True)
 PROBE = """
@@ -149,3 +150,19 @@ def test_refused_check_gives_way_only_to_a_probe_with_other_variables(pod, locks
     with pytest.raises(SystemExit) as ended:
         checking.main("7", pod.request())
     assert ended.value.code == pods.OTHER_VARIABLES and not tokens
+
+
+def test_check_uses_the_token_of_the_profile_whose_ray_it_is(pod, tmp_path, monkeypatch):
+    monkeypatch.setenv("DYNAMO_RAY_HOME", str(tmp_path / "home"))
+    own = {"temp_dir": str(tmp_path), "token_path": "own", "address": "here:1"}
+    other = {"temp_dir": str(tmp_path / "7"), "token_path": "other", "address": "here:2"}
+    for name, ray in {"a": own, "b": other}.items():
+        save_profile(Profile(name, "", [], "", "", ray["address"], ray))
+    for name in ("local_ray", "attaching", "ray_internals"):
+        monkeypatch.setattr(checking, name, Mock())
+    checking._join(pod)
+    checking.local_ray.use.assert_called_once_with(own)
+    assert checking.attaching.attach_ray.call_args.args[0] == "here:1"
+    monkeypatch.setattr(checking, "load_all", Mock(side_effect=PermissionError))
+    checking._join(pod)
+    assert checking.attaching.attach_ray.call_args.args[0] == "head:1"

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import threading
 import time
+from contextlib import suppress
 from dataclasses import replace
 
 import ray
@@ -57,8 +58,10 @@ def main(raylet: str, variables: str = "") -> None:
 
 def _join(pod: Pod) -> None:
     """Connect to the pod's Ray. If `dynamo-ray start` launched it, a profile names its token."""
-    address = pod.ray_address
-    for instance in (dict(one.ray) for one in load_all() if "token_path" in one.ray):
+    address, instances = pod.ray_address, []
+    with suppress(DynamoError, OSError, RuntimeError):  # a pod needs no profiles, and no home
+        instances = [dict(one.ray) for one in load_all() if "token_path" in one.ray]
+    for instance in instances:
         if pod.folder.resolve().is_relative_to(os.path.realpath(instance["temp_dir"])):
             local_ray.use(instance)
             address = instance.get("address", address)
