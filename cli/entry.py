@@ -18,7 +18,7 @@ NOT_READY = 9  # Exit.DEGRADED, without importing exits.py
 def run() -> NoReturn:
     with silent_interrupt():
         if sys.argv[1:] == ["ready"] and sys.stdout and sys.stdin and sys.stderr:
-            with suppress(Exception):  # the full command tries again, and explains a failure
+            with suppress(OSError, UnicodeError):  # the full command tries again, and explains it
                 _probe()
         from . import main
     main.run()
