@@ -192,8 +192,9 @@ class _Waker:
         self._woken: deque[Any] = deque()
         self._reader: Any = None  # the greenlet that reads the pipe, as long as others wait
 
-    def __del__(self) -> None:
-        for fd in self._pipe:
+    def __del__(self, getpid: Callable[[], int] = os.getpid) -> None:  # `os` may be gone at exit
+        # A forked child may have closed these descriptors, and reused their numbers.
+        for fd in self._pipe if self.pid == getpid() else ():
             self._close(fd)
 
     def can_switch(self) -> bool:

@@ -9,6 +9,7 @@ static const double ENDLESS_S = 1e6; /* a longer wait gets no time-out */
 
 bool open_callers(Callers *callers) {
     int ends[2];
+    callers->is_closing = false;
     if (callers->wake[0] >= 0) return true;
     if (pipe(ends) != 0) return PyErr_SetFromErrno(PyExc_OSError) != NULL;
     for (int i = 0; i < 2; i++) {
@@ -16,12 +17,17 @@ bool open_callers(Callers *callers) {
         fcntl(ends[i], F_SETFL, O_NONBLOCK);
         callers->wake[i] = ends[i];
     }
+    callers->process = getpid();
     return true;
 }
 
 void close_callers(Callers *callers) {
-    for (int i = 0; i < 2; i++)
-        if (callers->wake[i] >= 0) close(callers->wake[i]);
+    callers->is_closing = callers->leader != NULL;
+    if (callers->is_closing || callers->wake[0] < 0) return;
+    /* A forked child may have closed these descriptors, and reused their numbers. */
+    if (callers->process == getpid())
+        for (int i = 0; i < 2; i++) close(callers->wake[i]);
+    callers->wake[0] = callers->wake[1] = -1;
 }
 
 /* Not on the stack, which can vanish during a wait: Python ends daemon threads at its exit. */
@@ -67,6 +73,7 @@ WaitEnd lead(Callers *callers, Caller *caller, struct pollfd *fds, int count, do
     Py_END_ALLOW_THREADS
     callers->leader = NULL;
     if (wake->revents && read(wake->fd, drained, sizeof drained) < 0) errno = 0;
+    if (callers->is_closing) close_callers(callers);
     return ready < 0 ? WAIT_INTERRUPTED : WAIT_ENDED;
 }
 

@@ -18,13 +18,16 @@ typedef struct {
 } Caller;
 
 typedef struct {
-    Caller *leader; /* NULL unless a thread is inside `lead` */
-    size_t woken;   /* the number of callers with `is_woken` */
-    int wake[2];    /* a pipe that interrupts the leader's wait; -1 until `open_callers` */
+    Caller *leader;  /* NULL unless a thread is inside `lead` */
+    size_t woken;    /* the number of callers with `is_woken` */
+    int wake[2];     /* a pipe that interrupts the leader's wait; -1 while it is closed */
+    pid_t process;   /* the one that opened the pipe */
+    bool is_closing; /* the leader closes the pipe when its wait ends */
 } Callers;
 
 /* Create the pipe unless it exists. Returns false with an exception set on error. */
 bool open_callers(Callers *callers);
+/* Close the pipe as soon as no thread waits on it. All callers must have been dismissed. */
 void close_callers(Callers *callers);
 
 /* Returns NULL with an exception set on error. */

@@ -84,6 +84,7 @@ PyObject *sender_give_back(Sender *sender, PyObject *Py_UNUSED(unused)) {
         return PyErr_Format(PyExc_RuntimeError, "give_back() was called without borrow()");
     sender->sock.is_active = false;
     for (size_t at = 0; at < sender->waiting; at++) dismiss_caller(sender, &sender->requests[at]);
+    close_callers(&sender->callers);
     bool is_closed = sender->local == NULL && sender->in.size == 0 && is_socket_closed(sender);
     PyObject *unread = buffer_bytes(&sender->in);
     clear_buffer(&sender->in);
