@@ -348,3 +348,12 @@ def test_a_transaction_gets_more_time_only_for_commands_that_have_run():
         now += 2 * budget.COMMAND_S
         with pytest.raises(budget.OverBudget):
             one.check()
+
+
+def test_process_that_got_the_id_of_an_ended_fork_server_is_not_killed():
+    server = workers.ForkServer()
+    server.close()
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, start_new_session=True) as other:
+        server._process.pid = other.pid
+        server.close()
+    assert other.returncode == 0

@@ -101,6 +101,10 @@ class ForkServer:
         self._signal(signal.SIGCONT)  # in case it has been paused
 
     def _signal(self, number: int) -> None:
+        if self._process.poll() is not None:
+            with suppress(ProcessLookupError):  # its workers may remain in its group
+                os.getpgid(self._process.pid)
+                return  # another process has its id now
         with suppress(ProcessLookupError, PermissionError):  # both mean that all have ended
             os.killpg(self._process.pid, number)
 
