@@ -150,6 +150,8 @@ async def kill(target: Target, change: Change, node: str = NODE, as_json: bool =
         raise CommandError(Exit.REFUSED, problem)
     if not confirmed(change, f"kill -9 {found.pid}: {node} of cluster {status.name}"):
         return
+    if problem := running.kill_error(found):  # it may have ended while the user was asked
+        raise CommandError(Exit.REFUSED, problem)
     os.kill(found.pid, signal.SIGKILL)
     if as_json:
         render.show_result("kill/1", node=node, pid=found.pid)

@@ -95,3 +95,12 @@ def test_node_snapshot_refuses_other_cluster_with_same_name(dr: Command, fake: F
     dr("start", "carts")
     fake.cluster_id = "cd" * 16
     assert dr("node", "snapshot").code == 8 and fake.asked == []
+
+
+def test_node_kill_spares_a_process_that_got_the_pid_while_the_user_was_asked(
+    dr: Command, carts: Threaded, killed: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    commands = [b"ray::NodeActor"]
+    monkeypatch.setattr(local_ray, "command_of", lambda pid: commands[-1])
+    monkeypatch.setattr("cli.nodes.node.confirmed", lambda *_, **__: not commands.append(b"vim"))
+    assert dr("node", "kill", "n1").code == 8 and killed == []
