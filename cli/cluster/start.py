@@ -346,7 +346,15 @@ def _saved_profile(name: str) -> Profile:
 
 
 def _report_started(name: str, as_json: bool) -> None:
+    from dynamo_ray.cluster.running import is_temporary
+
     profile = _saved_profile(name)
+    if profile.data_dir and is_temporary(Path(profile.data_dir)):
+        render.log(
+            f"the system may delete the data in {profile.data_dir} at a reboot, or while the"
+            " cluster is stopped; to keep it, move it out of the temporary folder",
+            "yellow",
+        )
     path = home() / "clusters" / f"{name}.json"
     redis = redis_port.status_after_start(profile)
     if as_json:

@@ -33,7 +33,7 @@ from dynamo_ray.actors.hosting import REQUEST_S, HostedServer
 from dynamo_ray.actors.placement import own_machine
 from dynamo_ray.actors.pods.node import NodeInPod
 from dynamo_ray.actors.ports import bind_error, port_range
-from dynamo_ray.actors.ray_cluster import copy_updates, head
+from dynamo_ray.actors.ray_cluster import copy_updates, head, temporary_files
 from dynamo_ray.actors.rejoining import introduce_members, tell_head
 from dynamo_ray.actors.relocation import monitor_machines
 from dynamo_ray.actors.replies import replies
@@ -191,6 +191,8 @@ class MemberActor:
             in_loop: Callable[..., object] = asyncio.get_running_loop().call_soon_threadsafe
             apply = partial(in_loop, self._set_secrets, server)
             _in_background(current_secrets.follow, self.config.cluster_id, apply, self._stopping)
+            data_dir = self.data_dir if isinstance(self, NodeActor) else ""
+            _in_background(temporary_files.protect, data_dir, self._stopping)
             server.on_unknown_process = partial(self._ask_ray_soon, server)
         return server
 

@@ -24,7 +24,7 @@ from dynamo_ray.cluster import directory
 from dynamo_ray.cluster.choice import choose
 from dynamo_ray.cluster.directory import StoredCluster, cluster_of, node_folders, read_stored
 from dynamo_ray.cluster.finding import on_disks
-from dynamo_ray.cluster.running import clear_abandoned, profile_of_running
+from dynamo_ray.cluster.running import clear_abandoned, end_leftover_ray, profile_of_running
 from dynamo_ray.core.membership.cluster_config import data_id
 from dynamo_ray.core.membership.membership import View, merge_views, view_from
 from dynamo_ray.core.membership.slots import placed
@@ -35,7 +35,7 @@ from dynamo_ray.errors import (
     DataDirectoryError,
 )
 from dynamo_ray.profiles.copies import delete_copy
-from dynamo_ray.profiles.files import check_name, forget
+from dynamo_ray.profiles.files import check_name, forget, remove_profile
 from dynamo_ray.profiles.locks import is_held, starting
 from dynamo_ray.profiles.lookup import is_kept, missing, mount_missing, unused_default
 from dynamo_ray.storage import identity as identities
@@ -73,6 +73,8 @@ def delete_cluster(
         directory.delete_record(stopped.folder)
         with suppress(OSError):  # keep the directory if it contains unrelated files
             stopped.folder.rmdir()
+    remove_profile(name, ray_goes_on=True)  # after a reboot, Ray's folder and token are left
+    end_leftover_ray(name)
     clear_abandoned()
     if not (is_kept(name) or mount_missing(name)):  # otherwise another directory has it too
         forget(name)

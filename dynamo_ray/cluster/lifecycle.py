@@ -12,7 +12,7 @@ from typing import Any, Literal, Unpack
 
 from dynamo_ray import actors
 from dynamo_ray.actors import rate_limits
-from dynamo_ray.actors.ray_cluster import address_lookup, ray_selection
+from dynamo_ray.actors.ray_cluster import address_lookup, failed_starts, ray_selection
 from dynamo_ray.actors.ray_cluster.signal_shield import uninterrupted
 from dynamo_ray.client.arguments import bool_of
 from dynamo_ray.cluster import directory, following, preparing
@@ -231,8 +231,11 @@ def _start(
         if not exist_ok:
             raise
         cluster = _running(choice, arguments, exist_ok, host)
-    except BaseException:
+    except BaseException as error:
         uninterrupted(launch.undo, stored)
+        temp_dir = isinstance(error, Exception) and profile.ray.get("temp_dir")
+        if temp_dir and (logs := failed_starts.keep_logs(temp_dir)):
+            _log.warning("the logs of Ray and of the members are kept in %s", logs)
         raise
     files.save_profile(replace(profile, addresses=cluster.addresses, token=cluster.token))
     cluster._owns_ray = owns_ray

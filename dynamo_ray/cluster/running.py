@@ -13,8 +13,8 @@ from typing import Any
 
 from dynamo_ray import actors
 from dynamo_ray.actors.ports import bind_error
-from dynamo_ray.actors.ray_cluster import local_ray
-from dynamo_ray.actors.ray_cluster.process_state import is_connected
+from dynamo_ray.actors.ray_cluster import local_ray, ray_processes, temporary_files
+from dynamo_ray.actors.ray_cluster.process_state import is_connected, parents_ray
 from dynamo_ray.admin.status import NodeStatus, is_local
 from dynamo_ray.errors import BadRequestError, ClusterNotFoundError
 from dynamo_ray.profiles.files import (
@@ -31,6 +31,7 @@ from dynamo_ray.profiles.lookup import data_dir_of, known_clusters, nothing_runs
 
 # For the command line, which may reach Ray only through this package.
 launch, use, leave, end = local_ray.launch, local_ray.use, local_ray.leave, local_ray.end
+is_temporary = temporary_files.is_temporary
 
 PROBE_S = 1.0
 RAYLET = "session_latest/sockets/raylet"
@@ -96,6 +97,8 @@ def transfer_ray(name: str, instance: dict[str, Any]) -> bool:
 
 def end_leftover_ray(name: str) -> None:
     """Shut down the Ray cluster launched for the stopped cluster `name`, unless others use it."""
+    if parents_ray():  # a forked child runs its parent's exit handlers, while the parent uses Ray
+        return
     with suppress(BadRequestError):
         left = load_stopped(name)
         if left is None or load_profile(name) is not None or not left.ray.get("started_here"):
@@ -196,7 +199,12 @@ def kill_error(node: NodeStatus) -> str:
 
     Check this before killing by pid: a remote node's pid may belong to an unrelated local process.
     """
-    host = node.address.rpartition(":")[0]
+    host, _, port = node.address.rpartition(":")
     if is_local(host) and local_ray.command_of(node.pid).startswith(b"ray::NodeActor"):
-        return ""
+        if ray_processes.may_listen(node.pid, int(port)):
+            return ""
+        return (
+            f"pid {node.pid} is not {node.name}'s here, or belongs to another user; try again as"
+            " the user, and in the container, that runs the node"
+        )
     return f"{node.name} (pid {node.pid} on {host}) does not run on this machine; kill it there"

@@ -126,6 +126,39 @@ def skip_uv_upload(block: ExitStack) -> None:
     block.enter_context(_replaced(constants, "RAY_ENABLE_UV_RUN_RUNTIME_ENV", False))
 
 
+@_falls_back(None)  # Ray then chooses the ports
+def use_ports(block: ExitStack, ports: Mapping[str, int]) -> None:
+    """Give `ray.init` defaults for these ports of a new Ray node, until `block` is closed."""
+    kind = _ray("_private.parameter").RayParams
+    original = kind.__init__
+
+    def init(self: object, *args: object, **options: object) -> None:
+        original(self, *args, **options)
+        for name, port in ports.items():
+            setattr(self, name, getattr(self, name, None) or port)
+
+    block.enter_context(_replaced(kind, "__init__", init))
+
+
+@_falls_back(None)  # earlier releases do not wait
+def skip_wait_for_agent(block: ExitStack) -> None:
+    """Write the file with the agent's HTTP port before a raylet starts, until `block` is closed.
+
+    Even if that port was given, the raylet aborts unless the file appears within 15 s.
+    """
+    kind, raylet = _ray("_private.node").Node, _ray("_raylet")
+    original = kind.start_raylet
+    write, name = raylet.persist_port, raylet.DASHBOARD_AGENT_LISTEN_PORT_NAME
+
+    def start_raylet(node: Any, *args: object, **options: object) -> object:
+        with suppress(*CHANGED):
+            if port := node._ray_params.dashboard_agent_listen_port:
+                write(node.get_session_dir_path(), node.node_id, name, port)
+        return original(node, *args, **options)
+
+    block.enter_context(_replaced(kind, "start_raylet", start_raylet))
+
+
 @_needed_to("launch a Ray cluster (one that you start with `ray start` works)")
 def command_line() -> Any:
     return _ray("scripts.scripts").cli
@@ -134,6 +167,12 @@ def command_line() -> Any:
 @_needed_to("find the files of a local Ray cluster")
 def temp_dir() -> str:
     return str(_ray("_private.worker")._global_node.get_temp_dir_path())
+
+
+@_falls_back("", "protect Ray's files from the cleaning of /tmp")
+def session_dir() -> str:
+    """Return the folder with the sockets and logs of this process's Ray node."""
+    return str(_ray("_private.worker")._global_node.get_session_dir_path())
 
 
 # --- joining Ray ------------------------------------------------------------------------------

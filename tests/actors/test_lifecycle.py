@@ -241,3 +241,20 @@ def test_a_whole_cluster_stops_and_starts_again(cluster: dynamo_ray.Cluster) -> 
     assert not set(before.values()) & set(pids(again).values())
     assert [one["name"] for one in again.status().coordinators] == ["c1", "c2"]
     wait(lambda: healthy(again))
+
+
+def test_logs_of_a_local_ray_are_kept_if_members_fail_to_start(
+    ray_here, tmp_path, monkeypatch, caplog
+):
+    def fail(*_):
+        raise dynamo_ray.UnavailableError(1, 0, "n1 has died")
+
+    (logs := tmp_path / "dr1/session_latest/logs").mkdir(parents=True)
+    (logs / "worker.err").write_text("why")
+    own = {"temp_dir": str(tmp_path / "dr1")}
+    monkeypatch.setattr("dynamo_ray.profiles.files.access_to", lambda *_: own)
+    monkeypatch.setattr("dynamo_ray.cluster.launch.start_members", fail)
+    with pytest.raises(dynamo_ray.UnavailableError):
+        dynamo_ray.start("failing", nodes=1, data_dir=tmp_path / "data")
+    (logs / "worker.err").unlink()
+    assert Path(caplog.messages[-1].partition("kept in ")[2], "worker.err").read_text() == "why"

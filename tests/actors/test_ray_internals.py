@@ -31,10 +31,11 @@ FALLBACKS = {
     "shutdowns": {},
     "started_ray": True,
     "actors_on": (),
+    "session_dir": "",
 } | dict.fromkeys(
     "skip_uv_upload uses_token reread_token_settings other_versions connected_worker"
     " create_without keep_output_from_drivers filter_messages task_worker tell_driver"
-    " tell_ancestors_driver print_messages_to_stderr".split()
+    " tell_ancestors_driver print_messages_to_stderr use_ports skip_wait_for_agent".split()
 )
 
 
@@ -50,7 +51,7 @@ def test_missing_private_ray_api_leads_to_a_fallback_or_a_clear_error(name, monk
         else:
             with pytest.raises(BadRequestError, match=r"cannot .* with Ray 3\.0\.0; upgrade"):
                 USES[name](*arguments)
-    warns = name in ("draining_nodes", "drain_deadlines", "shutdowns", "actors_on")
+    warns = name in ("draining_nodes", "drain_deadlines", "shutdowns", "actors_on", "session_dir")
     assert len(caplog.records) == warns
 
 
@@ -92,6 +93,8 @@ def test_installed_ray_provides_the_private_apis_that_the_package_uses(ray_here,
     assert strictly("pids_in_log_names", strictly("connected_worker"))
     with ExitStack() as block:
         strictly("skip_uv_upload", block)
+        strictly("use_ports", block, {})
+    assert Path(strictly("session_dir")).parent == Path(ray_here)
     assert [strictly("kv_put", "a", one, b"test", False) for one in "12"] == [False, True]
     assert strictly("kv_list", "a", b"test") == [b"a"] and strictly("kv_get", "a", b"test") == b"1"
     strictly("kv_del", "a", b"test")

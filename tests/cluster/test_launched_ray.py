@@ -8,8 +8,10 @@ from typing import Any
 
 import pytest
 
+import dynamo_ray
 from dynamo_ray.actors.ray_cluster import local_ray, log_filter
 from dynamo_ray.cluster import running
+from dynamo_ray.cluster.preparing import create_or_read
 from dynamo_ray.cluster.running import RAYLET, clear_abandoned, end_leftover_ray
 from dynamo_ray.profiles.files import (
     Profile,
@@ -19,6 +21,7 @@ from dynamo_ray.profiles.files import (
     remove_profile,
     save_profile,
 )
+from tests.cluster.test_directory import arguments
 
 
 @pytest.fixture(autouse=True)
@@ -113,3 +116,23 @@ def test_misleading_ray_messages_about_members_are_hidden(monkeypatch: pytest.Mo
     assert printed(DIED.format(4711)) == printed(DIED.format(4712)) == []
     assert printed("WARNING: 8 PYTHON worker processes have been started on node: 1") == []
     assert printed(DIED.format(47)) and printed("n1 is up") == ["n1 is up"]
+
+
+def test_forked_child_does_not_end_its_parents_ray(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(local_ray, "end", lambda instance: pytest.fail("Ray was ended"))
+    monkeypatch.setattr(running, "parents_ray", lambda: "127.0.0.1:6399")
+    ray_info = {"temp_dir": "/tmp/dr-played", "started_here": True}
+    save_profile(Profile("carts", "", ["127.0.0.1:1"], "drc1.x", str(tmp_path), ray=ray_info))
+    remove_profile("carts", ray_goes_on=True)
+    end_leftover_ray("carts")
+
+
+def test_deletion_removes_the_token_of_a_ray_that_a_reboot_has_ended(tmp_path: Path) -> None:
+    create_or_read(tmp_path / "data", "carts", arguments())
+    (token := tmp_path / "dynamo_ray-dr1.token").touch()
+    ray_info = {"temp_dir": str(tmp_path / "dr1"), "token_path": str(token), "started_here": True}
+    save_profile(Profile("carts", "", [], "", str(tmp_path / "data"), ray=ray_info))
+    dynamo_ray.delete_cluster("carts")
+    assert not token.exists()

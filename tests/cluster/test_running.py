@@ -122,3 +122,12 @@ def test_kill_node_sends_no_signal_to_a_process_that_is_not_the_node(
     with pytest.raises(dynamo_ray.BadRequestError, match="does not run on this machine"):
         dynamo_ray.Cluster.kill_node(cluster, "n1")
     assert killed == []
+
+
+@pytest.mark.skipif(not os.path.isdir("/proc"), reason="needs /proc")
+def test_another_node_with_the_same_pid_is_not_killed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(local_ray, "command_of", lambda pid: b"ray::NodeActor")
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        address = f"127.0.0.1:{server.getsockname()[1]}"
+        assert not running.kill_error(NodeStatus("n1", "up", address=address, pid=os.getpid()))
+        assert running.kill_error(NodeStatus("n1", "up", address=address, pid=os.getppid()))

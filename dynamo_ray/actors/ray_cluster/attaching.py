@@ -10,11 +10,13 @@ import os
 import socket
 import sys
 from collections.abc import Iterator, Mapping
+from contextlib import ExitStack
 from typing import Any
 
 import ray
 
 from dynamo_ray.actors.ray_cluster.local_ray import (
+    MAPPED_LOOPBACK,
     TOKEN,
     keep_token_private,
     preserve_handlers,
@@ -94,10 +96,13 @@ def attach_ray(address: str | None = None, options: Mapping[str, Any] = IMPLICIT
     os.environ.setdefault("RAY_gcs_rpc_server_reconnect_timeout_s", str(DAY_S))
     host, _, port = wanted.rpartition(":")
     try:
-        if host and "/" not in host and port.isdigit():
-            _probe(host, port)
-            _check_version(wanted)
-        with preserve_handlers():
+        with preserve_handlers(), ExitStack() as block:
+            if host == MAPPED_LOOPBACK and port.isdigit() and _uses_tls():
+                host = _certified_host(int(port), block)
+                wanted = f"{host}:{port}"
+            if host and "/" not in host and port.isdigit():
+                _probe(host, port)
+                _check_version(wanted)
             ray.init(address=wanted, **with_defaults(options))
     except ClusterNotFoundError:
         raise
@@ -120,6 +125,25 @@ def _check_is_joined(address: str) -> None:
         )
 
 
+def _uses_tls() -> bool:
+    return os.environ.get("RAY_USE_TLS", "0").lower() in ("1", "true")
+
+
+def _certified_host(port: int, block: ExitStack) -> str:
+    """Return the host at which to join a Ray on this machine, in a form that certificates have.
+
+    That is the machine's address, as in `ray.init`. If Ray listens only on loopback, it is
+    127.0.0.1, which Ray is kept from replacing until `block` is closed.
+    """
+    own = str(ray.util.get_node_ip_address())  # type: ignore[no-untyped-call]
+    try:
+        socket.create_connection((own, port), PROBE_S).close()
+    except OSError:
+        ray_internals.stay_on_loopback(block)
+        return "127.0.0.1"
+    return f"[{own}]" if ":" in own else own
+
+
 def _latest_local() -> str:
     if not (found := ray_internals.latest_local_address()):
         raise ClusterNotFoundError(
@@ -140,7 +164,7 @@ def _probe(host: str, port: str) -> None:
             f"no Ray cluster answers at {address} ({error}); check the address"
         ) from error
     with connection:
-        if os.environ.get("RAY_USE_TLS", "0").lower() in ("1", "true"):
+        if _uses_tls():
             return
         try:
             connection.sendall(_HELLO)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import atexit
 import os
-import re
 import secrets
 import shutil
 import signal
@@ -19,15 +18,17 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Set
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from functools import wraps
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 
+from dynamo_ray.actors.ray_cluster import failed_starts, ray_processes
 from dynamo_ray.actors.ray_cluster.log_filter import protect_stdout
 from dynamo_ray.actors.ray_cluster.offline_ray import RAY_COMMAND, offline
+from dynamo_ray.actors.ray_cluster.ray_processes import command_of as command_of
 from dynamo_ray.errors import UnavailableError
 from dynamo_ray.profiles.files import write_private
 from dynamo_ray.ray_compat import ray_internals
@@ -36,8 +37,16 @@ from dynamo_ray.ray_compat.ray_options import QUIET, with_defaults
 OBJECT_STORE_BYTES = 100 * 1024 * 1024
 START_S = 90.0
 STOP_S = 8.0
-# The `ray[client]` server, the only Ray process without the temporary directory in its arguments.
-CLIENT_SERVER = b"ray.util.client.server"
+# Not the home directory or TMPDIR: the paths of Ray's sockets must be short, and Ray must start
+# when the data's disk is full. Members protect the files there (temporary_files.py).
+PARENT = "/tmp"
+# Unless it is told these ports, the raylet waits for its agents to choose them, and aborts after
+# 15 s. Each has its name in `ray start` and in Python.
+AGENT_PORTS = {
+    "dashboard-agent-grpc-port": "metrics_agent_port",
+    "metrics-export-port": "metrics_export_port",
+    "runtime-env-agent-port": "runtime_env_agent_port",
+}
 # Part of Ray's message when its processes took longer than the 30 s that it allows.
 STARTUP_TIMEOUT = "timed out during startup"
 
@@ -59,9 +68,9 @@ PRIORITY = {"RAY_worker_niceness": "0"}
 # for macOS.
 LOOPBACK_ONLY = "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"
 LOCAL = ("127.0.0.1", "localhost")
+MAPPED_LOOPBACK = "[::ffff:127.0.0.1]"
 # Ray prefers a token from this variable to one from RAY_AUTH_TOKEN_PATH.
 TOKEN = "RAY_AUTH_TOKEN"
-PROC = Path("/proc")
 P = ParamSpec("P")
 T = TypeVar("T")
 
@@ -89,9 +98,7 @@ def start_here(options: Mapping[str, Any] = QUIET) -> None:
     if not ray_internals.uses_token():  # Ray's own default only since 2.61
         os.environ.setdefault("RAY_AUTH_MODE", "token")
         _apply_settings()
-    parent = Path(options.get("_temp_dir") or "/tmp").absolute()
-    parent.mkdir(parents=True, exist_ok=True)
-    temp_dir = tempfile.mkdtemp(prefix="dr", dir=parent)  # only this folder is deleted at exit
+    temp_dir = _new_temp_dir(options.get("_temp_dir") or PARENT)
     settings: dict[str, Any] = {
         "num_cpus": os.cpu_count() or 1,
         "include_dashboard": False,
@@ -103,14 +110,56 @@ def start_here(options: Mapping[str, Any] = QUIET) -> None:
     keep_token_private(make=True)
     protect_stdout()
     try:
-        with preserve_handlers(), _loopback_only(), offline(bool(settings["include_dashboard"])):
+        with (
+            preserve_handlers(),
+            _loopback_only(),
+            offline(bool(settings["include_dashboard"])),
+            ExitStack() as block,
+        ):
+            ports = zip(AGENT_PORTS.values(), _free_ports(len(AGENT_PORTS)), strict=True)
+            ray_internals.use_ports(block, dict(ports))
+            ray_internals.skip_wait_for_agent(block)
             ray.init(address="local", **settings)
     except Exception as error:  # Ray has no specific type for this error
-        if STARTUP_TIMEOUT not in str(error):
+        if STARTUP_TIMEOUT not in str(error) and not failed_starts.cause(temp_dir):
+            if logs := failed_starts.keep_logs(temp_dir):
+                error.add_note(f"Ray's logs are kept in {logs}")
             raise
+        failure = _failure(temp_dir, str(error))
         end({"temp_dir": temp_dir})
-        why = f"Ray did not start in time ({error}); check whether this machine is overloaded"
-        raise UnavailableError(1, 0, why) from error
+        raise failure from error
+
+
+def _new_temp_dir(parent: str) -> str:
+    """Create a folder for Ray's files in `parent`. Only that folder is deleted at Ray's end."""
+    try:
+        Path(parent).mkdir(parents=True, exist_ok=True)
+        return tempfile.mkdtemp(prefix="dr", dir=Path(parent).absolute())
+    except OSError as error:
+        reason = f"nothing can be written in {parent}: {error.strerror}"
+        raise _not_started(reason, "free space there, or get write permission") from error
+
+
+def _not_started(reason: str, advice: str) -> UnavailableError:
+    error = UnavailableError(1, 0)
+    # Without the usual advice to try again later, which would not help.
+    error.args = (f"could not start a local Ray cluster ({reason}); {advice}",)
+    return error
+
+
+def _failure(temp_dir: str, output: str, is_slow: bool = False) -> UnavailableError:
+    """Keep the logs of a Ray that has failed with `output`, and return the error for the user."""
+    reason = (output.strip().splitlines() or ["no reason"])[-1]
+    if STARTUP_TIMEOUT in output:  # the rest of that message is a guess
+        reason, is_slow = f"it {STARTUP_TIMEOUT}", True
+    advice = "fix that and try again"
+    if cause := failed_starts.cause(temp_dir):
+        reason = f"it {STARTUP_TIMEOUT}, after {cause}" if STARTUP_TIMEOUT in output else cause
+    elif is_slow:
+        advice = "check whether this machine is overloaded"
+    if logs := failed_starts.keep_logs(temp_dir):
+        advice += f", or read Ray's logs in {logs}"
+    return _not_started(reason, advice)
 
 
 @contextmanager
@@ -135,7 +184,7 @@ def reachable(address: str) -> str:
     """
     # Ray replaces a plain 127.0.0.1 with the machine's external address, but not the IPv6 form.
     host, _, port = address.rpartition(":")
-    return f"[::ffff:127.0.0.1]:{port}" if host in LOCAL and sys.platform == "linux" else address
+    return f"{MAPPED_LOOPBACK}:{port}" if host in LOCAL and sys.platform == "linux" else address
 
 
 def keep_token_private(make: bool = False) -> None:
@@ -180,14 +229,11 @@ def launch() -> dict[str, Any]:
     The dict has `address`, `temp_dir`, `token_path` and `pids`. Raises UnavailableError with Ray's
     own message if Ray does not start.
     """
-    temp_dir = Path(tempfile.mkdtemp(prefix="dr", dir="/tmp"))
-    token_path = temp_dir / "token"
-    write_private(token_path, secrets.token_hex(32))
+    temp_dir = Path(_new_temp_dir(PARENT))
     ports = [
         "port",
         "dashboard-agent-listen-port",
-        "dashboard-agent-grpc-port",
-        "runtime-env-agent-port",
+        *AGENT_PORTS,
         "node-manager-port",
         "object-manager-port",
     ]
@@ -206,14 +252,29 @@ def launch() -> dict[str, Any]:
         f"--object-store-memory={OBJECT_STORE_BYTES}",
         "--disable-usage-stats",
     ]
-    instance = {"temp_dir": str(temp_dir), "token_path": str(token_path)}
+    instance = {"temp_dir": str(temp_dir)}
     try:
+        instance["token_path"] = str(_new_token(temp_dir))
         _run(command, instance)
         address = reachable((temp_dir / "ray_current_cluster").read_text().strip())
         return {**instance, "address": address, "pids": sorted(_pids_of(instance["temp_dir"]))}
     except BaseException:
         end(instance)
         raise
+
+
+def _new_token(temp_dir: Path) -> Path:
+    """Write a token for the Ray in `temp_dir`, if possible where the system deletes nothing."""
+    name, token = _token_name(temp_dir), secrets.token_hex(32)
+    try:
+        write_private(path := Path.home().absolute() / ".ray" / name, token)
+    except (OSError, RuntimeError):  # the home directory is full, read-only or unknown
+        write_private(path := temp_dir / name, token)
+    return path
+
+
+def _token_name(temp_dir: Path) -> str:
+    return f"dynamo_ray-{temp_dir.name}.token"
 
 
 def _run(command: list[str], instance: dict[str, Any]) -> None:
@@ -229,20 +290,10 @@ def _run(command: list[str], instance: dict[str, Any]) -> None:
             start_new_session=True,
         )
     except subprocess.TimeoutExpired as error:
-        raise UnavailableError(
-            1,
-            0,
-            f"the local Ray cluster did not start within {START_S:g} s; check whether this machine"
-            " is overloaded",
-        ) from error
+        reason = f"it did not start within {START_S:g} s"
+        raise _failure(instance["temp_dir"], reason, is_slow=True) from error
     if done.returncode:
-        lines = (done.stderr or done.stdout).strip().splitlines() or ["no reason"]
-        raise UnavailableError(
-            1,
-            0,
-            f"could not start a local Ray cluster, because `ray start` failed ({lines[-1]});"
-            " fix the problem that Ray reports and try again",
-        )
+        raise _failure(instance["temp_dir"], done.stderr or done.stdout)
 
 
 def use(instance: dict[str, Any]) -> None:
@@ -263,19 +314,23 @@ def _apply_settings() -> None:
 
 
 def end(instance: dict[str, Any]) -> None:
-    """Kill the processes of a local Ray cluster, and delete its temporary directory."""
-    temp_dir, left = instance["temp_dir"], set[int]()
+    """Kill the processes of a local Ray cluster, and delete its temporary directory and token."""
+    temp_dir, left = instance["temp_dir"], set[ray_processes.Process]()
     leave(instance)
     for signum in (signal.SIGTERM, signal.SIGKILL):
-        if not (left := _pids_of(temp_dir, left)):
+        if not (left := ray_processes.find(temp_dir, left)):
             break
-        for pid in left:
-            with suppress(ProcessLookupError):
+        for pid, _ in left:
+            with suppress(ProcessLookupError, PermissionError):  # a task may have used sudo
                 os.kill(pid, signum)
         deadline = time.monotonic() + STOP_S / 2
-        while (left := _pids_of(temp_dir, left)) and time.monotonic() < deadline:
+        while (left := ray_processes.find(temp_dir, left)) and time.monotonic() < deadline:
             time.sleep(0.05)
     shutil.rmtree(temp_dir, ignore_errors=True)
+    token = Path(instance.get("token_path", ""))
+    if token.name == _token_name(Path(temp_dir)):
+        with suppress(OSError):
+            token.unlink()
 
 
 def leave(instance: dict[str, Any]) -> None:
@@ -303,55 +358,8 @@ def _environment(instance: dict[str, Any]) -> dict[str, str]:
     return {**clean, **_settings_of(instance), "RAY_TMPDIR": instance["temp_dir"]}
 
 
-def _pids_of(temp_dir: str, known: Set[int] = frozenset()) -> set[int]:
-    """Return the pids of all processes of the Ray cluster that uses this temporary directory."""
-    inside = re.compile(re.escape(temp_dir.encode()) + rb"(/|\0|\s|$)")
-    setting = f"RAY_TMPDIR={temp_dir}".encode()
-    parents: dict[int, int] = {}
-    found: set[int] = set()
-    for pid, parent, state, command in _in_proc() if PROC.is_dir() else _by_ps():
-        if pid == os.getpid() or state.startswith("Z"):
-            continue
-        parents[pid] = parent
-        is_server = CLIENT_SERVER in command and setting in _read_process(pid, "environ", "-E")
-        if pid in known or inside.search(command) or is_server:
-            found.add(pid)
-    while children := {pid for pid, parent in parents.items() if parent in found} - found:
-        found |= children
-    return found
-
-
-def _in_proc() -> Iterator[tuple[int, int, str, bytes]]:
-    for entry in PROC.iterdir():
-        if entry.name.isdigit():
-            with suppress(OSError):  # the process has just exited
-                command = (entry / "cmdline").read_bytes()
-                state, parent = (entry / "stat").read_text().rpartition(")")[2].split()[:2]
-                yield int(entry.name), int(parent), state, command
-
-
-def _by_ps() -> Iterator[tuple[int, int, str, bytes]]:
-    for line in _ps("-A", "-o", "pid=,ppid=,stat=,command=").splitlines():
-        pid, parent, state, *command = line.split(None, 3)
-        yield int(pid), int(parent), state.decode(), b"".join(command)
-
-
-def command_of(pid: int) -> bytes:
-    """Return a process's command line, with arguments separated by NUL bytes (spaces on macOS)."""
-    return _read_process(pid, "cmdline")
-
-
-def _read_process(pid: int, file: str, *ps_options: str) -> bytes:
-    if not PROC.is_dir():
-        return _ps(*ps_options, "-o", "command=", "-p", str(pid))
-    try:
-        return (PROC / str(pid) / file).read_bytes()
-    except OSError:
-        return b""
-
-
-def _ps(*options: str) -> bytes:
-    return subprocess.run(["ps", "-ww", *options], capture_output=True, check=False).stdout
+def _pids_of(temp_dir: str) -> set[int]:
+    return {one.pid for one in ray_processes.find(temp_dir)}
 
 
 def _free_ports(count: int) -> list[int]:

@@ -42,5 +42,6 @@ def _ray_internals() -> Any:
 
 
 if __name__ == "__main__":
-    with offline():
+    with offline(), ExitStack() as patches:
+        _ray_internals().skip_wait_for_agent(patches)
         _ray_internals().command_line()(prog_name="ray")

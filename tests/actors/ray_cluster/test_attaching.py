@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import ray
@@ -255,3 +256,38 @@ def test_members_are_not_the_first_targets_of_out_of_memory_killers(
         check=False,
     )
     assert done.stdout.splitlines()[-1:] == ["True 1 []"], done.stderr[-2000:]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs a second loopback address")
+@pytest.mark.parametrize("given", ["127.0.0.1", "localhost", "[::ffff:127.0.0.1]"])
+@pytest.mark.parametrize("host", ["127.0.0.1", "127.0.0.2"], ids=["loopback", "pod"])
+def test_ray_with_tls_is_joined_at_an_address_that_certificates_name(
+    given: str, host: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    used: list[str] = []
+    monkeypatch.setenv("RAY_USE_TLS", "1")
+    monkeypatch.setattr(ray.util, "get_node_ip_address", lambda: "127.0.0.2")
+    monkeypatch.setattr(ray, "is_initialized", lambda: False)
+    monkeypatch.setattr(ray, "init", lambda address, **_: used.append(address))
+    monkeypatch.setattr(attaching, "_check_version", used.append)
+    with socket.create_server((host, 0)) as head:
+        port = head.getsockname()[1]
+        attaching.attach_ray(f"{given}:{port}")
+    assert used == [f"{host}:{port}"] * 2
+
+
+@SLOWLY
+@pytest.mark.ray
+@pytest.mark.slow
+def test_launched_ray_with_tls_can_be_joined(tmp_path: Path) -> None:
+    command = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=ray -keyout key -out crt -addext"
+    names = "subjectAltName=IP:127.0.0.1,DNS:localhost"
+    subprocess.run([*command.split(), names], cwd=tmp_path, check=True, timeout=60)
+    files = {"CA_CERT": "crt", "SERVER_CERT": "crt", "SERVER_KEY": "key"}
+    tls = {f"RAY_TLS_{k}": str(tmp_path / v) for k, v in files.items()} | {"RAY_USE_TLS": "1"}
+    with patch.dict(os.environ, tls):
+        head = local_ray.launch()
+    try:
+        assert join(head, **tls, **with_token(head["token_path"])) == f"joined {head['address']}"
+    finally:
+        local_ray.end(head)

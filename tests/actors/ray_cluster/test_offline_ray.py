@@ -301,3 +301,20 @@ def test_test_harness_lets_an_earlier_release_start_ray_only_in_offline_mode(
     words = [RAY_COMMAND[-1], "start"] if is_offline else ["start"]
     output = output_of("import ray.scripts.scripts", old, *words, PYTHONPATH=str(old))
     assert (output == "started\n") if is_offline else ("add it to OFFLINE_RAY" in output)
+
+
+HANGING_AGENT = """
+import sys, time
+if any(word.endswith("dashboard/agent.py") for word in sys.orig_argv[:4]):
+    time.sleep(200)
+"""
+
+
+@pytest.mark.ray
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize(
+    "start", [STARTS[0], pytest.param(LAUNCH, marks=pytest.mark.slow, id="launch")]
+)
+def test_local_ray_runs_tasks_before_its_agent_has_started(start: str, tmp_path: Path) -> None:
+    program = PROGRAM.format(start=start, home=str(tmp_path / "home"))
+    run(program, tmp_path, ROOT, more_hook=HANGING_AGENT)

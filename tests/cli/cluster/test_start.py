@@ -277,3 +277,13 @@ def test_start_says_how_to_connect(dr: Command, fake: FakeRay) -> None:
     stderr = dr("start", "carts").err
     assert 'dynamo_ray.connect("carts")' in stderr and "Ray task" in stderr
     assert 'dynamo_ray.connect(address="127.0.0.1:7400", token=' in stderr
+
+
+@pytest.mark.parametrize("parent", ["/tmp", "/var/tmp", "/dev/shm", "/tmp-disk", "/srv/tmp"])
+def test_start_warns_of_data_in_a_temporary_folder(
+    parent: str, dr: Command, fake: FakeRay, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dynamo_ray.cluster.preparing.check_writable", lambda folder: None)
+    done = dr("start", "carts", "--data-dir", f"{parent}/never-created")
+    assert done.code == 0
+    assert ("may delete the data" in done.err) == (parent not in ("/tmp-disk", "/srv/tmp"))
