@@ -23,7 +23,7 @@ def warnings_of(known: Status, copies: dict[int, int]) -> list[str]:
     from dynamo_ray.core.membership.rolling import TEMP_COORDINATOR
     from dynamo_ray.monitor.advice import clock_advice, grace_advice, room_advice
 
-    remarks = []
+    remarks = [one.text for one in known.problems if one.kind == "lost files"]
     for node in known.nodes:
         if node.state != "up":
             why = SILENT if node.state == "silent" else why_down(known, node)
@@ -35,7 +35,9 @@ def warnings_of(known: Status, copies: dict[int, int]) -> list[str]:
     remarks += [one.text for one in known.slow_members]
     remarks += known.redis.problems + known.placement_problems + known.following.waiting
     unable = sum(node.state in ("read-only", "full") for node in known.nodes)
-    if unable > len(known.nodes) - known.w:
+    if unable > len(known.nodes) - known.w and any(node.lost_files for node in known.nodes):
+        remarks.append("writes are refused: fewer than W nodes can store them; reads go on")
+    elif unable > len(known.nodes) - known.w:
         remarks.append("new data is refused: fewer than W nodes have room; reads and deletes go on")
     for up, partitions in copies.items():
         if up < known.n:
@@ -70,7 +72,9 @@ def _unfinished_work(known: Status) -> Iterator[str]:
         text = with_progress(known, problem)
         if problem.kind == "votes" and not are_all_up:
             yield f"{text}: it copies the votes from their other owners; start those that are down"
-        elif problem.kind != "state" and (problem.kind != "hints" or are_all_up):
+        elif problem.kind not in ("state", "lost files") and (
+            problem.kind != "hints" or are_all_up
+        ):
             yield text
     yield from limit_advice(known)
 
@@ -128,7 +132,7 @@ def _describe_disk(disk: dict[str, Any]) -> str:
 
 
 def _resource_warnings(node: NodeStatus, how: str) -> Iterator[str]:
-    if node.state == "read-only":
+    if node.state == "read-only" and not node.lost_files:
         yield f"{node.name} takes no writes: {_describe_disk(node.disk)}"
     memory = node.memory
     if memory.get("is_nearly_full"):

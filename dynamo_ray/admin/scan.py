@@ -11,10 +11,12 @@ from typing import Any
 from dynamo_ray.admin.clock import Clock, cluster_clock
 from dynamo_ray.admin.node_connections import NodeConnections, is_epoch_mismatch, message_in
 from dynamo_ray.client.transport.session import Session
+from dynamo_ray.core.exact.peeking import latest_value
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.ring import Member, by_name
-from dynamo_ray.core.messages.kinds import LIST
+from dynamo_ray.core.messages.kinds import LIST, PEEK
 from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.core.messages.read_replies import AgreedValue
 from dynamo_ray.core.messages.repair import Copied, Copy, Scan, Scanned
 from dynamo_ray.core.replica.pages import is_ascending
 from dynamo_ray.core.scan.listing import ExactListing, Listed, TooFewOwners, Unsupported
@@ -32,6 +34,7 @@ from dynamo_ray.wire.keys import Credentials
 
 # The error codes with which a node of an older release rejects an unknown kind of request.
 UNSUPPORTED = (Code.FORBIDDEN, Code.BAD_REQUEST)
+ROLLBACK_TRIES, ROLLBACK_PAUSE_S = 50, 0.01
 _log = logging.getLogger("dynamo_ray.client")
 
 
@@ -56,6 +59,7 @@ class Reader:
         self._nodes = nodes
         self._members: dict[bytes, Member] = {}
         self._old: set[bytes] = set()  # nodes that do not support a prefix
+        self._exact: dict[bytes, dict[str, Any]] | None = None  # see `_exact_statuses`
 
     @property
     def members(self) -> list[Member]:
@@ -88,9 +92,43 @@ class Reader:
 
     async def exact_watermark(self) -> int:
         """Return the highest version in the GC watermarks of the nodes that answer."""
-        statuses = await self._nodes.statuses([one.node for one in self._nodes.ring.members])
-        found = [one.get("exact", {}).get("watermark", 0) for one in statuses.values() if one]
+        found = [one.get("watermark", 0) for one in (await self._exact_statuses()).values()]
         return int(max(found, default=0))
+
+    async def has_lost_logs(self, partition: int) -> bool:
+        """Return whether lost files leave a partition without a majority that can log votes."""
+        known, owners = self._exact or await self._exact_statuses(), self._nodes.ring.owners
+        lost = [bool(known[one].get("has_lost_log")) for one in owners(partition) if one in known]
+        return any(lost) and lost.count(False) <= self._nodes.ring.copies // 2
+
+    async def peek(self, partition: int, keys: Sequence[bytes]) -> list[AgreedValue]:
+        """Read exact keys from a majority of their owners, without a vote."""
+        found: list[AgreedValue] = []
+        while left := keys[len(found) :]:
+            _, owners, epoch = await self._owners_of(partition)
+            fields, needed = (partition, left, epoch), len(owners) // 2 + 1
+            answers = await asyncio.gather(*(self._ask(one, PEEK, fields) for one in owners))
+            pages = [one.states for one in answers if isinstance(one, Copied) and one.states]
+            if len(pages) < needed:
+                text = f"only {len(pages)} owners sent the exact keys of partition {partition}"
+                raise UnavailableError(needed, len(pages), text)
+            found += map(latest_value, zip(*pages, strict=False))  # up to the shortest page
+        return found
+
+    async def _exact_statuses(self) -> dict[bytes, dict[str, Any]]:
+        """Fetch and remember the part `exact` of the status of each node that answers."""
+        statuses = await self._nodes.statuses([one.node for one in self._nodes.ring.members])
+        self._exact = {node: one.get("exact", {}) for node, one in statuses.items() if one}
+        return self._exact
+
+    async def _ask(self, node: bytes, kind: int, fields: Sequence[Any]) -> Any:
+        # A node that cannot write refuses a page if a change in it has just been rolled back.
+        for _ in range(ROLLBACK_TRIES):
+            answer = message_in(await self._nodes.ask(node, kind, fields))
+            if not isinstance(answer, Refused) or answer.code != Code.READ_ONLY:
+                break
+            await asyncio.sleep(ROLLBACK_PAUSE_S)
+        return answer
 
     async def exact_keys(self) -> int:
         """Estimate the cluster's number of linearizable keys. Adds silent nodes to `missing`."""
@@ -178,7 +216,7 @@ class Reader:
     ) -> Page | EpochMismatch | Unsupported | None:
         if ask.node not in self._old:
             fields = partition, ask.after, ask.epoch, prefix
-            answer = message_in(await self._nodes.ask(ask.node, Copy.KIND, fields))
+            answer = await self._ask(ask.node, Copy.KIND, fields)
             if not isinstance(answer, Refused) or answer.code not in UNSUPPORTED:
                 return EpochMismatch() if is_epoch_mismatch(answer) else _page_of(answer, ask.after)
             self._old.add(ask.node)
@@ -193,7 +231,7 @@ class Reader:
         if kind == Copy.KIND and not self._is_backup and ask.node not in self._old:
             return await self._page_within(partition, ask, b"")
         epoch = () if ask.epoch is None else (ask.epoch,)
-        answer = message_in(await self._nodes.ask(ask.node, kind, (partition, ask.after, *epoch)))
+        answer = await self._ask(ask.node, kind, (partition, ask.after, *epoch))
         if kind == LIST and isinstance(answer, Refused) and answer.code in UNSUPPORTED:
             return Unsupported()
         return EpochMismatch() if is_epoch_mismatch(answer) else _page_of(answer, ask.after)

@@ -88,6 +88,8 @@ class NodeStatus:
     drain: dict[str, Any] = field(default_factory=dict)  # has `left_s` while Ray drains its machine
     stall_ms: float | None = None  # for how long its process keeps pausing, of late
     fsync_ms: float | None = None  # how long its fsyncs take, of late
+    lost_files: str = ""  # why a restart would not find all its data
+    failing_writes: dict[str, str] = field(default_factory=dict)  # the last error, by kind
 
     @property
     def answers_reads(self) -> bool:

@@ -42,8 +42,29 @@ groups:
         annotations:
           summary: "No metrics received{{ with $labels.cluster }} from cluster {{ . }}{{ end }}: `dynamo-ray metrics` is not running or cannot reach any member"
           runbook: "docs/operating/troubleshooting.md, section Metrics: check /healthz first, then `dynamo-ray status`."
+      - alert: DynamoFilesLost
+        expr: dynamo_files_lost == 1
+        for: 30s  # a node replaces a lost snapshot by itself
+        labels: {severity: page}
+        annotations:
+          summary: "Files of {{ $labels.member }} of cluster {{ $labels.cluster }} are gone, so a restart would lose its data"
+          runbook: "docs/operating/monitoring.md, section Lost files: stop no node, and run `dynamo-ray backup create` now."
   - name: dynamo_ray_ticket
     rules:
+      - alert: DynamoSnapshotsFail
+        expr: dynamo_snapshots_failing == 1
+        for: 2m
+        labels: {severity: ticket}
+        annotations:
+          summary: "The snapshots of {{ $labels.member }} of cluster {{ $labels.cluster }} keep failing, so its log grows"
+          runbook: "docs/operating/monitoring.md, section Failing snapshots: `dynamo-ray status` shows the error."
+      - alert: DynamoDiskWritesFail
+        expr: max_over_time(dynamo_disk_writes_failing[1m]) == 1
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Writes of {{ $labels.member }} of cluster {{ $labels.cluster }} to its disk keep failing (kind: {{ $labels.kind }})"
+          runbook: "docs/operating/monitoring.md, section Failing snapshots: `dynamo-ray status` shows the error."
       - alert: DynamoRequestsSlow
         expr: histogram_quantile(0.99, sum by (cluster, op, le) (rate(dynamo_request_seconds_bucket[5m]))) > 0.1
         for: 10m

@@ -57,9 +57,9 @@ KINDS = {
     ),
     "read-only": EventKind(
         "bad",
-        "disk full",
-        "{}'s disk is full, or fails: it takes no new data",
-        "the disks of {} are full, or fail: they take no new data",
+        "read-only",
+        "{} cannot write to its disk: it takes no new data",
+        "{} cannot write to their disks: they take no new data",
     ),
     "full": EventKind(
         "bad",

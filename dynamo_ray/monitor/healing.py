@@ -130,7 +130,9 @@ def _shortages(nodes: Sequence[NodeStatus]) -> Iterator[Heal]:
     if full := [node.name for node in nodes if node.state == "full"]:
         until = "until keys are deleted, or more memory is allowed"
         yield Heal(f"Memory of {join_names(full, 4)}", "full", until, "")
-    if read_only := [node for node in nodes if node.state == "read-only"]:
+    if lost := [node.name for node in nodes if node.lost_files]:
+        yield Heal(f"Files of {join_names(lost, 4)}", "gone", "take a backup now", "stop no node")
+    if read_only := [node for node in nodes if node.state == "read-only" and not node.lost_files]:
         what = f"Disk of {join_names([node.name for node in read_only], 4)}"
         # `missing` is 0 if the disk is failing rather than full, or if the amount is unknown.
         missing = max(node.disk.get("missing", 0) for node in read_only)

@@ -9,7 +9,7 @@ from statistics import median
 from typing import NamedTuple
 
 from dynamo_ray.admin.status import NodeStatus, Status
-from dynamo_ray.core.membership.health import Problem
+from dynamo_ray.core.membership.health import DECAY, Problem
 from dynamo_ray.monitor.advice import (
     clock_advice,
     grace_advice,
@@ -109,6 +109,11 @@ def _problems(history: History, states: Mapping[str, str]) -> Iterator[str]:
         back = max((run.at for before, run in pairwise(runs) if before.state in AWAY), default=0.0)
         if states.get(name) == "suspected" and back > history.now.at - RECENT_S:
             states[name] = "back"
+    nodes = history.now.status.nodes
+    if names := [node.name for node in nodes if node.lost_files]:
+        yield f"files of {join_names(names)} are gone"
+    if names := [node.name for node in nodes if node.failing_writes and node.state == "up"]:
+        yield f"some writes to the disk keep failing on {join_names(names)}"
     for state, (one, many) in STATE_PHRASES.items():
         if names := [name for name, its in states.items() if its == state]:
             yield f"{join_names(names)} {one if len(names) == 1 else many}"
@@ -160,6 +165,8 @@ def _refused(history: History, states: Mapping[str, str]) -> str:
     status = history.now.status
     if _no_coordinator_up(history, states):
         return "nothing can be read or written without a coordinator"
+    if any(node.lost_files for node in status.nodes):
+        return "take a backup now, and stop no node"
     reachable = [node for node in status.nodes if states[node.name] not in AWAY]
     with_room = [node for node in reachable if node.state not in ("read-only", "full")]
     if len(reachable) < status.w:
@@ -211,6 +218,8 @@ def _repair_phrase(history: History, status: Status) -> str:
 
 def _details(history: History, sample: Sample) -> Iterator[str]:
     status = sample.status
+    for kind in DECAY:  # one node's text is enough, since the sentence names them all
+        yield from [f"{one.text}." for one in status.problems if one.kind == kind][:1]
     problems = *status.redis.problems, *clock_advice(status), *grace_advice(status)
     problems += (*limit_advice(status), *(one.text for one in _lost_votes(status)))
     yield from (f"{problem[0].upper()}{problem[1:]}." for problem in problems)

@@ -175,6 +175,26 @@ _OF_NODES: _Getters = {
         "Free disk space below which the node refuses new data",
         "disk.reserve",
     ),
+    Family(
+        "dynamo_files_lost",
+        GAUGE,
+        "1 if a restart would lose data, because files were deleted, moved or replaced, else 0",
+    ): lambda node: int(bool(node["lost_files"])),
+    Family(
+        "dynamo_snapshots_failing",
+        GAUGE,
+        "1 while the snapshots of a log keep failing, else 0",
+        ("log",),
+    ): lambda node: [
+        [log, int(kind in node["failing_writes"])]
+        for log, kind in (("data", "snapshot"), ("exact", "exact_snapshot"))
+    ],
+    Family(
+        "dynamo_disk_writes_failing",
+        GAUGE,
+        "1 while another kind of write to the data directory keeps failing, else absent",
+        ("kind",),
+    ): lambda node: [[kind, 1] for kind in node["failing_writes"] if "snapshot" not in kind],
     **_plain("dynamo_exact_keys", "Exact keys stored, including tombstones", "exact.keys"),
     **_plain("dynamo_live_exact_keys", "Exact keys that have a value", "exact.live_keys"),
     **_plain(

@@ -45,6 +45,8 @@ BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 # file system supports it.
 FULL_SYNC: int | None = getattr(fcntl, "F_FULLFSYNC", None)
 NO_FULL_SYNC = {errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY}
+# With these errors a file could not even be opened, so no fsync has failed and dropped data.
+NOT_OPENED = {errno.ENOENT, errno.EMFILE, errno.ENFILE}
 
 
 class Folder(Protocol):
@@ -79,7 +81,10 @@ class Folder(Protocol):
         """Create or replace a file, with the concatenated `parts` as its content."""
 
     def sync(self, path: str) -> None:
-        """Fsync the file. A failure raises SyncFailedError, and must not be retried."""
+        """Fsync the file. A failure raises SyncFailedError, and must not be retried.
+
+        Raises WriteFailedError if the file is gone, or the process has no descriptor for it.
+        """
 
     def sync_dir(self, path: str) -> None:
         """Fsync a directory, to make the creation, renaming and removal of its files durable."""
@@ -144,6 +149,7 @@ class RealDisk:
             raise WriteFailedError(self.name, 0, _reason(error)) from error
         if is_new:
             _sync_parent(self.name)
+        self._place = Path(root).absolute()
         self._open: dict[str, FileHandle] = {}
         self._lock: FileHandle | None = None
 
@@ -203,6 +209,22 @@ class RealDisk:
         count, failure = _write_all(handle.fd, content)
         if failure is not None:
             raise WriteFailedError(self._where(path), count, _reason(failure)) from failure
+        if not _has_name(handle.fd):  # rule named-files
+            advice = "see `dynamo-ray status` before you stop the node"
+            raise WriteFailedError(self._where(path), count, "the file was deleted", advice)
+
+    def loss_of(self, path: str, min_size: int = 0) -> str:
+        """Say why another process would not find `path` as this one has it, or return ""."""
+        handle = self._open.get(path) if path else self._root
+        try:
+            found = os.stat(path or self._place, dir_fd=self._root.fd)
+            if handle is not None and not os.path.samestat(found, os.fstat(handle.fd)):
+                return f"{self._where(path)} was replaced"
+        except (FileNotFoundError, NotADirectoryError):
+            return f"{self._where(path)} was deleted or moved"
+        except OSError as error:
+            return f"{self._where(path)} cannot be reached ({_reason(error)})"
+        return f"{self._where(path)} was cut short" if found.st_size < min_size else ""
 
     def appending(self, path: str) -> FileHandle | None:
         """Return the open file that `append` writes to, if it has been opened."""
@@ -217,14 +239,14 @@ class RealDisk:
             handle = self._open.get(path) or self._handle(path, os.O_RDONLY)
             _sync(handle.fd)
         except OSError as error:
-            raise SyncFailedError(self._where(path), _reason(error)) from error
+            raise self._sync_error(path, error) from error
 
     def sync_dir(self, path: str) -> None:
         try:
             with self._directory(path) as fd:
                 _sync(fd)
         except OSError as error:
-            raise SyncFailedError(self._where(path), _reason(error)) from error
+            raise self._sync_error(path, error) from error
 
     def rename(self, before: str, after: str) -> None:
         self._open.pop(before, None)
@@ -298,6 +320,11 @@ class RealDisk:
 
     def _where(self, path: str) -> str:
         return os.path.join(self.name, path) if path else self.name
+
+    def _sync_error(self, path: str, error: OSError) -> StorageError:
+        if error.errno in NOT_OPENED:
+            return WriteFailedError(self._where(path), 0, _reason(error))
+        return SyncFailedError(self._where(path), _reason(error))
 
     def _keep_open(self, path: str) -> FileHandle:
         handle = self._handle(path, os.O_WRONLY | os.O_APPEND)
@@ -427,6 +454,13 @@ def _write_all(fd: int, content: bytes) -> tuple[int, OSError | None]:
     except OSError as error:
         return written, error
     return written, None
+
+
+def _has_name(fd: int) -> bool:
+    try:
+        return os.fstat(fd).st_nlink > 0
+    except OSError:  # NFS answers so for a file that another machine has deleted
+        return False
 
 
 def _sync(fd: int) -> None:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from itertools import pairwise
 from typing import NamedTuple
 
 from dynamo_ray.core.versions.deltas import has_delta
@@ -149,6 +150,19 @@ class Log:
     @property
     def held(self) -> int:
         return self._old_segment_bytes + self._size
+
+    @property
+    def newest(self) -> tuple[str, int] | None:
+        """The path of the newest segment, and the size that it has at least. Thread-safe."""
+        if not (last := self.segments[-1:]):
+            return None
+        number, size = last[0][0], self._size  # `_start` changes the number before the size
+        return segment_path(number), size if number == self.number else 0
+
+    def ended_after(self, position: int) -> list[str]:
+        """Return the paths of the segments before the newest that have frames after `position`."""
+        pairs = pairwise(self.segments.copy())
+        return [segment_path(number) for (number, _), (_, end) in pairs if end > position + 1]
 
     def append(self, records: Records) -> int:
         """Append all of the records or none, and return the sequence number of the last frame.

@@ -115,6 +115,10 @@ class SnapshotWriter:
     def checksums(self) -> list[FileChecksum]:
         return list(self._files.values())
 
+    @property
+    def info(self) -> SnapshotInfo:
+        return SnapshotInfo(self.number, self.position, self.segment, self._files)
+
     def finish(self) -> None:
         """Complete the snapshot by writing its manifest, then remove all other snapshots."""
         if self.is_aborted:

@@ -6,7 +6,7 @@ the node. The store never sleeps, reads the time or generates random numbers.
 
 The store is not thread-safe, except that other threads may call these during an `append`:
 
-- `sync`
+- `sync`, `check_log` and `check_older_files`
 - `write` and `finish` of a snapshot
 - the methods that rewrite the IDENTITY file (`new_incarnation`, `proved`, `doubt` and `grant`), but
   only one of them at a time
@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from itertools import islice
 from typing import Any
 
 from dynamo_ray.core.settings import Durability
@@ -24,7 +25,7 @@ from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage.checksummed import read_checksummed, write_checksummed
 from dynamo_ray.storage.codec import Record, Records, columns_of
 from dynamo_ray.storage.damage import Validator
-from dynamo_ray.storage.disk import Disk
+from dynamo_ray.storage.disk import Disk, RealDisk
 from dynamo_ray.storage.errors import (
     AppendFailedError,
     StorageError,
@@ -47,9 +48,18 @@ from dynamo_ray.storage.markers import (
 from dynamo_ray.storage.ownership import LOCK, OpenOptions, check, init_directory
 from dynamo_ray.storage.recovered import Recovery
 from dynamo_ray.storage.recovery import ProgressCallback, Replay
-from dynamo_ray.storage.snapshot import SnapshotWriter, list_snapshots, remove_others
+from dynamo_ray.storage.snapshot import (
+    MANIFEST,
+    SnapshotInfo,
+    SnapshotWriter,
+    directory,
+    file_path,
+    list_snapshots,
+    remove_others,
+)
 
 WRITTEN, SYNCED = Durability.written.name, Durability.synced.name
+CHECKED_FILES = 16  # of the snapshot, in each call of `check_older_files`
 
 
 class Store:
@@ -71,6 +81,10 @@ class Store:
         self._snapshot: SnapshotWriter | None = None
         self._covered_bytes = self._pending_bytes = 0
         self._failure: SyncFailedError | None = None
+        self._last_snapshot: SnapshotInfo | None = None
+        self._checked_files = 0  # of that snapshot, in this round of checks
+        self.loss = ""
+        """Why a restart would not find what is appended now, as `check_log` has last seen it."""
 
     @classmethod
     def open(
@@ -161,6 +175,7 @@ class Store:
         self.identity = replace(identity, doubted=doubted)
         self._closed_at = found.position if replay.ends_closed else -1
         self._covered = replay.covered
+        self._last_snapshot = None if found.damages else found.generation
         self._log = Log(
             self._disk,
             self.owner,
@@ -179,6 +194,7 @@ class Store:
         `random8` is 8 random bytes for the id. This also syncs the log. An id is never reused; see
         the rule fresh-ids in docs/internals/invariants.md.
         """
+        self._refuse_if_lost()
         options, last = self._options, max(self.identity.incarnation, self._unsaved_incarnation)
         incarnation = identities.next_incarnation(last, now_ms, random8)
         renewed = replace(
@@ -241,6 +257,8 @@ class Store:
         if self._failure is not None:
             raise self._failure
         try:
+            if self.loss:
+                raise AppendFailedError(True, self.loss)
             if not self._is_renewed:
                 raise AppendFailedError(
                     True,
@@ -249,6 +267,7 @@ class Store:
                 )
             return self._ready.append(columns)
         except AppendFailedError:
+            self.check_log()
             if self._snapshot is not None:
                 self._snapshot.is_aborted = True
             raise
@@ -258,7 +277,7 @@ class Store:
 
     def lend_log(self, max_bytes: int, max_changes: int) -> BorrowedLog | None:
         """Lend the log to the C fast path for appending, or return None if it cannot be lent."""
-        may_write = self._failure is None and self._is_renewed
+        may_write = self._failure is None and self._is_renewed and not self.loss
         return self._ready.lend(max_bytes, max_changes) if may_write else None
 
     def take_back_log(self, size: int, position: int, is_torn: bool) -> None:
@@ -278,8 +297,47 @@ class Store:
         with self._sync_guard():
             return self._ready.sync()
 
+    def check_log(self) -> str:
+        """Update and return `loss`. The store refuses to append while there is one.
+
+        See the rule named-files in docs/internals/invariants.md.
+        """
+        disk, log = self._disk, self._log
+        if isinstance(disk, RealDisk) and log is not None:
+            loss, newest = disk.loss_of("") or disk.loss_of(identities.PATH), log.newest
+            # Until it is renewed, the store may replace the segment, and appends nothing.
+            if not loss and newest and self._is_renewed:
+                loss = disk.loss_of(*newest)
+                if newest[0] != segment_path(log.segments[-1][0]):
+                    loss = ""  # another thread has begun a segment, and may have cut this one
+            self.loss = loss
+        return self.loss
+
+    def check_older_files(self) -> str:
+        """Describe a lost file that a new snapshot would make up for, or return "".
+
+        Each call checks some more files of the last snapshot. No snapshot may be running.
+        """
+        disk, log = self._disk, self._log
+        if not isinstance(disk, RealDisk) or log is None:
+            return ""
+        self._update_covered()
+        sizes = dict.fromkeys(log.ended_after(self._covered), 0)
+        if (last := self._last_snapshot) is not None:
+            start = self._checked_files if self._checked_files < len(last.files) else 0
+            self._checked_files = start + CHECKED_FILES
+            sizes[f"{directory(last.number)}/{MANIFEST}"] = 0
+            for partition, file in islice(last.files.items(), start, self._checked_files):
+                sizes[file_path(last.number, partition)] = file.size
+        return next(filter(None, map(disk.loss_of, sizes, sizes.values())), "")
+
+    def _refuse_if_lost(self) -> None:
+        if loss := self.check_log():
+            raise WriteFailedError(self._disk.name, 0, loss, "see `dynamo-ray status`")
+
     def begin_snapshot(self) -> SnapshotWriter:
         """Abort any unfinished snapshot, and return a writer for a new snapshot of all data."""
+        self._refuse_if_lost()
         if self._snapshot is not None:
             self._snapshot.is_aborted = True
         self._update_covered()
@@ -310,6 +368,7 @@ class Store:
         Returns the number deleted. Must not run during an append. The caller must save the
         segments' put ids with `save_puts`, so that the node still detects retries after a restart.
         """
+        self._refuse_if_lost()
         removed = self.cut_log()  # first, because a full disk has no space for a new segment
         with self._sync_guard():
             if self.position <= self._covered:
@@ -373,6 +432,9 @@ class Store:
                 if not is_complete:
                     reason = "the disk was full, so the node stopped with records still unwritten"
                     mark_unsynced(self._disk, AppendFailedError(True, reason))
+                elif self.loss:  # a closing frame could make an incomplete log look whole
+                    with self._sync_guard():
+                        log.sync()
                 elif self._is_renewed:
                     self._mark_closed(log)
         finally:
@@ -395,6 +457,7 @@ class Store:
     def _update_covered(self) -> None:
         if self._snapshot is not None and self._snapshot.is_finished:
             self._covered, self._covered_bytes = self._snapshot.position, self._pending_bytes
+            self._last_snapshot = self._snapshot.info
 
     def _update_identity(self, **changes: Any) -> None:
         identity = replace(self.identity, **changes)

@@ -56,9 +56,9 @@ def test_queries_use_only_exported_metrics_and_labels() -> None:
     assert len(asked) > 20
 
 
-def test_four_alerts_are_urgent_and_each_names_a_runbook_section() -> None:
+def test_five_alerts_are_urgent_and_each_names_a_runbook_section() -> None:
     rules = _rules()
-    assert [rule["labels"]["severity"] for rule in rules].count("page") == 4
+    assert [rule["labels"]["severity"] for rule in rules].count("page") == 5
     for rule in rules:
         runbook = rule["annotations"]["runbook"]
         page = re.match(r"docs/[\w/]+\.md", runbook)

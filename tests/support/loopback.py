@@ -36,7 +36,6 @@ from dynamo_ray.sim.virtual.patching import simulated
 from dynamo_ray.sim.virtual.world import World
 from dynamo_ray.storage import disk as disks
 from dynamo_ray.storage.disk import RealDisk
-from dynamo_ray.storage.errors import SyncFailedError
 from dynamo_ray.wire.event_loop import new_event_loop
 from dynamo_ray.wire.keys import Credentials, client_credentials, client_token
 
@@ -53,11 +52,11 @@ class Powered(RealDisk):
 
     def sync(self, path: str) -> None:
         if path not in self._open and not self.exists(path):
-            raise SyncFailedError(self._where(path), "there is no such file")
+            super().sync(path)  # which fails
 
     def sync_dir(self, path: str) -> None:
         if path and not self.exists(path):
-            raise SyncFailedError(self._where(path), "there is no such directory")
+            super().sync_dir(path)
 
 
 def _powered(folder: Path) -> Powered:

@@ -17,7 +17,10 @@ from dynamo_ray.core.versions.mint import stored_put_id
 from dynamo_ray.core.versions.survivors import has_survivor, last_dots
 from dynamo_ray.core.versions.version import clock_of, decode, dot_of, siblings
 
-READ_ONLY_TEXT = "the nodes refuse writes because their disks are full or failing; check the disks"
+READ_ONLY_TEXT = (
+    "the nodes refuse writes because their disks are full or failing, or their files are gone;"
+    " `dynamo-ray status` says which"
+)
 OVERLOADED_TEXT = "the storage nodes are overloaded"
 
 

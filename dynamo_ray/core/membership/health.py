@@ -10,6 +10,8 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
+from dynamo_ray.core.node.failing_writes import WRITES
+
 Statuses = Mapping[str, Mapping[str, Any]]
 WORK = {
     "doubted": "{} has {:,} doubted partitions that are not rebuilt yet",
@@ -20,6 +22,8 @@ WORK = {
     "transfers": "{} has yet to move {:,} partition copies to other nodes",
 }
 """The kinds of work that a node finishes by itself, with their descriptions."""
+DECAY = "lost files", "failing writes"
+"""The kinds of problems of a node's data directory."""
 
 
 class Problem(NamedTuple):
@@ -77,6 +81,7 @@ def grouped_advice(advice: Mapping[str, Iterable[str]]) -> Iterator[str]:
 
 
 def _of_member(name: str, status: Mapping[str, Any], down: Collection[str]) -> Iterator[Problem]:
+    yield from _decay(name, status)
     if name in down:
         reason = f" ({status['problem']})" if status.get("problem") else ""
         yield Problem(name, "state", f"{name} is {status['state']}{reason}")
@@ -98,6 +103,22 @@ def _of_member(name: str, status: Mapping[str, Any], down: Collection[str]) -> I
     for kind, left in work.items():
         if left:
             yield Problem(name, kind, WORK[kind].format(name, left), left)
+
+
+def _decay(name: str, status: Mapping[str, Any]) -> Iterator[Problem]:
+    if lost := status.get("lost_files"):
+        text = (
+            f"{name} has data that a restart would lose, because {lost}; stop no node, run"
+            " `dynamo-ray backup create` now, and then see 'Lost files' in"
+            " docs/operating/monitoring.md"
+        )
+        yield Problem(name, "lost files", text)
+    for kind, error in status.get("failing_writes", {}).items():
+        text = (
+            f"{name} keeps failing to {WRITES.get(kind, f'write its {kind}')}: {error}; check the"
+            " disk's space, inodes and permissions, but delete none of the node's files"
+        )
+        yield Problem(name, "failing writes", text)
 
 
 def _describe_drain(name: str, left_s: float | None, status: Mapping[str, Any]) -> str:

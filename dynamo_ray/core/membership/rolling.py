@@ -149,7 +149,7 @@ def sole_blocker(statuses: Statuses, moving: int, waiting: Iterable[str]) -> str
         # Stopping a member that holds hints could leave the hinted data with too few copies.
         if own["state"] == "up" and not any(own.get("hints", {}).values()):
             is_the_reason = any(name in one.get("suspected", {}) for one in statuses.values())
-        if is_the_reason:
+        if is_the_reason and not own.get("lost_files"):  # its memory may be the last copy
             others = {other: _without_hints(name, one) for other, one in statuses.items()}
             left = blocking_problems(others | {name: {"state": GONE}}, moving)
             # Exact keys cannot heal without that member.

@@ -10,13 +10,18 @@ is flagged incomplete if the node is a recovering acceptor, and so may be missin
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from dynamo_ray.core.exact.ballots import ACCEPTOR_ID_BYTES, LENGTH, content_in
 from dynamo_ray.core.exact.content import ENTRY, HEAD, has_no_margin, is_over, lifetime_of
+from dynamo_ray.core.exact.metadata import META_KEY
 from dynamo_ray.core.exact.owner import ExactOwner
+from dynamo_ray.core.exact.peeking import peek
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.effects import Reply, ReplyTo
 from dynamo_ray.core.messages.repair import Copied, Copy
 from dynamo_ray.core.messages.summaries import EXPIRED, PROBABLY_EXPIRED, KeySummary
+from dynamo_ray.core.replica.blocks import BLOCK_BYTES
 
 PAGE_KEYS = 1000
 
@@ -27,6 +32,21 @@ def page(owner: ExactOwner, to: ReplyTo, request: Copy) -> list[Reply]:
     summaries = [summary_of(held[key]).to_bytes() for key in keys]
     is_complete = has_all_votes(owner, request.partition)
     return registers.reply_after_all(to, Copied(keys, summaries, PAGE_KEYS, is_complete))
+
+
+def peeked_page(
+    owner: ExactOwner, to: ReplyTo, partition: int, keys: Sequence[bytes], now_ms: int
+) -> list[Reply]:
+    """Answer a PEEK for as many of the leading `keys` as fit into a page."""
+    answers, size = list[bytes](), 0
+    is_complete = has_all_votes(owner, partition)
+    for key in keys[:PAGE_KEYS] if is_complete else ():
+        size += len(answer := peek(owner.acceptor, partition, key, now_ms))
+        if answers and size > BLOCK_BYTES:
+            break
+        answers.append(answer)
+    copied = Copied(keys[: len(answers)], answers, len(answers), is_complete)
+    return owner.registers.reply(to, copied, [(partition, key) for key in (META_KEY, *copied.keys)])
 
 
 def has_all_votes(owner: ExactOwner, partition: int) -> bool:

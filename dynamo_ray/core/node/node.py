@@ -288,6 +288,8 @@ class Node:
     ) -> list[Effect]:
         if self.exact is None or self.healer is None:  # this also refuses transfers of votes
             return [Reply(to, EXACT_NOT_READY)]
+        if self.admission.cannot_log(message):
+            return [Reply(to, READ_ONLY)]
         if isinstance(message, HealingRequest):
             return [Reply(to, self.healer.answer(message, now_ms))]
         if isinstance(message, RaiseFloor):

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from dynamo_ray.core.messages.effects import Effect, Reply, ReplyTo
-from dynamo_ray.core.messages.exact import Operate
+from dynamo_ray.core.messages.exact import READS, Operate
 from dynamo_ray.core.messages.messages import (
     COLUMNS,
     NO_SPACE_CODES,
@@ -28,6 +28,7 @@ from dynamo_ray.core.messages.messages import (
     Refused,
     with_rows,
 )
+from dynamo_ray.core.messages.paxos import Accept
 from dynamo_ray.core.messages.unions import NodeRequest, PeerResult
 from dynamo_ray.core.node.memory import MemoryUsage
 from dynamo_ray.core.node.space import DiskMonitor
@@ -53,6 +54,8 @@ class WriteAdmission:
         self._replica = replica
         replica.queue.held = size_of(replica.maps)
         self._paused: dict[bytes, int] = {}
+        self.has_lost_vote_log = False
+        """Whether the log of exact keys was deleted or moved (rule named-files)."""
 
     @property
     def log_failed(self) -> bool:
@@ -102,6 +105,13 @@ class WriteAdmission:
             if (is_low or len(state) > len(held)) and held != state and has_value(state):
                 return self._refusal()
         return None
+
+    def cannot_log(self, message: NodeRequest) -> bool:
+        """Return whether `message` writes exact keys although their log is known to be lost."""
+        if not self.has_lost_vote_log:
+            return False
+        is_write = isinstance(message, Operate) and not READS.issuperset(message.kinds)
+        return is_write or isinstance(message, Accept)
 
     def exact_refusal(self, message: NodeRequest) -> Refused | None:
         memory, disk = self.memory, self.disk

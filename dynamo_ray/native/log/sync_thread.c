@@ -12,6 +12,7 @@
 #include <sys/eventfd.h>
 #include <unistd.h>
 
+#include "log/named.h"
 #include "loop/inline_server.h"
 
 typedef struct {
@@ -36,6 +37,7 @@ static void *run(void *argument) {
     for (wait_for(&self->started); self->frame != NULL; wait_for(&self->started)) {
         Slice frame = slice_of(self->frame);
         self->is_written = write(self->file, frame.ptr, frame.size) == (ssize_t)frame.size;
+        if (!has_name(self->file)) self->is_written = false;
         double began = system_monotonic();
         self->sync_error = self->is_written && fdatasync(self->file) != 0 ? errno : 0;
         self->sync_s = system_monotonic() - began;

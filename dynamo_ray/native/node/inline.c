@@ -6,6 +6,7 @@
 #include <unistd.h>
 
 #include "node/node.h"
+#include "log/named.h"
 #include "log/records.h"
 
 /* A connection with an index is one that this node has opened, and carries replies. */
@@ -51,7 +52,7 @@ static int borrow_log(NodeServing *serving) {
     return 1;
 }
 
-/* Return 1 if the whole frame was written, 0 if not, and -1 on error. */
+/* Return 1 if the whole frame was written to a file with a name, 0 if not, and -1 on error. */
 static int write_frame(BorrowedLog *log, PyObject *frame) {
     ssize_t size = PyBytes_GET_SIZE(frame), written;
     CHECK(!log->is_torn); /* recovery would stop before this frame */
@@ -62,6 +63,7 @@ static int write_frame(BorrowedLog *log, PyObject *frame) {
     }
     Py_BEGIN_ALLOW_THREADS
     written = write(log->fd, PyBytes_AS_STRING(frame), (size_t)size);
+    if (!has_name(log->fd)) written = -1;
     Py_END_ALLOW_THREADS
     return written == size;
 }

@@ -13,6 +13,7 @@ from typing import Any, NoReturn, TypeVar
 
 from dynamo_ray.core.messages.effects import Persist, PersistVotes
 from dynamo_ray.core.metrics.histogram import Histogram
+from dynamo_ray.core.node.failing_writes import FailingWrites
 from dynamo_ray.core.node.space import DiskSpace
 from dynamo_ray.process import runtime
 from dynamo_ray.storage import quarantine
@@ -45,6 +46,9 @@ class DurableLog:
         self.fsynced_in_c = 0
         self.fsyncs = Histogram()
         self.last_fsync_s = 0.0
+        self.failing = FailingWrites()
+        self.is_snapshotting = False
+        self._older_loss = ""  # a lost file that the next snapshot makes up for
         self._sync_lock = runtime.Lock()
         self._is_closed = False
         self._snapshot_s, self._min_gap_s = snapshot_s, min_gap_s
@@ -63,7 +67,8 @@ class DurableLog:
         try:
             self.store.append_columns(batch[0] if len(batch) == 1 else concat_records(batch))
         except AppendFailedError as error:
-            _log.error("%s", error)
+            if not self.store.loss:  # which is logged once
+                _log.error("%s", error)
             return error
         except Exception as error:
             # After a failed fsync or an unexpected error, the log may lack data that is in memory.
@@ -94,12 +99,42 @@ class DurableLog:
         try:
             return durably(self.store.new_incarnation, now_ms, runtime.random_bytes(8))
         except StorageError as error:
-            _log.error("could not write a new incarnation: %s", error)
+            if not self.store.loss:
+                _log.error("could not write a new incarnation: %s", error)
             return b""
 
     def proved(self, partitions: frozenset[int]) -> bool:
         """Record on disk that these partitions have been rebuilt. Return False on failure."""
-        return try_write("the end of a rebuild", self.store.proved, partitions)
+        return self.try_write("identity", "the end of a rebuild", self.store.proved, partitions)
+
+    def try_write(self, kind: str, what: str, write: Callable[..., None], *args: Any) -> bool:
+        """Call `write`. Exit on a failed fsync; report any other storage error and return False."""
+        if self.store.loss:
+            return False
+        try:
+            durably(write, *args)
+        except StorageError as error:
+            _log.error("%s could not be saved: %s", what, error)
+            self.on_failed(kind, error)
+            return False
+        self.failing.on_written(kind)
+        return True
+
+    def on_failed(self, kind: str, error: BaseException, stays_due: bool = False) -> None:
+        """Count a failed write of this `kind` for the node's status."""
+        while isinstance(error.__cause__, StorageError):
+            error = error.__cause__
+        cause = (str(error) or repr(error)).partition("; ")[0]  # the status has its own advice
+        self.failing.on_failed(kind, cause, runtime.monotonic(), stays_due)
+
+    def check_files(self) -> str:
+        """Say why a restart would not find all data, or return "". May make a snapshot due."""
+        if loss := self.store.check_log():
+            return loss
+        if not self._older_loss and not self.is_snapshotting:
+            self._older_loss = self.store.check_older_files()
+            self._needs_snapshot |= bool(self._older_loss)
+        return self._older_loss
 
     def sweep_quarantine(self, now_ms: int, is_rebuilt: bool) -> None:
         """Delete the quarantined files that are old, or whose space is needed."""
@@ -163,6 +198,8 @@ class DurableLog:
 
     def on_snapshot(self, taken: SnapshotWriter) -> None:
         self._covered_to, self._needs_snapshot = taken.position, False
+        self._older_loss = ""
+        self.failing.on_written("snapshot")
         self._snapshot_bytes = sum(entry.size for entry in taken.checksums)
 
 
@@ -172,16 +209,6 @@ def durably(write: Callable[..., T], *args: Any) -> T:
         return write(*args)
     except SyncFailedError as error:
         end_process(error)
-
-
-def try_write(what: str, write: Callable[..., None], *args: Any) -> bool:
-    """Call `write`. Exit on a failed fsync; log any other storage error and return False."""
-    try:
-        durably(write, *args)
-    except StorageError as error:
-        _log.error("%s could not be saved: %s", what, error)
-        return False
-    return True
 
 
 def end_process(error: Exception) -> NoReturn:

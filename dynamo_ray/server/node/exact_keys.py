@@ -18,7 +18,7 @@ from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.messages.effects import PersistVotes, Reply
 from dynamo_ray.core.messages.repair import Copied, Copy
 from dynamo_ray.core.node.census import Census, scan_registers
-from dynamo_ray.core.node.exact_pages import PAGE_KEYS, page
+from dynamo_ray.core.node.exact_pages import PAGE_KEYS, page, peeked_page
 from dynamo_ray.server.member import Member, monotonic_ms
 from dynamo_ray.server.node.log_driver import LogDriver
 from dynamo_ray.server.node.register_store import RegisterStore
@@ -69,6 +69,7 @@ class ExactKeyDriver:
         """Whether the node is initialised and running, so that C code may log its Paxos votes."""
         is_founded = self.owner is not None and not self.owner.acceptor.founding
         is_open = self._has_marker and not self._registers.is_closed
+        is_open = is_open and not self._log.node.admission.has_lost_vote_log
         return is_founded and is_open and not self.blocks_view_save
 
     def persist(self, record: PersistVotes) -> None:
@@ -82,13 +83,16 @@ class ExactKeyDriver:
         if not self._has_begun:
             self._ensure_marker()
 
-    def page(self, requester: Any, request: Copy) -> list[Reply]:
+    def page(self, requester: Any, request: Copy, keys: list[bytes] | None = None) -> list[Reply]:
         """Answer a request for a partition's linearizable keys with one page of their Paxos state.
 
-        Returns the reply, addressed to `requester`, for the caller to send.
+        Returns the reply, addressed to `requester`, for the caller to send. With `keys`, the page
+        has the values of those.
         """
         if self.owner is None:  # the empty page is complete only if the node has never voted
             return [Reply(requester, Copied([], [], PAGE_KEYS, self._registers.is_new))]
+        if keys is not None:
+            return peeked_page(self.owner, requester, request.partition, keys, monotonic_ms())
         return page(self.owner, requester, request)
 
     def on_tick(self) -> None:

@@ -95,6 +95,7 @@ class Housekeeping:
             _log.warning("%s", self._shortage_message(admission.shortage))
 
     def snapshot(self) -> asyncio.Future[dict[str, Any]]:
+        self._registers.snapshots.retry_now()
         return self._snapshots.take(self._storage)
 
     async def truncate_log(self) -> None:
@@ -135,6 +136,8 @@ class Housekeeping:
     def _shortage_message(self, resource: str) -> str:
         if not resource:
             return "the node accepts new data again"
+        if loss := self._storage.store.loss:
+            return f"the node refuses new data because {loss}"
         space = self._snapshots.space
         missing = space.missing if resource == "disk" and space is not None else 0
         if not missing:

@@ -25,7 +25,7 @@ from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.deltas import has_delta
 from dynamo_ray.native import new_map
 from dynamo_ray.process import runtime
-from dynamo_ray.server.node.durable_log import DurableLog, durably, end_process, try_write
+from dynamo_ray.server.node.durable_log import DurableLog, durably, end_process
 from dynamo_ray.server.node.snapshots import SnapshotScheduler
 from dynamo_ray.server.node.storage import opening_of
 from dynamo_ray.server.node.synced_appends import Bind, BorrowedVoteLog, SyncedAppends
@@ -151,7 +151,8 @@ class RegisterStore:
 
     def on_tick(self) -> None:
         """Take a snapshot if one is due, so that even an idle node reclaims disk space."""
-        if self.log is not None and (self.log.is_snapshot_overdue or self.snapshots.is_tight()):
+        needs_space = self.snapshots.is_tight() or self.snapshots.owes_truncation
+        if self.log is not None and (self.log.is_snapshot_overdue or needs_space):
             self._maybe_snapshot()
 
     @property
@@ -165,6 +166,7 @@ class RegisterStore:
             "bytes": self._data_bytes,
             "log_bytes": self.log.log_bytes if self.log else 0,
             "fsync_ms": round(self.log.last_fsync_s * 1000, 3) if self.log else 0.0,
+            "has_lost_log": bool(self.log and self.log.store.loss),
         }
 
     async def close(self) -> None:
@@ -201,9 +203,13 @@ class RegisterStore:
             self.on_synced(batch[-1].position)
             self._on_logged(size)
         else:
+            if self.log is not None and not self.log.store.loss:
+                self.log.on_failed("log", problem)
             self.on_failed(problem.cut_back)
 
     def _on_logged(self, size: int) -> None:
+        if size and self.log is not None:
+            self.log.failing.on_written("log")
         self.on_logged(size)
         self._maybe_snapshot()
 
@@ -232,7 +238,7 @@ class RegisterStore:
                 True, f"the disk is too full to store exact keys in {path}; free some disk space"
             )
         self._renew()
-        if problem := self._restore_marker() or log.append(batch):
+        if problem := self._restore_marker(log) or log.append(batch):
             return problem
         log.sync()
         if doubted := log.store.doubted:
@@ -252,9 +258,10 @@ class RegisterStore:
         if not self._is_renewed and self.log is not None:
             self._is_renewed = bool(self.log.new_incarnation(runtime.wall_ms()))
 
-    def _restore_marker(self) -> AppendFailedError | None:
+    def _restore_marker(self, log: DurableLog) -> AppendFailedError | None:
         # Without the copy of VOTED outside exact/, a node that lost that folder would count as new.
-        if self._lacks_marker and not try_write("the file VOTED", mark_voted, self._home):
+        what = "the file VOTED"
+        if self._lacks_marker and not log.try_write("identity", what, mark_voted, self._home):
             return AppendFailedError(True, "the file VOTED is missing; free some disk space")
         self._lacks_marker = False
         return None

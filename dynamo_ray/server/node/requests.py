@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, get_args
 
-from dynamo_ray.core.messages.kinds import COPY, LIST, SCAN
+from dynamo_ray.core.messages.kinds import COPY, LIST, PEEK, SCAN
 from dynamo_ray.core.messages.messages import Code, Fetch, Merge, Mint, Refused
 from dynamo_ray.core.messages.ranges import Range
 from dynamo_ray.core.messages.repair import (
@@ -38,7 +38,7 @@ def gives_way(connection: Any, kind: int) -> bool:
     """Return whether a request comes from a command that reads or writes whole partitions."""
     if connection.role == PEER:  # other nodes pace their requests themselves
         return kind in (RestoreFetch.KIND, RestoreMerge.KIND)
-    return kind in (SCAN, COPY, LIST, *_READ_ONLY)
+    return kind in (SCAN, COPY, LIST, PEEK, *_READ_ONLY)
 
 
 def partition_to_sort(kind: int, fields: list[Any], partitions: int) -> int | None:
@@ -74,6 +74,10 @@ def parse_listing(
         *fields, prefix = fields
         if fields[2] is None:  # a request to a stand-in has no epoch
             del fields[2]
+    if kind == PEEK:  # it has keys in place of the start key
+        keys = fields[1] if len(fields) == 3 else None
+        are_keys = isinstance(keys, list | tuple) and all(type(x) is bytes and x for x in keys)
+        fields = [fields[0], b"", fields[2]] if are_keys else []
     arguments: list[Any] = fields if len(fields) in (2, 3) else [None]
     partition, *rest = arguments
     is_valid = all(type(one) is bytes for one in (*rest, prefix))

@@ -31,7 +31,16 @@ from dynamo_ray.core.messages.effects import (
 )
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
 from dynamo_ray.core.messages.epochs import check_epoch
-from dynamo_ray.core.messages.kinds import BOOKMARKS, COPY, LIST, MISSED, REPAIR, REPAIRED, SCAN
+from dynamo_ray.core.messages.kinds import (
+    BOOKMARKS,
+    COPY,
+    LIST,
+    MISSED,
+    PEEK,
+    REPAIR,
+    REPAIRED,
+    SCAN,
+)
 from dynamo_ray.core.messages.messages import AllRefused, Code, Frames, Refused
 from dynamo_ray.core.messages.paxos import Accept
 from dynamo_ray.core.messages.repair import Confirm, Copy
@@ -52,6 +61,7 @@ from dynamo_ray.server.node.disk_check import CHECKING, DiskCheckDriver
 from dynamo_ray.server.node.exact_keys import ExactKeyDriver
 from dynamo_ray.server.node.fast_path import NodeFastPath
 from dynamo_ray.server.node.feature_gate import NodeFeatureNegotiation
+from dynamo_ray.server.node.file_watch import FileWatch
 from dynamo_ray.server.node.health_driver import HealthDriver
 from dynamo_ray.server.node.housekeeping import Housekeeping
 from dynamo_ray.server.node.incoming_connections import IncomingConnections
@@ -118,6 +128,7 @@ class NodeServer(Member):
         self.time.on_report, self.time.on_update = self._backups.on_report, self._on_time
         self._on_time()
         self.housekeeping = Housekeeping(self, log, registers, budget)
+        self._files = FileWatch(self, log, registers)
         log.on_logged = self.housekeeping.on_logged
         compiled = compiled_node(self.node, self.settings)
         self.request_metrics = NodeMetrics(compiled)
@@ -153,7 +164,7 @@ class NodeServer(Member):
         if not self.disk_check.may_serve:
             reply_to(connection, call, Refused.KIND, to_fields(CHECKING))
             return
-        if kind in (SCAN, COPY, LIST):
+        if kind in (SCAN, COPY, LIST, PEEK):
             self._list(connection, call, kind, fields)
             return
         if kind == REPAIR:
@@ -208,13 +219,14 @@ class NodeServer(Member):
         if kind == COPY and len(fields) < 4 and connection.role != PEER:
             connection = BackupConnection(connection, self._backups)
         to = (connection, call)
-        if kind != LIST or not isinstance(asked, Copy):
+        if kind not in (LIST, PEEK) or not isinstance(asked, Copy):
             self.submit_local(to, asked, epoch)
             return
         # the answer may have to wait for an fsync
         later = self.request_metrics.asked(connection, call, asked)
         refusal = check_epoch(self.ring, frozenset(), frozenset(), asked, epoch)
-        replies = self._exact_keys.page(later, asked) if refusal is None else [Reply(to, refusal)]
+        keys = fields[1] if kind == PEEK else None
+        replies = [Reply(to, refusal)] if refusal else self._exact_keys.page(later, asked, keys)
         for reply in replies:
             assert not isinstance(reply.message, Frames)
             reply_to(connection, call, reply.message.KIND, to_fields(reply.message))
@@ -374,6 +386,7 @@ class NodeServer(Member):
         if self._closing:
             return
         self._fsyncs.on_tick()
+        self._files.on_tick()
         self.disk_check.on_tick()
         if self.disk_check.may_serve:
             self._tick_node()
@@ -469,6 +482,7 @@ class NodeServer(Member):
             "log_bytes": self.storage.log_bytes,
             "fsync_ms": self._fsyncs.ms(),
             "recovery": self.storage.recovery,
+            **self._files.status(),
             **self._exact_keys.status(),
             **self.housekeeping.status(),
         }

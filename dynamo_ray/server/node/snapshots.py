@@ -75,8 +75,13 @@ class SnapshotScheduler:
     def is_tight(self) -> bool:
         return self.space is not None and self.space.is_tight
 
+    @property
+    def owes_truncation(self) -> bool:
+        """Whether the last attempt to delete old log segments has failed."""
+        return bool(self._truncate_at)
+
     def start_if_due(self, log: DurableLog, needs_truncation: bool = False) -> None:
-        if self._tasks:
+        if self._tasks or log.store.loss:
             return
         now = runtime.monotonic()
         retry_at = self._urgent_snapshot_at if self.is_tight() else self._snapshot_at
@@ -84,18 +89,25 @@ class SnapshotScheduler:
             self.take(log)
         elif now < self._truncate_at:
             return
-        elif needs_truncation or (self.is_tight() and log.store.has_covered):
-            self._start(self._try_truncate())
+        elif (
+            needs_truncation or self.owes_truncation or (self.is_tight() and log.store.has_covered)
+        ):
+            self._start(self._try_truncate(log))
 
     def take(self, log: DurableLog) -> asyncio.Future[dict[str, Any]]:
         """Start a snapshot unless one is running. Return its statistics or `{"problem": text}`."""
         if self.running is None:
-            task = SnapshotTask(self._held, log, self._writer, self._try_truncate, self.is_tight)
+            truncate, log.is_snapshotting = partial(self._try_truncate, log), True
+            task = SnapshotTask(self._held, log, self._writer, truncate, self.is_tight)
             task.spare = self.spare
             self.running, self._result = task, asyncio.Future()
             # Unlike a `finally`, a callback also runs if the task is cancelled before it starts.
-            self._start(task.take()).add_done_callback(lambda done: self._finish(task, done))
+            self._start(task.take()).add_done_callback(partial(self._finish, log, task))
         return asyncio.shield(self._result)
+
+    def retry_now(self) -> None:
+        """End the pause after failed snapshots."""
+        self._snapshot_at = self._urgent_snapshot_at = 0.0
 
     def cancel(self) -> None:
         for task in self._tasks:
@@ -112,7 +124,9 @@ class SnapshotScheduler:
         task.add_done_callback(self._tasks.remove)
         return task
 
-    def _finish(self, task: SnapshotTask, done: asyncio.Task[dict[str, Any]]) -> None:
+    def _finish(
+        self, log: DurableLog, task: SnapshotTask, done: asyncio.Task[dict[str, Any]]
+    ) -> None:
         error = CANCELLED if done.cancelled() else done.exception()
         written = done.result() if error is None else {"problem": str(error) or repr(error)}
         if "problem" not in written:
@@ -122,16 +136,22 @@ class SnapshotScheduler:
             # Each attempt may begin a log segment, so the pause grows, unless space runs low.
             self._snapshot_at, self._urgent_snapshot_at = _retry_time(self._failures), _retry_time()
             self._failures += 1
-        self.running = None
+            if failure := done.exception() or task.error:
+                log.on_failed("snapshot", failure, stays_due=True)
+        self.running, log.is_snapshotting = None, False
         self._result.set_result(written)
         self.on_end(task.stall_s)
 
-    async def _try_truncate(self) -> None:
+    async def _try_truncate(self, log: DurableLog) -> None:
         try:
             await self._truncate()
         except StorageError as error:
             _log.warning("old log segments could not be deleted: %s", error)
             self._truncate_at = _retry_time()
+            log.on_failed("truncation", error, stays_due=True)
+        else:
+            self._truncate_at = 0.0
+            log.failing.on_written("truncation")
 
 
 def _retry_time(failures: int = 0) -> float:
@@ -159,6 +179,7 @@ class SnapshotTask:
         self.spare = SpareCapacity()
         self.stall_s = 0.0
         self.written_bytes = 0
+        self.error: StorageError | None = None
         self.is_killed = False
         """Set to simulate a kill: the files of an interrupted snapshot are then left on disk."""
         self._source = held
@@ -178,6 +199,7 @@ class SnapshotTask:
             await self._truncate()
         except StorageError as error:
             _log.warning("a snapshot failed: %s", error)
+            self.error = error
             return {"problem": str(error)}
         return {
             "generation": snapshot.number,

@@ -20,7 +20,7 @@ from dynamo_ray.core.replica.recent_put_ids import RecentPuts
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.native import new_map
 from dynamo_ray.process import runtime
-from dynamo_ray.server.node.durable_log import DurableLog, durably, end_process, try_write
+from dynamo_ray.server.node.durable_log import DurableLog, durably, end_process
 from dynamo_ray.server.node.recovery_progress import RecoveryProgress
 from dynamo_ray.storage import disk as disks
 from dynamo_ray.storage.codec import warm_up
@@ -35,6 +35,7 @@ from dynamo_ray.storage.ownership import OpenOptions
 from dynamo_ray.storage.puts import PATH as PUTS
 from dynamo_ray.storage.puts import load_puts, save_puts
 from dynamo_ray.storage.store import Store
+from dynamo_ray.storage.views import PATH as VIEW
 from dynamo_ray.storage.views import load_view, save_view
 
 # The log is truncated after this multiple of the time for which retries need it. The factor exceeds
@@ -62,6 +63,7 @@ class NodeStorage(DurableLog):
         self.hints = found.hints
         self.extent, self.bookmarks = extent_of(found), load_bookmarks(disk)
         self.has_bad_bookmarks = self.bookmarks is None and disk.exists(BOOKMARKS)
+        self._saved_bookmarks: Bookmarks | None = None
         self.verdict: Verdict | None = None
         """The verdict on an old disk that this start has carried out."""
         self.recovery: dict[str, Any] = {
@@ -79,6 +81,7 @@ class NodeStorage(DurableLog):
         # How long log segments are kept, so that a restarted node can recognise retried puts.
         self._keep_s = times.remember_s
         self._positions: deque[tuple[float, int]] = deque()
+        self._old_position = 0  # the log up to here is older than `_keep_s`
         self._view_lock, self._bookmarks_lock = runtime.Lock(), runtime.Lock()
         self._truncated_at = self._puts_saved_at = runtime.monotonic()
 
@@ -130,9 +133,9 @@ class NodeStorage(DurableLog):
         """Delete old log segments whose data is in the last snapshot, and return their number."""
         self._truncated_at = runtime.monotonic()
         horizon = self._truncated_at - self._keep_s
-        through = 0
         while self._positions and self._positions[0][0] <= horizon:
-            through = self._positions.popleft()[1]
+            self._old_position = self._positions.popleft()[1]
+        through = self._old_position
         if self._puts_saved_at <= horizon and self.disk.exists(PUTS):
             self.disk.remove(PUTS)
         if through >= self.store.position and self.store.has_covered:
@@ -157,7 +160,7 @@ class NodeStorage(DurableLog):
     # ---- the rest of the directory
 
     def doubt(self, partitions: frozenset[int]) -> bool:
-        return try_write("the partitions to rebuild", self.store.doubt, partitions)
+        return self.try_write("identity", "the partitions to rebuild", self.store.doubt, partitions)
 
     def persist_view(self, view: View) -> bool:
         """Merge `view` into the view saved on disk. Return False if it could not be written."""
@@ -168,7 +171,7 @@ class NodeStorage(DurableLog):
             if self._is_closed:  # another process may use the directory by now
                 return False
             newer = merge_views(self.saved_view, view)
-            if not try_write("the membership view", save_view, self.disk, newer):
+            if not self.try_write("view", "the membership view", save_view, self.disk, newer):
                 return False
             self.saved_view = newer
         return True
@@ -178,25 +181,44 @@ class NodeStorage(DurableLog):
         with self._view_lock:
             content = incarnation, record or self.backed_up[1]
             what = "the record of backups"
-            if not self._is_closed and try_write(what, save_backed_up, self.disk, *content):
+            if self._is_closed:
+                return
+            if self.try_write("backups", what, save_backed_up, self.disk, *content):
                 self.backed_up = content
 
-    def persist_bookmarks(self, state: Bookmarks) -> bool:
+    def persist_bookmarks(self, state: Bookmarks | None = None) -> bool:
+        """Try to save the bookmarks, by default those that were saved last."""
         with self._bookmarks_lock:
-            if self._is_closed:
+            state, what = state or self._saved_bookmarks, "the nodes' bookmarks"
+            if self._is_closed or state is None:
                 return False
-            return try_write("the nodes' bookmarks", save_bookmarks, self.disk, state)
+            if is_saved := self.try_write("bookmarks", what, save_bookmarks, self.disk, state):
+                self._saved_bookmarks = state
+            return is_saved
+
+    @property
+    def lacks_small_files(self) -> bool:
+        """Whether the saved view or bookmarks were deleted from an otherwise sound directory."""
+        saved = {VIEW: self.saved_view.records, BOOKMARKS: self._saved_bookmarks}
+        is_any_gone = any(was and not self.disk.exists(path) for path, was in saved.items())
+        return is_any_gone and not self.store.loss
+
+    def rewrite_small_files(self) -> None:
+        if self.saved_view.records:
+            self.persist_view(View())
+        self.persist_bookmarks()
 
     def grant(self, promises: Sequence[Grant]) -> bool:
         what = {one.partition: (one.slot, one.generation) for one in promises}
-        return try_write("a transfer", self.store.grant, what)  # rule synced-transfer
+        # Rule synced-transfer.
+        return self.try_write("identity", "a transfer", self.store.grant, what)
 
     @property
     def is_held_back(self) -> bool:
         return self.store.is_held_back
 
     def begin_level(self, level: int) -> bool:
-        return try_write("the feature level", self.store.begin_level, level)
+        return self.try_write("identity", "the feature level", self.store.begin_level, level)
 
     def recover_view(self, view: View) -> View:
         known = load_view(self.disk)

@@ -1,0 +1,61 @@
+"""Notices that a running node's files were deleted, moved or replaced, even if it is idle.
+
+The node goes on serving reads, because its memory may be the last copy of the data. See the rule
+named-files in docs/internals/invariants.md.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+from dynamo_ray.process import runtime
+from dynamo_ray.server.member import Member
+from dynamo_ray.server.node.durable_log import DurableLog
+from dynamo_ray.server.node.log_driver import LogDriver
+from dynamo_ray.server.node.register_store import RegisterStore
+
+CHECK_EVERY_S = 1.0
+_log = logging.getLogger("dynamo_ray.server")
+
+
+class FileWatch:
+    def __init__(self, member: Member, log: LogDriver, registers: RegisterStore) -> None:
+        self._member, self._driver, self._registers = member, log, registers
+        self._next_check_s = 0.0
+        self._logged_loss = ""
+        self._is_rewriting = False
+
+    def on_tick(self) -> None:
+        if (now_s := runtime.monotonic()) < self._next_check_s:
+            return
+        self._next_check_s = now_s + CHECK_EVERY_S
+        if (loss := self._check()) != self._logged_loss:
+            self._logged_loss = loss
+            advice = f"{loss}; run `dynamo-ray backup create` before you stop this node"
+            _log.warning("%s", advice if loss else "the node's files are complete again")
+        if not self._is_rewriting and self._driver.storage.lacks_small_files:
+            self._is_rewriting = True
+            self._member.spawn(self._rewrite())
+
+    def status(self) -> dict[str, Any]:
+        loss, now_s, failing = self._check(), runtime.monotonic(), {}
+        for prefix, log in self._logs().items():
+            if not log.store.loss:  # which is the cause of all its failures
+                failing |= {prefix + kind: why for kind, why in log.failing.errors(now_s).items()}
+        return {"lost_files": loss, "failing_writes": failing}
+
+    def _logs(self) -> dict[str, DurableLog]:
+        votes = self._registers.log
+        return {"": self._driver.storage, **({"exact_": votes} if votes else {})}
+
+    def _check(self) -> str:
+        losses, votes = [log.check_files() for log in self._logs().values()], self._registers.log
+        self._driver.node.admission.has_lost_vote_log = bool(votes and votes.store.loss)
+        return next(filter(None, losses), "")
+
+    async def _rewrite(self) -> None:
+        try:
+            await self._driver.run(self._driver.storage.rewrite_small_files)
+        finally:
+            self._is_rewriting = False
