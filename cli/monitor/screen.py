@@ -26,7 +26,7 @@ TROUBLE = ("✖", "red")
 UP, GONE = ("━", "dim"), (" ", "")
 TRACKS = {"up": UP, "left": GONE, "removed": GONE, "down": ("╳", "red"), "silent": ("╳", "red")}
 OTHER = ("╱", "yellow")
-STATE_LABELS = {"recovering": "reads back", "silent": "hangs"}
+STATE_LABELS = {"recovering": "reads back"}
 LEVELS = {"bad": "red", "good": "green", "": ""}
 # Replacements for terminals that show only ASCII.
 ASCII = str.maketrans(BLOCKS, "._-=+*%#") | str.maketrans("●◆▲✖━╳╱–…", "*+!x-X/-~")

@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import closing, suppress
 from typing import Any
 
+from dynamo_ray.client.transport.own_faults import raise_own_fault
 from dynamo_ray.core.membership.membership import MemberRecord, View, view_from
 from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.core.membership.ring import Ring
@@ -41,6 +42,7 @@ class NodeConnections:
         self._view = view  # returns the caller's latest view, which is merged into ours
         self._again_s = RECONNECT_S if again_s is None else again_s
         self._connections: dict[bytes, Connection] = {}
+        self._problems: dict[bytes, WireError | None] = {}  # of the last attempts to connect
         self._reaching = asyncio.Lock()
         self._not_before: dict[bytes, float] = {}
         self._has_discovered = False
@@ -64,6 +66,7 @@ class NodeConnections:
             await self.reach(new)
             await self.learn(new)
         self._has_discovered = True
+        raise_own_fault(self._problems.values())
 
     async def learn(self, nodes: Sequence[bytes]) -> None:
         for reply in (await self.ask_all(nodes, VIEW)).values():
@@ -88,7 +91,15 @@ class NodeConnections:
             missing = [node for node in nodes if node not in self._connections]
             due = [node for node in missing if self._not_before.get(node, now) <= now]
             self._not_before |= dict.fromkeys(due, now + self._again_s)
-            await asyncio.gather(*(self._connect(node) for node in due))
+            problems = await asyncio.gather(*(self._connect(node) for node in due))
+            self._problems.update(zip(due, problems, strict=True))
+
+    async def raise_if_own_fault(self) -> None:
+        """Raise an error if nodes are missing because of this client, such as its revoked token."""
+        self._connections = {x: one for x, one in self._connections.items() if one.connected}
+        self._not_before.clear()
+        await self.reach([one.node for one in self.ring.members])
+        raise_own_fault(self._problems.values())
 
     async def ask(
         self, node: bytes, kind: int, fields: Sequence[Any], timeout_s: float = ANSWER_S
@@ -133,21 +144,22 @@ class NodeConnections:
         for connection in self._connections.values():
             connection.close()
 
-    async def _connect(self, node: bytes) -> None:
+    async def _connect(self, node: bytes) -> WireError | None:
         record = self.placement.view.nodes().get(node)
         if record is None:
-            return
+            return None
         try:
             connection = await connect(record.host, record.port, self._credentials, server_id=node)
-        except WireError:
-            return  # the caller reports the node as missing
+        except WireError as error:
+            return error  # the caller reports the node as missing
         if self._has_discovered:  # it may know that a node reached earlier has been replaced
             try:
                 self._on_view(await connection.request(VIEW, (), ANSWER_S))
             except CallError:
                 connection.close()
-                return
+                return None
         self._connections[node] = connection
+        return None
 
 
 def json_in(

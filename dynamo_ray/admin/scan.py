@@ -241,9 +241,14 @@ class Reader:
 async def open_reader(
     session: Session, credentials: Credentials, is_backup: bool = False
 ) -> AsyncIterator[Reader]:
+    credentials = session.current(credentials)
     with closing(NodeConnections(session.placement(), credentials, lambda: session.view)) as nodes:
         await nodes.discover()
-        yield Reader(session.config, nodes, is_backup)
+        try:
+            yield Reader(session.config, nodes, is_backup)
+        except UnavailableError:
+            await nodes.raise_if_own_fault()
+            raise
 
 
 async def scan(session: Session, credentials: Credentials) -> AsyncGenerator[list[bytes], None]:

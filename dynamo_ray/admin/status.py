@@ -6,7 +6,7 @@ import asyncio
 import json
 import socket
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from html import escape
@@ -14,6 +14,7 @@ from typing import Any
 
 from dynamo_ray.admin.add_ons import RedisStatus, redis_status
 from dynamo_ray.admin.following_status import FollowingStatus, following_status
+from dynamo_ray.client.transport.own_faults import raise_own_fault
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.membership.crowding import crowding
 from dynamo_ray.core.membership.health import Problem, problems
@@ -30,7 +31,7 @@ from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.errors import CallError, Failure, RefusalCode, RefusedError, WireError
 from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import Credentials
-from dynamo_ray.wire.options import Options
+from dynamo_ray.wire.options import Options, ignore
 
 REQUEST_S = 1.0
 PROBE_S = 0.3
@@ -203,7 +204,10 @@ def _html_row(tag: str, *cells: str) -> str:
 async def status(session: Session, credentials: Credentials) -> Status:
     records = members_in(session.view)
     request = (STATUS_SUMMARY,) if len(session.view.nodes()) > MAX_DETAILED else ()
-    answers = await asyncio.gather(*(_ask(record, credentials, request) for record in records))
+    credentials, outcomes = session.current(credentials), list[WireError | None]()
+    asking = (_ask(record, credentials, request, outcomes.append) for record in records)
+    answers = await asyncio.gather(*asking)
+    raise_own_fault(outcomes)
     known = {record.name: answer for record, answer in zip(records, answers, strict=True)}
     return status_from(session.placement(), known)[0]
 
@@ -288,16 +292,21 @@ def _with_live_keys(counts: dict[str, Any]) -> dict[str, Any]:
 
 
 async def _ask(
-    record: MemberRecord, credentials: Credentials, request: Sequence[str] = ()
+    record: MemberRecord,
+    credentials: Credentials,
+    request: Sequence[str] = (),
+    on_outcome: Callable[[WireError | None], None] = ignore,
 ) -> dict[str, Any] | None:
     began = runtime.monotonic()
     try:
         connection = await connect_to(record, credentials, Options(connect_s=REQUEST_S))
     except WireError as error:
+        on_outcome(error)
         if isinstance(error, RefusedError) and error.code is RefusalCode.CERTIFICATE:
             return {"state": "down", "tls": {"problem": str(error)}}
         is_late = runtime.monotonic() - began > 0.9 * REQUEST_S
         return silent_status(record) if is_late and await is_listening(record) else None
+    on_outcome(None)
     try:
         kind, fields = await connection.request(STATUS, request, REQUEST_S)
         return dict(json.loads(fields[0])) if kind == STATUSED else None

@@ -225,16 +225,18 @@ async def _page(
                 is_second = short is not None
                 # Keep the more complete page, as the last request may have had little time.
                 short = min(short or reply, reply, key=_incompleteness)
-                if partial and is_second:
+                if partial and is_second and not session.own_fault():
                     return short
                 break  # missing nodes may answer in a moment
             refusal = reply or refusal
+        if (fault := session.own_fault()) and not fault.retryable:
+            raise fault
         pause_s = min(PAUSE_S, retry_until - loop.time())
         is_refused = short is None and refusal is not None and refusal.code == Code.BAD_REQUEST
         if pause_s <= MIN_TIMEOUT_S or is_refused:
             if partial and short is not None:
                 return short
-            raise _error(short, refusal, timeout_s)
+            raise fault or _error(short, refusal, timeout_s)
         await asyncio.sleep(pause_s)
 
 

@@ -23,6 +23,7 @@ from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.client.exact import failures_of
 from dynamo_ray.core.messages.messages import ALWAYS_REFUSED, Code, Refused
 from dynamo_ray.errors import (
+    AuthenticationError,
     BadRequestError,
     OperationTimeoutError,
     OverloadedError,
@@ -195,10 +196,16 @@ class SeenSet:
         distinct = list(dict.fromkeys(call.digests))
         try:
             flags = await self._add_to_current_set(call.caller, distinct, usual_s)
-        except (UnavailableError, OverloadedError, OperationTimeoutError, BadRequestError) as error:
+        except (
+            UnavailableError,
+            OverloadedError,
+            OperationTimeoutError,
+            BadRequestError,
+            AuthenticationError,
+        ) as error:
             if not self._may_have_added or _is_damage(error):
                 raise
-            if error.retryable:
+            if error.retryable or isinstance(error, AuthenticationError):
                 cause = str(error).partition("; ")[0]  # its advice would deny that
                 raise OperationTimeoutError(0, 0, True, cause, REPEAT) from None
             error.args = (f"{str(error).replace('nothing was applied: ', '')}; {REPEAT}",)
@@ -246,6 +253,8 @@ class SeenSet:
         session, ends_at = self._session, runtime.monotonic() + (left_s or TIME_OUTS * usual_s)
         problem, too_old = "no coordinator answered first_seen in time", list[Channel]()
         while (time_s := ends_at - runtime.monotonic()) > PAUSE_S:
+            if (fault := session.own_fault()) and not fault.retryable:
+                raise fault
             # All clients ask the same coordinator, so that only one caches the log.
             time_s = time_s if left_s else min(time_s, usual_s)
             reply, may_have_run = await ask_preferred(

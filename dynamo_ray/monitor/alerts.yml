@@ -40,7 +40,7 @@ groups:
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: "No metrics received{{ with $labels.cluster }} from cluster {{ . }}{{ end }}: `dynamo-ray metrics` is not running or cannot reach any member"
+          summary: "No metrics received{{ with $labels.cluster }} from cluster {{ . }}{{ end }}: `dynamo-ray metrics` is not running, cannot reach any member, or has a revoked token"
           runbook: "docs/operating/troubleshooting.md, section Metrics: check /healthz first, then `dynamo-ray status`."
       - alert: DynamoFilesLost
         expr: dynamo_files_lost == 1
@@ -84,7 +84,7 @@ groups:
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.member }} of cluster {{ $labels.cluster }} is down, although Ray normally restarts a member within seconds"
+          summary: "{{ $labels.member }} of cluster {{ $labels.cluster }} does not answer: it is down, paused, or lacks processor time"
           runbook: "docs/operating/troubleshooting.md, section Warnings of status: `dynamo-ray status` shows the cause, if it is known on the member's machine."
       - alert: DynamoMemberSlow
         # Hedging hides a slow member from the rules on latency. The window bridges short gaps.

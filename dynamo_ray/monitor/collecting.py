@@ -20,6 +20,7 @@ from dynamo_ray.admin.status import (
     silent_status,
     status_from,
 )
+from dynamo_ray.client.transport.own_faults import lack_of_descriptors, refused_token
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.membership.membership import MemberRecord
 from dynamo_ray.core.membership.slots import Placement
@@ -49,7 +50,8 @@ class Collector:
     async def poll(self, within_s: float = TIMEOUT_S) -> Sample:
         """Request every member's status, and return the replies that arrive within `within_s`.
 
-        Raises ClusterConfigError if the cluster's config was written by a newer release.
+        Raises ClusterConfigError if the cluster's config was written by a newer release,
+        AuthenticationError for a revoked token, and UnavailableError for a lack of descriptors.
         """
         began, at = time.perf_counter(), time.time()
         placement = self._current_placement()
@@ -58,6 +60,11 @@ class Collector:
             queries = [member.query() for member in members.values()]
             self._query_view([*members.values()])
             await asyncio.wait(queries, timeout=within_s)
+        outcomes = [one.problem for one in members.values() if one.problem or one.connection]
+        # A session that can look up its new token knows best when to give up.
+        refusal = self._session.own_fault() if self._session.renew else refused_token(outcomes)
+        if fault := lack_of_descriptors(outcomes) or refusal:
+            raise fault
         answers = {name: member.answer() for name, member in members.items()}
         status, metrics = status_from(placement, answers)
         took_s = time.perf_counter() - began
@@ -82,8 +89,10 @@ class Collector:
 
     def _connect_to(self, records: list[MemberRecord]) -> dict[str, _MemberConnection]:
         before, self._connections = self._connections, {}
+        credentials = self._session.current(self._credentials)
+        is_renewed, self._credentials = credentials.key != self._credentials.key, credentials
         for record in records:
-            member = before.get(record.name)
+            member = None if is_renewed else before.get(record.name)
             if member is None or member.target != (record.member, record.host, record.port):
                 member = _MemberConnection(record, self._credentials, self._options)
             self._connections[record.name] = member
@@ -109,6 +118,7 @@ class _MemberConnection:
     def __init__(self, record: MemberRecord, credentials: Credentials, options: Options) -> None:
         self.target = record.member, record.host, record.port
         self.connection: Connection | None = None
+        self.problem: WireError | None = None  # why the last attempt to connect failed
         self._record = record
         self._credentials = credentials
         self._options = options
@@ -157,13 +167,14 @@ class _MemberConnection:
         began = loop.time()
         try:
             self.connection = await connect_to(self._record, self._credentials, self._options)
-        except WireError:
+        except WireError as error:
+            self.problem = error
             is_late = loop.time() - began > 0.9 * REQUEST_S
             # Once its backlog is full, a hung process neither accepts nor refuses connections.
             self._hangs = is_late and (self._hangs or await is_listening(self._record))
             self._is_listening = self._hangs
             return False
-        self._is_listening, self._hangs = True, False
+        self._is_listening, self._hangs, self.problem = True, False, None
         return True
 
     def _disconnect(self) -> None:

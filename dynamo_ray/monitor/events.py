@@ -38,9 +38,9 @@ KINDS = {
     "cut off": EventKind("bad", "cut off", "{} could not be reached", "{} could not be reached"),
     "hangs": EventKind(
         "bad",
-        "hung",
-        "{} hangs: it takes connections and says nothing",
-        "{} hang: they take connections and say nothing",
+        "silent",
+        "{} is silent: it takes connections and says nothing",
+        "{} are silent: they take connections and say nothing",
     ),
     "started": EventKind(
         "",

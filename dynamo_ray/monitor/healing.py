@@ -11,6 +11,7 @@ from dynamo_ray.monitor.events import AWAY, states_in
 from dynamo_ray.monitor.formatting import duration, join_names, natural_sort, pluralize, size
 from dynamo_ray.monitor.history import History
 from dynamo_ray.monitor.samples import CLUSTER
+from dynamo_ray.monitor.starvation import starved_members
 
 RATE_WINDOW_S = 20.0
 # Minimum observation time for an estimate.
@@ -109,6 +110,7 @@ def hints_by_owner(history: History) -> dict[str, int]:
 
 
 def _outages(history: History) -> Iterator[Heal]:
+    starved = starved_members(history)
     for name, state in states_in(history).items():
         if state not in AWAY:
             continue
@@ -117,10 +119,13 @@ def _outages(history: History) -> Iterator[Heal]:
         left = [run.at for run in runs if run.state in AWAY and run.at > (since or 0.0)]
         keys = [*filter(None, history.gauge("dynamo_keys", member=name))]
         away = f"for {duration(max(1.0, history.now.at - left[0]))}"
-        if state == "silent":
+        if name in starved:
+            until = "until the load on its machine falls"
+            yield Heal(f"{name} lacks processor time", away, until, "a restart would only add load")
+        elif state == "silent":
             pid = next((run.pid for run in reversed(runs) if run.pid), 0)
-            more = f"or kill it (pid {pid}): Ray starts it again" if pid else ""
-            yield Heal(f"{name} hangs", away, "until its process goes on", more)
+            more = "it lacks processor time, or is paused" + f" (pid {pid})" * bool(pid)
+            yield Heal(f"{name} is silent", away, "until its process goes on", more)
         else:
             more = f"it has {pluralize(int(keys[-1]), 'key')} to read back" if keys else ""
             yield Heal(f"{name} is away", away, "until it is started again", more)

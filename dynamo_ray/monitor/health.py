@@ -22,6 +22,7 @@ from dynamo_ray.monitor.formatting import duration, join_names, natural_sort, pl
 from dynamo_ray.monitor.healing import COPYING, hints_by_owner, without_votes
 from dynamo_ray.monitor.history import History, mean
 from dynamo_ray.monitor.samples import Sample
+from dynamo_ray.monitor.starvation import STARVED, STARVED_SHARE, starved_members
 
 RECENT_S = 10.0
 MINUTE_S = 60.0
@@ -29,15 +30,14 @@ OPERATIONS, NODE_REQUESTS = "dynamo_operations_total", "dynamo_node_request_seco
 SERVING = ("mint", "merge", "fetch", "operate")  # node requests made on behalf of clients
 # Outcomes that count as failures. Refusals are retried, and invalid requests are client errors.
 FAILED = ("failed", "unknown")
-BUSY, STARVED = "dynamo_loop_busy_seconds_total", "dynamo_loop_starved_seconds_total"
-# Report CPU starvation if members wait for a CPU for more than this fraction of the time.
-STARVED_SHARE = 1 / 3
+BUSY = "dynamo_loop_busy_seconds_total"
 # Failure rates up to this fraction do not affect the health.
 FEW_FAILURES = 0.01
 STATE_PHRASES = {
     "down": ("is down", "are down"),
     "recovering": ("reads its data back", "read their data back"),
-    "silent": ("hangs", "hang"),
+    "silent": ("is silent", "are silent"),
+    "starved": ("lacks processor time", "lack processor time"),
     "back": ("comes back", "come back"),
     "suspected": ("is not heard by all others", "are not heard by all others"),
     "read-only": ("cannot write to its disk", "cannot write to their disks"),
@@ -74,6 +74,8 @@ def outcomes(history: History, since: float) -> Outcomes:
 
 def health_of(history: History) -> ClusterHealth:
     sample, states = history.now, states_in(history)
+    if all(state == "silent" for state in states.values()):
+        return ClusterHealth("away", "No member answers: they lack processor time, or are paused.")
     if all(state in AWAY for state in states.values()):
         return ClusterHealth(
             "away", "No member answers: the cluster was stopped, or cannot be reached from here."
@@ -109,6 +111,7 @@ def _problems(history: History, states: Mapping[str, str]) -> Iterator[str]:
         back = max((run.at for before, run in pairwise(runs) if before.state in AWAY), default=0.0)
         if states.get(name) == "suspected" and back > history.now.at - RECENT_S:
             states[name] = "back"
+    states |= dict.fromkeys(starved_members(history), "starved")
     nodes = history.now.status.nodes
     if names := [node.name for node in nodes if node.lost_files]:
         yield f"files of {join_names(names)} are gone"

@@ -10,7 +10,7 @@ from contextlib import suppress
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.membership.pool import addresses_in
-from dynamo_ray.errors import DynamoError
+from dynamo_ray.errors import AuthenticationError, DynamoError
 from dynamo_ray.monitor.collecting import Collector
 from dynamo_ray.monitor.history import History
 from dynamo_ray.profiles.files import load_profile, save_addresses
@@ -30,6 +30,7 @@ class Poller:
     """Polls a cluster every second, and records the results.
 
     - `problem` is the current polling error, or "" if there is none.
+    - `is_blind` says that the last poll failed, so that the history is out of date.
     - `notes` is a list to which callers can add (Unix time, message) pairs for the event timeline.
     - `ended` can be set to a final message for viewers, which also stops the recording.
     """
@@ -40,6 +41,7 @@ class Poller:
         # `on_open` gets the cluster's token each time that the cluster is found.
         self.history = History()
         self.problem = ""
+        self.is_blind = False
         self.notes: list[tuple[float, str]] = []
         self.ended = ""
         self._opens = connect
@@ -54,6 +56,8 @@ class Poller:
     @property
     def status_text(self) -> str:
         latest = self.history.latest
+        if self.is_blind:
+            return f"cannot watch the cluster: {self.problem}"
         if self.problem or latest is None:
             return f"waiting for the cluster: {self.problem or 'still searching'}"
         return f"cluster {latest.status.name!r} answers"
@@ -85,8 +89,11 @@ class Poller:
         except Exception as error:  # for example, the cluster runs a newer release
             if str(error) != self.problem:
                 _log.warning("cannot poll the cluster's status: %r", error)
-            self.problem = str(error)
+            self.problem, self.is_blind = str(error), True
+            if isinstance(error, AuthenticationError):  # a search may find the new token
+                self._unanswered = UNANSWERED_POLLS
             return
+        self.is_blind = False
         is_all_down = not any(state != "down" for state in sample.states.values())
         self._unanswered = self._unanswered + 1 if is_all_down else 0
         self.problem = "no member answers" if is_all_down else ""
@@ -114,7 +121,7 @@ class Poller:
             session, token = await self._opens()
         except Exception as error:
             if self._collector is None:
-                self.problem = str(error)
+                self.problem, self.is_blind = str(error), isinstance(error, AuthenticationError)
             _log.debug("cannot find the cluster, will retry: %s", error)
             await asyncio.sleep(self._backoff.next_s())
             return

@@ -91,7 +91,7 @@ class Site:
             return text_reply(HTTPStatus.BAD_REQUEST, "`since` must be a Unix time in seconds")
         poller = self._poller
         found = summary_json(poller.history, since, request.query.get("ring", ""), poller.notes)
-        found |= {"problem": poller.problem, "ended": poller.ended}
+        found |= {"problem": poller.problem, "is_blind": poller.is_blind, "ended": poller.ended}
         return HttpReply(json.dumps(found).encode(), "application/json")
 
     def _sample(self) -> Sample | None:

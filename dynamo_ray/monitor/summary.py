@@ -20,12 +20,12 @@ from dynamo_ray.monitor.health import (
     OPERATIONS,
     RECENT_S,
     SERVING,
-    STARVED,
     ClusterHealth,
     health_of,
     outcomes,
 )
 from dynamo_ray.monitor.history import History, mean
+from dynamo_ray.monitor.starvation import STARVED
 
 SCHEMA = "dynamo_ray.story/1"
 READS = ("get", "keys", "exact_get")

@@ -85,6 +85,10 @@ class UnreachableError(WireError, ConnectionError):
     """Connecting failed because nothing listens there, or the server hung up or did not respond."""
 
 
+class NoDescriptorError(UnreachableError):
+    """This process could not open a socket, which says nothing about the other side."""
+
+
 class BusyError(UnreachableError):
     """The TCP connection was established but the handshake timed out, which suggests overload."""
 

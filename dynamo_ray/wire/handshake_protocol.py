@@ -6,6 +6,7 @@ It decodes one small frame at a time, so an unauthenticated client costs only a 
 from __future__ import annotations
 
 import asyncio
+import errno
 import socket
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -18,6 +19,7 @@ from dynamo_ray.wire.errors import (
     CertificateError,
     EncryptedError,
     FrameError,
+    NoDescriptorError,
     RefusalCode,
     RefusedError,
     UnacceptedError,
@@ -240,6 +242,11 @@ class _Attempt:
         except (WireError, TimeoutError):
             raise
         except OSError as error:
+            if error.errno in (errno.EMFILE, errno.ENFILE):
+                raise NoDescriptorError(
+                    f"this process has no free file descriptor for a connection ({error.strerror});"
+                    " close some files or clients, or raise `ulimit -n`"
+                ) from error
             if encryption is not None and isinstance(error, TLS_ERRORS):
                 raise tls_error(error, self._where, encryption) from error
             raise UnreachableError(

@@ -68,7 +68,7 @@ tests:
         exp_alerts:
           - exp_labels: {cluster: c, member: n2, severity: ticket}
             exp_annotations:
-              summary: "n2 of cluster c is down, although Ray normally restarts a member within seconds"
+              summary: "n2 of cluster c does not answer: it is down, paused, or lacks processor time"
               runbook: "docs/operating/troubleshooting.md, section Warnings of status: `dynamo-ray status` shows the cause, if it is known on the member's machine."
   - name: the metrics of one cluster stop while those of another continue
     interval: 15s
@@ -82,7 +82,7 @@ tests:
         exp_alerts:
           - exp_labels: {cluster: c, severity: page}
             exp_annotations:
-              summary: "No metrics received from cluster c: `dynamo-ray metrics` is not running or cannot reach any member"
+              summary: "No metrics received from cluster c: `dynamo-ray metrics` is not running, cannot reach any member, or has a revoked token"
               runbook: "docs/operating/troubleshooting.md, section Metrics: check /healthz first, then `dynamo-ray status`."
   - name: one coordinator stops, and later the other
     interval: 15s
@@ -108,7 +108,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page}
             exp_annotations:
-              summary: "No metrics received: `dynamo-ray metrics` is not running or cannot reach any member"
+              summary: "No metrics received: `dynamo-ray metrics` is not running, cannot reach any member, or has a revoked token"
               runbook: "docs/operating/troubleshooting.md, section Metrics: check /healthz first, then `dynamo-ray status`."
   - name: alerts that are not urgent
     interval: 1m
@@ -263,3 +263,24 @@ tests:
             exp_annotations:
               summary: "Cluster c is not healthy, so no node may be taken down"
               runbook: "docs/operating/monitoring.md, section Health: `dynamo-ray status` shows the reasons and the time left."
+  - name: n1 loses its files, and the snapshots of n2 fail
+    interval: 1m
+    input_series:
+      - {series: 'dynamo_files_lost{cluster="c",member="n1"}', values: '0 1x9'}
+      - {series: 'dynamo_files_lost{cluster="c",member="n2"}', values: '0x10'}
+      - {series: 'dynamo_snapshots_failing{cluster="c",member="n2",log="exact"}', values: '0 1x9'}
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: DynamoFilesLost
+        exp_alerts:
+          - exp_labels: {cluster: c, member: n1, severity: page}
+            exp_annotations:
+              summary: "Files of n1 of cluster c are gone, so a restart would lose its data"
+              runbook: "docs/operating/monitoring.md, section Lost files: stop no node, and run `dynamo-ray backup create` now."
+      - eval_time: 4m
+        alertname: DynamoSnapshotsFail
+        exp_alerts:
+          - exp_labels: {cluster: c, member: n2, log: exact, severity: ticket}
+            exp_annotations:
+              summary: "The snapshots of n2 of cluster c keep failing, so its log grows"
+              runbook: "docs/operating/monitoring.md, section Failing snapshots: `dynamo-ray status` shows the error."

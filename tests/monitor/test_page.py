@@ -255,7 +255,7 @@ def test_page_reports_that_no_coordinator_answers(served: Served, show: Show) ->
     served.remember(away="c1")
     page = show()
     expect(page.locator("#tiles")).to_contain_text("no coordinator answers")
-    expect(page.locator("#rows tr.away")).to_contain_text("c1hangs")
+    expect(page.locator("#rows tr.away")).to_contain_text("c1silent")
     expect(page.locator("#heals")).to_contain_text("until its process goes on")
 
 

@@ -57,7 +57,7 @@ SENTENCES: dict[str, tuple[list[NodeStatus], str, str]] = {
     "one hangs": (
         [node("n1"), silent("n2"), node("n3")],
         "warn",
-        "n2 hangs; reads and writes go on.",
+        "n2 is silent; reads and writes go on.",
     ),
     "others do not hear one": (
         [node("n1"), node("n2", state="suspected by 2"), node("n3")],
@@ -72,7 +72,7 @@ SENTENCES: dict[str, tuple[list[NodeStatus], str, str]] = {
     "one is down and one hangs": (
         [node("n1"), down("n2"), silent("n3")],
         "bad",
-        "n2 is down, n3 hangs; writes fail, and reads may fail or miss writes.",
+        "n2 is down, n3 is silent; writes fail, and reads may fail or miss writes.",
     ),
     "two of four are down": (
         [node("n1"), down("n2"), down("n3"), node("n4")],
@@ -338,7 +338,7 @@ def test_unreachable_node_is_not_reported_as_crashed() -> None:
 def test_events_describe_hanging_member_and_its_return() -> None:
     history = watched(UP, *[[node("n1"), silent("n2"), node("n3")]] * 15, UP)
     assert texts(history) == [
-        (1, "n2 hangs: it takes connections and says nothing"),
+        (1, "n2 is silent: it takes connections and says nothing"),
         (16, "n2 is back after 15 s"),
     ]
 
@@ -347,7 +347,7 @@ def test_flapping_node_causes_only_one_hang_event_and_one_down_event() -> None:
     hung, gone = ([node("n1"), one, node("n3")] for one in (silent("n2"), down("n2")))
     history = watched(UP, *[hung] * 4, *[gone, gone, hung, hung, hung] * 3)
     assert [text for _, text in texts(history)] == [
-        "n2 hangs: it takes connections and says nothing",
+        "n2 is silent: it takes connections and says nothing",
         "n2 does not answer any more",
     ]
 
@@ -421,8 +421,8 @@ def test_summary_shows_the_keys_to_recover_and_the_pending_hints_of_a_node_that_
 
 def test_hanging_node_shows_pid_of_its_process() -> None:
     [heal] = healing(watched(UP, *[[node("n1"), silent("n2"), node("n3")]] * 5))
-    assert heal[:3] == ("n2 hangs", "for 4 s", "until its process goes on")
-    assert heal.more == "or kill it (pid 102): Ray starts it again"
+    assert heal[:3] == ("n2 is silent", "for 4 s", "until its process goes on")
+    assert heal.more == "it lacks processor time, or is paused (pid 102)"
 
 
 def test_summary_says_how_much_space_to_free_on_a_full_disk() -> None:
@@ -564,3 +564,18 @@ def test_page_and_metrics_show_missed_writes_with_the_estimate_of_the_node() -> 
     numbers = history.now.numbers()
     assert numbers[""]["dynamo_healthy"] == [[0]]
     assert numbers["n3"]["dynamo_recovery_left_seconds"] == [["behind", 12.0]]
+
+
+@pytest.mark.parametrize(("waiting", "is_starved"), [("n1", True), ("n2", True), ("n3", False)])
+def test_silent_node_on_an_overloaded_machine_lacks_processor_time(waiting, is_starved) -> None:
+    history = History()
+    for second in range(10):
+        n2 = node("n2", machine="a") if second < 5 else NodeStatus("n2", "silent", machine="a")
+        nodes = node("n1", machine="a"), n2, node("n3", machine="b")
+        waited = {"dynamo_loop_starved_seconds_total": [[0.8 * second]]}
+        metrics = {one.name: waited for one in nodes if one.name == waiting and one.pid}
+        history.add(sample(1000.0 + second, *nodes, metrics=metrics))
+    said = "n2 lacks processor time" if is_starved else "n2 is silent"
+    [heal] = healing(history)
+    assert health_of(history).sentence.startswith(said) and heal.what == said
+    assert "kill" not in heal.more

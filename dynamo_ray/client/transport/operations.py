@@ -283,11 +283,14 @@ class OperationKind(ABC):
                     "internal error: the coordinator sent a reply of an unexpected type, "
                     f"{type(reply).__name__} instead of {self.answer.__name__}",
                 )
-            return [self.error_of_request(reply) for _ in range(count)]
+            return [self._explained(self.error_of_request(reply)) for _ in range(count)]
         results = (results_of or self.results)(reply)
         for failure in reply.failures:  # type: ignore[attr-defined]
-            results[failure.index] = self.error_of(failure)
+            results[failure.index] = self._explained(self.error_of(failure))
         return results
+
+    def _explained(self, error: DynamoError) -> DynamoError:
+        return self._traffic.session.explained(error)
 
     def error_of(self, failure: Failure) -> DynamoError:
         return error_of_key(

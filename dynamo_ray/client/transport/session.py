@@ -15,15 +15,27 @@ from typing import Any
 from dynamo_ray.client.transport.batching import IsAwaited
 from dynamo_ray.client.transport.channels import Channel, Channels, OpenChannel, call_channel
 from dynamo_ray.client.transport.failover import Request, ask_local
+from dynamo_ray.client.transport.own_faults import (
+    REFUSED,
+    Outcomes,
+    lack_of_descriptors,
+    refused_token,
+)
 from dynamo_ray.client.transport.seeds import Seeds
 from dynamo_ray.core.backoff import Backoff
+from dynamo_ray.core.client.token_refusal import TokenRefusal
 from dynamo_ray.core.membership.cluster_config import ClusterConfig, ClusterConfigError, config_from
 from dynamo_ray.core.membership.membership import MemberRecord, View, merge_views, view_from
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.membership.slots import Placement, placed
 from dynamo_ray.core.messages.kinds import VIEW
 from dynamo_ray.core.settings import Limits, Settings
-from dynamo_ray.errors import ClusterNotFoundError
+from dynamo_ray.errors import (
+    ClusterNotFoundError,
+    DynamoError,
+    OperationTimeoutError,
+    UnavailableError,
+)
 from dynamo_ray.process import forks, runtime
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.deployments import ClientsDeployment
@@ -43,10 +55,6 @@ ANSWER_S, ASKED_MEMBERS = 0.05, 3  # the patience of `is_answered`, beyond the n
 CONNECT_WAIT_S = 0.05
 SHOWN_ADDRESSES = 8
 NO_ANSWER = "no coordinator answers; check with `dynamo-ray status` that the cluster is running"
-REFUSED = (
-    "the cluster no longer accepts this client's token; if its secret has changed, connect again"
-    " with the token that `dynamo-ray token` prints"
-)
 # The most permissive limits, used until the config is known. The cluster still checks sizes.
 LOOSE_SETTINGS = Settings(limits=Limits(key_bytes=65_535, value_bytes=2**38, frame_bytes=2**39))
 
@@ -92,6 +100,7 @@ class Session:
         self._renewing: asyncio.Task[None] | None = None
         self._wanted_id = b""  # of the token to use while the secret changes
         self._is_refused = False
+        self._refusal = TokenRefusal()
         self.options = options or Options(interval_s=1.0)
         self._is_remote = not channels
         self._follows = self._is_remote or opens is not None
@@ -137,6 +146,31 @@ class Session:
         is_old = self._credentials and self._wanted_id != key_id(self._credentials.key)
         return self._wanted_id if is_old and self._is_remote else b""
 
+    def current(self, credentials: Credentials) -> Credentials:
+        """Return `credentials`, or the new ones if the session has followed a change of secret."""
+        new = self._credentials if self.has_new_token else None
+        return self.restricted(new) if new else credentials
+
+    def own_fault(self) -> DynamoError | None:
+        """Return the error to report if this client, not the cluster, keeps requests from it."""
+        here: Any = self.channels.here
+        if here is not None:
+            outcomes, is_final = _outcomes(here.node_peers()), here.has_given_up
+        elif self.is_connected:
+            return None
+        else:
+            lookups = ["token", *["addresses"] * bool(self._find)] if self.renew else []
+            outcomes, is_final = _outcomes(self._peers()), self._refusal.is_final(lookups)
+        return lack_of_descriptors(outcomes) or (refused_token(outcomes) if is_final else None)
+
+    def explained(self, error: DynamoError) -> DynamoError:
+        """Return the true cause of a failed request, which is `error` unless it is `own_fault`."""
+        if not error.retryable or not isinstance(error, UnavailableError | OperationTimeoutError):
+            return error
+        if isinstance(error, OperationTimeoutError) and error.maybe_applied:
+            return error  # rule known-outcomes
+        return self.own_fault() or error
+
     def restricted(self, credentials: Credentials) -> Credentials:
         """Return `credentials` for this session's cluster only, not for a running copy of it."""
         return replace(credentials, accepts=self._deployment.accepts)
@@ -171,6 +205,8 @@ class Session:
         while not await self._refresh():
             is_late = asyncio.get_running_loop().time() > deadline
             if is_late or seeds.have_all_failed:
+                if lack := lack_of_descriptors(_outcomes(seeds.peers)):
+                    raise lack
                 seeds.raise_if_refused()
             if is_late:
                 problems = [str(peer.problem) for peer in seeds.peers if peer.problem]
@@ -243,7 +279,7 @@ class Session:
             answer = await call_channel(channel, kind, fields, timeout_s)
             if answer is not None:
                 return answer
-        raise ClusterNotFoundError(NO_ANSWER)
+        raise self.own_fault() or ClusterNotFoundError(NO_ANSWER)
 
     def ordered(self, keys: Sequence[bytes] = ()) -> list[Channel]:
         ordered = self.channels.ordered(keys)
@@ -255,7 +291,7 @@ class Session:
         loop = asyncio.get_running_loop()
         while not self.is_connected:
             if loop.time() > deadline:
-                raise ClusterNotFoundError(
+                raise self.own_fault() or ClusterNotFoundError(
                     f"the cluster at {self._seed_addresses()} answers, but no coordinator can be "
                     "reached; check with `dynamo-ray status` that the coordinators are up"
                 )
@@ -312,15 +348,18 @@ class Session:
             work = self._renew_token(self.renew, b"" if is_refused else self.wanted_token_id)
             self._renewing = asyncio.get_running_loop().create_task(work)
         self._is_refused = is_refused
+        self._refusal.on_check(is_refused, runtime.monotonic())
 
     async def _renew_token(self, renew: Renew, wanted_id: bytes) -> None:
+        began_s = runtime.monotonic()
         try:
             if credentials := await renew(wanted_id):
-                self._credentials = credentials
+                self._credentials, self._refusal = credentials, TokenRefusal()
                 for peer in self._peers():
                     peer.credentials = self.restricted(credentials)
         except Exception as error:
             _log.debug("failed to look up the cluster's new token: %s", error)
+        self._refusal.on_looked_up("token", began_s)
         await asyncio.sleep(FIND_S)
         self._renewing = None
 
@@ -333,10 +372,12 @@ class Session:
             self._finding = asyncio.get_running_loop().create_task(self._look_up(self._find))
 
     async def _look_up(self, find: Find) -> None:
+        began_s = runtime.monotonic()
         try:
             self._try(await find())
         except Exception as error:
             _log.debug("failed to look up the cluster's addresses: %s", error)
+        self._refusal.on_looked_up("addresses", began_s)  # Ray's answer has the token too
         self._find_at = asyncio.get_running_loop().time() + FIND_S
 
     def _try(self, addresses: Sequence[Address]) -> None:
@@ -454,3 +495,9 @@ class Session:
         self._pending -= 1
         if not self._pending:
             self._idle.set()
+
+
+def _outcomes(peers: Sequence[Peer]) -> Outcomes:
+    """Return the outcome of the last attempt to connect to each address that has been tried."""
+    failed = {one.address: one.problem for one in peers if one.problem and not one.closed}
+    return (failed | {one.address: None for one in peers if one.connected}).values()

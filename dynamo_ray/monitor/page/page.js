@@ -23,7 +23,8 @@ async function ask() {
     if (!reply.ok) throw new Error(reply.status);
     const summary = await reply.json();
     view.lostSince = null;
-    view.problem = summary.at ? "" : summary.problem;
+    view.problem = summary.is_blind ? `Cannot watch the cluster: ${summary.problem}`
+      : summary.at ? "" : summary.problem && `Waiting for the cluster: ${summary.problem}`;
     if (summary.at) take(summary);
   } catch (problem) {
     view.lostSince ??= Date.now() / 1000;
@@ -54,7 +55,7 @@ document.addEventListener("visibilitychange", ask);
 
 function show() {
   const {summary, lostSince} = view;
-  const lost = summary?.ended || (lostSince === null ? view.problem && `Waiting for the cluster: ${view.problem}` : view.refused ? "This address is refused: open the one that was printed, whole."
+  const lost = summary?.ended || (lostSince === null ? view.problem : view.refused ? "This address is refused: open the one that was printed, whole."
     : `No answer since ${clock(lostSince)}: the program that serves this page has ended, or cannot be reached. It is tried again every second.`);
   if (!summary) return say($("sentence"), lost || "Asking the members …");
   document.querySelector("main").classList.remove("waiting");

@@ -53,7 +53,7 @@ export const clock = (at, withSeconds = true) => new Date(at * 1000).toLocaleTim
 // ---- member states: each has a shape as well as a colour, for colour-blind users
 
 export const AWAY = new Set(["down", "recovering", "silent"]);
-export const WORDS = {recovering: "reads its data back", silent: "hangs", suspected: "not heard by all",
+export const WORDS = {recovering: "reads its data back", suspected: "not heard by all",
   full: "memory full"};
 const FORMS = {up: "M5 1a4 4 0 1 0 .01 0Z", away: "M1.5 1.5l7 7M8.5 1.5l-7 7", other: "M5 1l4.5 8h-9Z"};
 

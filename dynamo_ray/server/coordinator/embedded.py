@@ -22,6 +22,7 @@ from dynamo_ray.wire.flush_scheduler import scheduler_for
 from dynamo_ray.wire.frames import MAX_FRAME_BYTES, FrameReader, pack
 from dynamo_ray.wire.keys import CLIENT
 from dynamo_ray.wire.lending import BorrowedSocket
+from dynamo_ray.wire.peers import Peer
 
 READY_S = 5.0
 
@@ -115,6 +116,14 @@ class EmbeddedChannel(Channel):
         self.connection = LocalConnection(server)
         self._server = server
         self._last = 0
+
+    @property
+    def has_given_up(self) -> bool:
+        """Whether no lookup can be expected to replace a secret that the nodes refuse."""
+        return True
+
+    def node_peers(self) -> list[Peer]:
+        return [*self._server.peers.values()]
 
     def call(
         self,

@@ -18,12 +18,14 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
 
+from dynamo_ray.core.client.token_refusal import TokenRefusal
 from dynamo_ray.core.membership.cluster_config import ClusterConfig, config_from
 from dynamo_ray.core.membership.levels import agree_on_other_config
 from dynamo_ray.core.messages.kinds import VIEW
 from dynamo_ray.process import runtime
 from dynamo_ray.server.coordinator.embedded import EmbeddedChannel, embedded_channel
 from dynamo_ray.server.coordinator.server import CoordinatorServer
+from dynamo_ray.wire.errors import RefusedError
 from dynamo_ray.wire.keys import rotation_ids
 from dynamo_ray.wire.options import ignore
 from dynamo_ray.wire.peers import Peer
@@ -44,6 +46,7 @@ class EmbeddedCoordinator(EmbeddedChannel):
         self._find_secrets, self._secrets_at = find_secrets, 0.0
         self._digest, self._token_ids = b"", rotation_ids(first._server.secrets)
         self._last = 0
+        self._refusal = TokenRefusal()
         self._use(first)
         self._reopen = anew  # starts a new coordinator; returns None if the cluster is not found
         self._draining: CoordinatorServer | None = None
@@ -51,6 +54,10 @@ class EmbeddedCoordinator(EmbeddedChannel):
         self._on_view: Callable[[list[Any]], None] = ignore
         self._new_config: ClusterConfig | None = None
         self._watching = asyncio.get_running_loop().create_task(self._watch())
+
+    @property
+    def has_given_up(self) -> bool:
+        return self._refusal.is_final(["secret"])
 
     def close(self) -> None:
         """Close the embedded coordinator's connections, and stop checking that nodes answer."""
@@ -76,8 +83,12 @@ class EmbeddedCoordinator(EmbeddedChannel):
         while not self._closed:
             await asyncio.sleep(POLL_S)
             config, self._new_config = self._new_config, None
-            if not _reaches_a_node(self._server):
+            is_cut_off, now_s = not _reaches_a_node(self._server), runtime.monotonic()
+            refusals = (isinstance(one.problem, RefusedError) for one in self.node_peers())
+            self._refusal.on_check(is_cut_off and any(refusals), now_s)
+            if is_cut_off:
                 await self._move()
+                self._refusal.on_looked_up("secret", now_s)
             elif config is not None and config != self._server.config:
                 await self._adopt(config)
             else:
