@@ -123,7 +123,7 @@ def test_prefix_search_without_a_quorum_uses_the_most_complete_reply(
 
     monkeypatch.setattr(ranges, "ask_channel", answer)
     times = SimpleNamespace(times=SimpleNamespace(timeout_s=5.0))
-    session: Any = SimpleNamespace(settings=times, ordered=lambda: [None])
+    session: Any = SimpleNamespace(settings=times, ordered=lambda: [None], own_fault=lambda: None)
     reading = ranges._page(session, ClientRange(b"", b"", 9), 0.5, takes_part)
     if takes_part:
         assert asyncio.run(reading) == best

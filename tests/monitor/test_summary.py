@@ -362,7 +362,7 @@ def test_events_report_a_full_disk_and_that_space_was_freed() -> None:
     full = [node("n1", state="read-only"), node("n2"), node("n3")]
     history = watched(UP, full, full, UP)
     assert texts(history) == [
-        (1, "n1's disk is full, or fails: it takes no new data"),
+        (1, "n1 cannot write to its disk: it takes no new data"),
         (3, "n1 takes new data again"),
     ]
 

@@ -64,6 +64,7 @@ def test_every_call_names_the_revoked_token(tmp_path, kind):
             for call in (
                 lambda: client.get("k"),
                 lambda: waiter,
+                lambda: client.with_options(trace=lambda _: None).put("k", b"v"),
                 lambda: client.put("k", b"v"),
                 lambda: client.update("k", lambda _: b"v"),
                 lambda: client.exact.get("k"),

@@ -28,7 +28,7 @@ from dynamo_ray.core.client.replies import has_writes
 from dynamo_ray.core.messages.encoding import unknown_kind
 from dynamo_ray.core.messages.exact import ClientExact, Kind
 from dynamo_ray.core.messages.messages import ClientPut, ClientTraced, Code, Refused, Traced
-from dynamo_ray.errors import WrongTypeError
+from dynamo_ray.errors import DynamoError, WrongTypeError
 from dynamo_ray.process import runtime
 from dynamo_ray.wire.errors import Failure
 
@@ -102,6 +102,9 @@ class _RecordingSession:
     @property
     def settings(self) -> Any:
         return self.session.settings
+
+    def explained(self, error: DynamoError) -> DynamoError:
+        return self.session.explained(error)
 
     def ask(
         self, message: Any, timeout_s: float, on_answer: Callable[[Any], None], awaits: IsAwaited

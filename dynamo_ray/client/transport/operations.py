@@ -12,7 +12,7 @@ from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from dynamo_ray.client.arguments import (
     BYTES_PER_REQUEST,
@@ -290,7 +290,9 @@ class OperationKind(ABC):
         return results
 
     def _explained(self, error: DynamoError) -> DynamoError:
-        return self._traffic.session.explained(error)
+        # Batching needs only `settings` and `ask` of a session.
+        explained = getattr(self._traffic.session, "explained", None)
+        return error if explained is None else cast("DynamoError", explained(error))
 
     def error_of(self, failure: Failure) -> DynamoError:
         return error_of_key(

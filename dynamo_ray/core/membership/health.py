@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
-from dynamo_ray.core.node.failing_writes import WRITES
+from dynamo_ray.core.membership.failing_writes import WRITES
 
 Statuses = Mapping[str, Mapping[str, Any]]
 WORK = {

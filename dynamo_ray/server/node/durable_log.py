@@ -11,9 +11,9 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, NoReturn, TypeVar
 
+from dynamo_ray.core.membership.failing_writes import FailingWrites
 from dynamo_ray.core.messages.effects import Persist, PersistVotes
 from dynamo_ray.core.metrics.histogram import Histogram
-from dynamo_ray.core.node.failing_writes import FailingWrites
 from dynamo_ray.core.node.space import DiskSpace
 from dynamo_ray.process import runtime
 from dynamo_ray.storage import quarantine

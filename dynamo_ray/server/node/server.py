@@ -51,6 +51,7 @@ from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.native import compiled_node
 from dynamo_ray.process import runtime
+from dynamo_ray.server.file_watch import FileWatch
 from dynamo_ray.server.host import MemoryBudget
 from dynamo_ray.server.listening import listen
 from dynamo_ray.server.member import Member, monotonic_ms, reply_to, wall_ms
@@ -61,7 +62,6 @@ from dynamo_ray.server.node.disk_check import CHECKING, DiskCheckDriver
 from dynamo_ray.server.node.exact_keys import ExactKeyDriver
 from dynamo_ray.server.node.fast_path import NodeFastPath
 from dynamo_ray.server.node.feature_gate import NodeFeatureNegotiation
-from dynamo_ray.server.node.file_watch import FileWatch
 from dynamo_ray.server.node.health_driver import HealthDriver
 from dynamo_ray.server.node.housekeeping import Housekeeping
 from dynamo_ray.server.node.incoming_connections import IncomingConnections

@@ -11,13 +11,14 @@ import pytest
 
 from cli.monitor.status_warnings import warnings_of
 from dynamo_ray.admin.status import status
+from dynamo_ray.core.membership.rolling import sole_blocker
 from dynamo_ray.core.settings import Settings, Times
 from dynamo_ray.errors import DynamoError, UnavailableError
 from dynamo_ray.monitor.collecting import Collector
 from dynamo_ray.monitor.exposition import render_metrics
 from dynamo_ray.monitor.health import health_of
 from dynamo_ray.monitor.history import History
-from dynamo_ray.server.node.file_watch import FileWatch
+from dynamo_ray.server.file_watch import FileWatch
 from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.errors import WriteFailedError
 from tests.admin.test_exact_copies import back_up, restored
@@ -207,3 +208,9 @@ def test_writes_that_keep_failing_show_until_they_succeed(
 def test_file_that_vanishes_before_its_fsync_is_not_a_fatal_error(tmp_path):
     with pytest.raises(WriteFailedError):
         RealDisk(tmp_path).sync("VIEW.new")
+
+
+@pytest.mark.parametrize(("lost", "restarted"), [("", "n1"), ("n1 was deleted or moved", "")])
+def test_rolling_restart_spares_an_unreachable_node_that_has_lost_files(lost, restarted):
+    n1, c1 = {"state": "up", "lost_files": lost}, {"state": "up", "suspected": {"n1": 5}}
+    assert sole_blocker({"n1": n1, "c1": c1}, 0, ["n1"]) == restarted

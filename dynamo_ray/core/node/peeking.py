@@ -23,7 +23,7 @@ AGE = struct.Struct(">Q")
 def peek(acceptor: Acceptor, partition: int, key: bytes, now_ms: int) -> bytes:
     """Return what this owner has last accepted for a key."""
     _, accepted, content = acceptor.register(partition, key)
-    if accepted == NO_BALLOT:  # the key's tombstone may have been removed (compaction.py)
+    if accepted == NO_BALLOT:  # the key's tombstone may have been removed by a compaction
         accepted = acceptor.meta(partition).cutoff or NO_BALLOT
     age_ms = max(0, acceptor.age_ms(partition, key, content, now_ms))
     return AGE.pack(age_ms) + encode_register(NO_BALLOT, accepted, content)

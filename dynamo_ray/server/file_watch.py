@@ -39,7 +39,7 @@ class FileWatch:
             self._member.spawn(self._rewrite())
 
     def status(self) -> dict[str, Any]:
-        loss, now_s, failing = self._check(), runtime.monotonic(), {}
+        loss, now_s, failing = self._check(), runtime.monotonic(), dict[str, str]()
         for prefix, log in self._logs().items():
             if not log.store.loss:  # which is the cause of all its failures
                 failing |= {prefix + kind: why for kind, why in log.failing.errors(now_s).items()}
