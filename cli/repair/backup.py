@@ -43,7 +43,7 @@ OUTCOMES = {
     "only_in_cluster": ("not in the backup and kept",) * 2,
 }
 
-FOLDER_HELP = "The backup folder: a path, or an s3:// or gs:// URI."
+FOLDER_HELP = "The backup folder: a path, or an s3://, gs:// or abfs:// URI."
 BACKUP = required(
     "URI/NAME", "The backup folder, followed by a backup's name as shown by `backup list`."
 )

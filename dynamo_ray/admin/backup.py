@@ -38,7 +38,7 @@ from dynamo_ray.storage.errors import (
     ReadFailedError,
     StorageError,
 )
-from dynamo_ray.storage.locations import RemoteFolder, open_location
+from dynamo_ray.storage.locations import HERE, RemoteFolder, open_location
 from dynamo_ray.uris import SecretUri, masked
 from dynamo_ray.wire.keys import Credentials
 
@@ -102,7 +102,7 @@ async def create(
 def _new_name(folder: Folder, cluster: str) -> str:
     """Return a name for a new backup, which one that begins at the same time does not get."""
     while True:
-        stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(runtime.wall_s()))
+        stamp = _stamp(runtime.wall_s())
         if isinstance(folder, RemoteFolder):  # it has no exclusive creation
             return f"{cluster}-{stamp}-{runtime.rng().randrange(10_000):04}"
         name = archive.unused_name(folder, cluster, stamp)
@@ -115,24 +115,37 @@ def _new_name(folder: Folder, cluster: str) -> str:
         return name
 
 
+def _stamp(wall_s: float) -> str:
+    return time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(wall_s))
+
+
 def listing(where: str) -> list[Listed]:
     """List the backups at the path or URI `where`. Raises BackupError if it cannot be read."""
     with _converting_errors():
         folder = open_location(where, retrying=retried)
-        return [_entry(folder, name) for name in archive.backup_names(folder)]
+        names = archive.backup_names(folder)
+        if not names and archive.is_backup(folder, HERE):
+            names = [HERE]
+        return sorted((_entry(folder, name) for name in names), key=_original_name)
+
+
+def _original_name(one: Listed) -> str:
+    # A script may take the last backup of a cluster for its newest.
+    if one.backup is None or archive.NAME.fullmatch(one.name):
+        return one.name
+    return f"{one.backup.origin.cluster}-{_stamp(one.backup.origin.created_ms / 1000)}"
 
 
 def opened(where: str) -> tuple[Folder, Backup]:
     """Open the finished backup at a path or URI, and return (its parent folder, its manifest)."""
-    place, name = _parent_and_name(where)
     with _converting_errors():
-        folder = open_location(place, retrying=retried)
-        if not folder.exists(name):
-            raise BackupNotFoundError(
-                f"there is no backup {name!r} in {folder.name}; `dynamo-ray backup list` shows the"
-                " backups there"
-            )
+        folder, name = open_location(where, retrying=retried).parent_and_name()
         if not archive.is_finished(folder, name):
+            if not (folder.exists(name) and archive.is_backup(folder, name)):
+                raise BackupNotFoundError(
+                    f"there is no backup at {masked(where)} (it has no {archive.MANIFEST});"
+                    " `dynamo-ray backup list` shows the backups in a folder"
+                )
             raise BackupRefusedError(
                 f"the backup {folder.name}/{name} was never finished (it has no"
                 f" {archive.MANIFEST}); use another backup"
@@ -257,17 +270,6 @@ def backup_in(place: str, name: str) -> str:
     path, options = _split(place)
     where = f"{path.rstrip('/')}/{name}{options}"
     return where if masked(where) == where else SecretUri(where)
-
-
-def _parent_and_name(where: str) -> tuple[str, str]:
-    path, options = _split(where)
-    place, slash, name = path.rstrip("/").rpartition("/")
-    if not archive.NAME.fullmatch(name):
-        raise BackupNotFoundError(
-            f"the path {masked(where)} does not end in a backup's name; `dynamo-ray backup list`"
-            " shows the names"
-        )
-    return (place or slash or ".") + options, name
 
 
 def _split(where: str) -> tuple[str, str]:

@@ -10,6 +10,7 @@ backed up. Releases that predate linearizable keys ignore the `exact-` files.
 
 from __future__ import annotations
 
+import logging
 import re
 import struct
 from collections import Counter
@@ -32,6 +33,7 @@ from dynamo_ray.storage.errors import (
     DamagedFileError,
     ForeignDirectoryError,
     NewerFormatError,
+    ReadFailedError,
     StorageError,
 )
 from dynamo_ray.storage.snapshot import (
@@ -52,6 +54,9 @@ PARTITIONS_MAX = 1 << 16
 EXACT = "exact-"
 # An exact key's state in a backup: version number, remaining lifetime in ms, then the value.
 EXACT_HEAD = struct.Struct(">QQ")
+OWN_FILE = re.compile(rf"({EXACT})?p[0-9]{{5}}\.arrow|{MANIFEST}\.new")
+
+_log = logging.getLogger("dynamo_ray.backup")
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,7 +183,37 @@ def unused_name(folder: Folder, cluster: str, stamp: str) -> str:
 
 
 def backup_names(folder: Folder) -> list[str]:
-    return [name for name in folder.names("") if NAME.fullmatch(name)]
+    """Return the names of the backups in `folder`, including unfinished and damaged ones."""
+    names = []
+    for name in folder.names(""):
+        try:
+            if name != "lost+found" and is_backup(folder, name):
+                names.append(name)
+        except ReadFailedError as error:
+            if NAME.fullmatch(name):
+                raise
+            _log.warning("%s is not listed, but may be a backup: %s", name, str(error))
+    return names
+
+
+def is_backup(folder: Folder, name: str) -> bool:
+    """Return whether `name` is a backup in any state, rather than another folder or a file."""
+    if is_finished(folder, name):
+        return bool(NAME.fullmatch(name)) or _has_our_manifest(folder, name)
+    # People delete an unfinished backup, so it must hold nothing else, such as a sound one.
+    return bool(NAME.fullmatch(name)) and all(
+        one == MANIFEST or one.startswith(".") or OWN_FILE.fullmatch(one)
+        for one in folder.names(name)
+    )
+
+
+def _has_our_manifest(folder: Folder, name: str) -> bool:
+    try:
+        return read_checksummed(folder, f"{name}/{MANIFEST}").get("kind") == KIND
+    except UNREADABLE:
+        raise
+    except StorageError:  # it is damaged, or another program's
+        return any(map(OWN_FILE.fullmatch, folder.names(name)))
 
 
 def is_finished(folder: Folder, name: str) -> bool:

@@ -6,13 +6,13 @@ import os
 import re
 import stat
 from collections.abc import Callable, Iterable
+from copy import copy
 from functools import partial
-from operator import call
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
 
 from pyarrow import fs
 
-from dynamo_ray.storage.disk import Folder, RealDisk, SparseFileError, check_path
+from dynamo_ray.storage.disk import FileHandle, RealDisk, SparseFileError
 from dynamo_ray.storage.errors import (
     DamagedFileError,
     MissingFileError,
@@ -22,23 +22,20 @@ from dynamo_ray.storage.errors import (
     WriteFailedError,
     missing_file,
 )
-from dynamo_ray.storage.remote.failures import ADVICE, attempt
+from dynamo_ray.storage.remote.failures import ADVICE, advice_for, attempt
+from dynamo_ray.storage.remote.requests import OnStep, Request, Retrying, once
 from dynamo_ray.storage.remote.systems import system_at
 from dynamo_ray.uris import masked
 
 T = TypeVar("T")
 
 OBJECT_STORES = {"s3", "gcs", "abfs"}
-# In these stores, creating a folder writes an object for each parent and needs extra permissions.
-NO_FOLDERS = {"s3", "gcs"}
+STEP_BYTES = 8 << 20  # files move in such steps, which tells a slow server from a silent one
+SLOWEST_BYTES_PER_S = 128 << 10
+LISTING_S = 600.0  # for a listing of all files of all backups, which shows no progress
+HERE = "."  # the name of a backup that is the location itself
 # `s3:/bucket` would be a folder named `s3:`, and `s3//KEY:SECRET@bucket` one named after a secret.
 MISTYPED = re.compile(r"([a-z][a-z0-9+.-]+)(:/(?!/)|//[^/]*:.*@)")
-
-
-class Retrying(Protocol):
-    """A function that makes a request, and may repeat it after an OutageError."""
-
-    def __call__(self, request: Callable[[], T], /) -> T: ...
 
 
 class RefusedWriteError(WriteFailedError):
@@ -52,21 +49,24 @@ class BadLocationError(StorageError):
         super().__init__(f"{masked(where)} cannot hold backups: {reason}")
 
 
-def open_location(where: str, *, new: bool = False, retrying: Retrying = call) -> Folder:
+def open_location(
+    where: str, *, new: bool = False, retrying: Retrying = once
+) -> LocalFolder | RemoteFolder:
     """Open the backup location `where`, a path or URI. If `new` is True, it need not exist yet."""
     local = where
     if typo := MISTYPED.match(where):
         raise BadLocationError(where, f"the URI is mistyped; begin it with {typo[1]}://")
     if "://" in where:
+        what, is_s3 = f"open {masked(where)}", where.startswith("s3://")
         connect = partial(
             attempt,
             partial(system_at, where),
-            f"open {masked(where)}",
+            what,
             where,
             lambda reason, _: BadLocationError(where, reason),
-            has_outages=where.startswith("s3://"),  # pyarrow may ask S3 for the bucket's region
+            has_outages=is_s3,  # pyarrow may ask S3 for the bucket's region
         )
-        system, path = retrying(connect)
+        system, path = retrying(Request(what, lambda _: connect(), times_out=is_s3))
         if not isinstance(system, fs.LocalFileSystem):
             return RemoteFolder(system, path, where, retrying)
         local = path
@@ -93,8 +93,6 @@ def _is_folder(path: str) -> bool:
 
 def _read_whole(file: Any, start: int, size: int) -> bytes:
     """Read exactly `size` bytes of a pyarrow file. Raises OSError if fewer arrive."""
-    if size <= 0:
-        return b""
     # If an answer without a length is cut, pyarrow counts the unfilled rest of the buffer as read.
     # So the last byte must change. If the file happens to end in one filler, the other shows it.
     for filler in (0x00, 0xFF):
@@ -105,18 +103,52 @@ def _read_whole(file: Any, start: int, size: int) -> bytes:
     raise OSError("the transfer was cut short")
 
 
+def _below(root: str, path: str) -> str:
+    """Join `root` and a relative `path`, which may have any names but must stay below it."""
+    parts = path.split("/") if path else []
+    if "" in parts or ".." in parts:
+        raise UnsafePathError(f"unsafe path {path!r}; use a relative path without '..'")
+    return "/".join([root, *(part for part in parts if part != HERE)])
+
+
+def _not_a_file(where: str) -> UnsafePathError:
+    return UnsafePathError(f"{where} is not a regular file; check how the backup was copied")
+
+
 class LocalFolder(RealDisk):
-    """A folder of backups, which tells unreadable files from missing and damaged ones."""
+    """A folder of backups, which tells unreadable files from missing and damaged ones.
+
+    Reads accept any name and follow links, because people rename and link their backups.
+    """
+
+    def parent_and_name(self) -> tuple[LocalFolder, str]:
+        # Resolved once, because a link such as `latest` may be changed during a restore.
+        parent, name = os.path.split(os.path.realpath(self.name))
+        if not name or not os.access(parent, os.R_OK):
+            return LocalFolder(os.path.join(parent, name), create=False), HERE
+        return LocalFolder(parent, create=False), name
 
     def exists(self, path: str) -> bool:
+        return self._found(os.stat, path) is not None
+
+    def names(self, path: str) -> list[str]:
+        return sorted(self._found(os.listdir, path) or [])
+
+    def _found(self, look: Callable[[str], T], path: str) -> T | None:
         try:
-            with self._parent(path) as (parent, name):
-                os.stat(name, dir_fd=parent, follow_symlinks=False)
-        except FileNotFoundError:
-            return False
+            return look(_below(self.name, path))
+        except (FileNotFoundError, NotADirectoryError):
+            return None
         except OSError as error:
             raise ReadFailedError(self._where(path), error.strerror or "", ADVICE) from error
-        return True
+
+    def _handle(self, path: str, flags: int) -> FileHandle:
+        if flags != os.O_RDONLY:
+            return super()._handle(path, flags)
+        handle = FileHandle(os.open(_below(self.name, path), flags | os.O_NONBLOCK))
+        if not stat.S_ISREG(os.fstat(handle.fd).st_mode):
+            raise _not_a_file(self._where(path))
+        return handle
 
     def read(self, path: str, start: int = 0, size: int | None = None) -> bytes:
         try:
@@ -130,58 +162,79 @@ class LocalFolder(RealDisk):
 class RemoteFolder:
     """A folder of a pyarrow file system. Any method may raise OutageError."""
 
-    def __init__(self, system: Any, path: str, name: str, retrying: Retrying = call) -> None:
-        self.name = masked(name).partition("?")[0]
+    def __init__(self, system: Any, path: str, name: str, retrying: Retrying = once) -> None:
+        self.name = masked(name).partition("?")[0].rstrip("/")
         self._uri, self._retrying = name, retrying
         self.atomic_writes = system.type_name in OBJECT_STORES
-        self._has_folders = system.type_name not in NO_FOLDERS
+        # On Azure, pyarrow first creates an empty blob, which then gets all its content at once.
+        self._begins_empty = system.type_name == "abfs"
         # GCS omits folders that have no marker object, so they are found by a recursive listing.
         self._lists_all = system.type_name == "gcs"
         self._system = system
-        self._path = path.rstrip("/")
+        self._path = path.rstrip("/").removesuffix(f"/{HERE}")
+
+    def parent_and_name(self) -> tuple[RemoteFolder, str]:
+        parent = copy(self)
+        parent._path, _, name = self._path.rpartition("/")
+        parent.name = self.name.rpartition("/")[0]
+        return (parent, name) if parent._path else (self, HERE)
 
     def read(self, path: str, start: int = 0, size: int | None = None) -> bytes:
-        def download() -> bytes | None:
+        def download(on_step: OnStep) -> bytes | None:
             try:
                 file = self._system.open_input_file(self._where(path))
             except FileNotFoundError:
                 self._confirm_missing(path)
                 return None
             with file:
-                left = file.size() - start
-                return _read_whole(file, start, left if size is None else min(size, left))
+                pieces, end = [], file.size() if size is None else min(start + size, file.size())
+                for at in range(start, end, STEP_BYTES):
+                    length = min(STEP_BYTES, end - at)
+                    on_step(length / SLOWEST_BYTES_PER_S)
+                    pieces.append(_read_whole(file, at, length))
+                return b"".join(pieces)
 
         if (content := self._read(path, download)) is None:
             raise missing_file(f"{self.name}/{path}")
         return content
 
     def size(self, path: str) -> int:
-        found = self._read(path, partial(self._info, path))
+        found = self._read(path, lambda _: self._info(path))
         if found.type == fs.FileType.NotFound:
             raise missing_file(f"{self.name}/{path}")
         if found.type != fs.FileType.File:
-            raise UnsafePathError(f"{self.name}/{path} is not a regular file; remove it")
+            raise _not_a_file(f"{self.name}/{path}")
         return int(found.size)
 
     def exists(self, path: str) -> bool:
-        return bool(self._read(path, partial(self._info, path)).type != fs.FileType.NotFound)
+        """Return whether `path` is a folder, or a file whose upload was finished."""
+        found = self._read(path, lambda _: self._info(path))
+        is_begun = self._begins_empty and found.is_file and not found.size
+        return found.type != fs.FileType.NotFound and not is_begun
 
     def names(self, path: str) -> list[str]:
+        """Return the names in `path`; at the top only those of folders, which may be backups."""
         return self._read(path, partial(self._names, path))
 
     def make_dir(self, path: str) -> None:
         where = self._where(path)
-        if self._has_folders:
-            self._write(path, partial(self._system.create_dir, where, recursive=True))
+        # In an object store, this would need extra permissions, and create a mistyped container.
+        if self._system.type_name not in OBJECT_STORES:
+            self._write(path, lambda _: self._system.create_dir(where, recursive=True))
 
     def write(self, path: str, parts: Iterable[bytes]) -> None:
         # Every attempt must send the same bytes, because one that timed out may still arrive last.
-        content = list(parts) if self.atomic_writes else parts
+        content = list(map(memoryview, parts))
+        pieces = [x[at : at + STEP_BYTES] for x in content for at in range(0, len(x), STEP_BYTES)]
+        # pyarrow collects small pieces, so any write, or closing the file, may send a whole step.
+        step_s = min(sum(map(len, pieces)), STEP_BYTES) / SLOWEST_BYTES_PER_S
 
-        def upload() -> None:
+        def upload(on_step: OnStep) -> None:
             with self._system.open_output_stream(self._where(path)) as file:
-                for part in content:
-                    file.write(part)
+                for piece in pieces:
+                    on_step(step_s)
+                    file.write(piece)
+                on_step(step_s)
 
         self._write(path, upload)
 
@@ -192,10 +245,10 @@ class RemoteFolder:
         """Do nothing: an object store has no directories."""
 
     def rename(self, before: str, after: str) -> None:
-        self._write(after, partial(self._system.move, self._where(before), self._where(after)))
+        self._write(after, lambda _: self._system.move(self._where(before), self._where(after)))
 
     def remove(self, path: str) -> None:
-        def delete() -> None:
+        def delete(_: OnStep) -> None:
             found = self._system.get_file_info(self._where(path))
             if found.type == fs.FileType.Directory:
                 self._system.delete_dir(self._where(path))
@@ -205,10 +258,7 @@ class RemoteFolder:
         self._write(path, delete)
 
     def _where(self, path: str) -> str:
-        if not path:
-            return self._path
-        check_path(path)
-        return f"{self._path}/{path}"
+        return _below(self._path, path)
 
     def _info(self, path: str) -> Any:
         found = self._system.get_file_info(self._where(path))
@@ -222,28 +272,60 @@ class RemoteFolder:
         if any(one.is_file and one.base_name == name for one in self._listed(parent)):
             raise OSError("the file is listed, but the server did not find it")
 
-    def _names(self, path: str) -> list[str]:
-        root, found = self._where(path), self._listed(path, self._lists_all)
-        if not self._lists_all:
-            return sorted(one.base_name for one in found)
-        return sorted({one.path.removeprefix(f"{root}/").partition("/")[0] for one in found})
+    def _names(self, path: str, on_step: OnStep) -> list[str]:
+        root, found = self._where(path), self._listed(path)
+        if self._lists_all:  # the short listing has shown that the server answers
+            on_step(LISTING_S)
+            found = self._listed(path, recursive=True)
+        names = set()
+        for one in found:
+            name, slash, _ = one.path.removeprefix(root).strip("/").partition("/")
+            if name and (path or slash or not one.is_file):
+                names.add(name)
+        return sorted(names)
 
     def _listed(self, path: str, recursive: bool = False) -> list[Any]:
         # On S3, `allow_not_found` would make a missing bucket look empty.
         selector = fs.FileSelector(self._where(path), self._system.type_name != "s3", recursive)
         try:
-            return list(self._system.get_file_info(selector))
+            found = list(self._system.get_file_info(selector))
         except FileNotFoundError:
             return []
+        if not found and self._system.type_name in ("gcs", "abfs"):
+            self._confirm_bucket()
+        return found
 
-    def _read(self, path: str, request: Callable[[], T]) -> T:
+    def _confirm_bucket(self) -> None:
+        bucket = self._path.partition("/")[0]
+        try:
+            found = self._system.get_file_info(bucket)
+        except OSError as error:
+            if advice_for(str(error)):  # rights to the files need not include their bucket
+                return
+            raise
+        if found.type == fs.FileType.NotFound:
+            raise OSError(f"Bucket '{bucket}' not found")
+
+    def _read(self, path: str, send: Callable[[OnStep], T]) -> T:
         where = f"{self.name}/{path}"
-        return self._ask(request, f"read {where}", partial(ReadFailedError, where))
+        return self._ask(send, f"read {where}", partial(ReadFailedError, where), may_overlap=True)
 
-    def _write(self, path: str, request: Callable[[], None]) -> None:
+    def _write(self, path: str, send: Callable[[OnStep], None]) -> None:
         where = f"{self.name}/{path}"
-        self._ask(request, f"write {where}", partial(RefusedWriteError, where))
+        # Otherwise a late attempt could empty the file that a later one has written.
+        may_overlap = self.atomic_writes and not self._begins_empty
+        self._ask(send, f"write {where}", partial(RefusedWriteError, where), may_overlap)
 
-    def _ask(self, request: Callable[[], T], what: str, refusal: Callable[..., StorageError]) -> T:
-        is_repeatable = self.atomic_writes
-        return self._retrying(lambda: attempt(request, what, self._uri, refusal, is_repeatable))
+    def _ask(
+        self,
+        send: Callable[[OnStep], T],
+        what: str,
+        refusal: Callable[..., StorageError],
+        may_overlap: bool,
+    ) -> T:
+        def classified(on_step: OnStep) -> T:
+            is_repeatable = self.atomic_writes
+            return attempt(partial(send, on_step), what, self._uri, refusal, is_repeatable)
+
+        times_out = self._system.type_name == "s3"
+        return self._retrying(Request(what, classified, times_out, may_overlap))

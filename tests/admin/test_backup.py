@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import shutil
 from pathlib import Path
 from typing import Any
@@ -393,13 +394,13 @@ def test_damaged_backup_file_is_named_and_nothing_is_restored(copy: Path, tmp_pa
     run(scenario())
 
 
-def test_missing_or_linked_backup_file_is_reported_as_damaged(copy: Path, source: Path) -> None:
+def test_missing_backup_file_is_damage_but_a_linked_one_is_not(copy: Path, source: Path) -> None:
     first, second = sorted(copy.glob("p*.arrow"))[:2]
     first.unlink()
     first.symlink_to(a_file(source))  # same content, but outside the backup
     second.unlink()
     damaged = verify(*opened(str(copy)), ignore)
-    assert damaged.keys() == {f"{copy.name}/{first.name}", f"{copy.name}/{second.name}"}
+    assert damaged.keys() == {f"{copy.name}/{second.name}"}
 
 
 def test_backup_in_newer_format_is_refused(copy: Path) -> None:
@@ -468,12 +469,40 @@ def test_path_without_backup_is_reported_as_not_found(copy: Path, tmp_path: Path
         listing("nothing://at/all")
 
 
-def test_a_backup_that_is_a_link_is_refused(copy: Path, source: Path) -> None:
-    link = copy.parent / "linked-20260101T000000Z"
-    link.symlink_to(source)
-    with pytest.raises((BackupError, BackupNotFoundError)):
-        opened(str(link))
-    assert {one.name: one.state for one in listing(str(copy.parent))}[link.name] == "damaged"
+@pytest.mark.parametrize("name", ["old", "März (2)?", ".hidden", "-x", "other-20260101T000000Z"])
+@pytest.mark.parametrize("make", [shutil.copytree, os.symlink])
+def test_a_backup_may_have_any_name_or_be_a_link(
+    source: Path, tmp_path: Path, monkeypatch: Any, name: str, make: Any
+) -> None:
+    make(source, where := tmp_path / name)
+    assert [one[:2] for one in listing(str(tmp_path))] == [(name, "whole")]
+    monkeypatch.chdir(where)
+    assert [one[:2] for one in listing(".")] == [(".", "whole")]
+    for path in str(where), f"{where}/", where.as_uri(), ".":
+        folder, found = opened(path)
+        assert found.counts.keys and verify(folder, found, ignore) == {}
+
+
+def test_a_link_may_change_after_its_backup_was_opened(source: Path, tmp_path: Path) -> None:
+    (latest := tmp_path / "latest").symlink_to(source)
+    found = opened(str(latest))
+    latest.unlink()
+    assert verify(*found, ignore) == {}
+
+
+def test_listing_has_only_backups_and_the_newest_last(source: Path, tmp_path: Path) -> None:
+    newest, outer = "loopback-29990101T000000Z", "outer-20260101T000000Z"
+    for name in "zzz", newest, "broken", f"{outer}/inner":
+        shutil.copytree(source, tmp_path / name)
+    (tmp_path / "project").mkdir()
+    for file in "notes", "project/MANIFEST", "broken/MANIFEST":
+        (tmp_path / file).write_text("x")
+    (tmp_path / "loop").symlink_to("loop")
+    (tmp_path / "dangling").symlink_to("nowhere")
+    found = [one[:2] for one in listing(str(tmp_path))]
+    assert found == [("broken", "damaged"), ("zzz", "whole"), (newest, "whole")]
+    with pytest.raises(BackupNotFoundError, match="backup list"):
+        opened(str(tmp_path / outer))
 
 
 @pytest.mark.parametrize("change", ["key", "order", "state", "hint"])
@@ -543,11 +572,3 @@ def test_backups_that_begin_at_the_same_time_get_different_names(
             assert [one.state for one in listing(str(place))] == ["whole", "whole"]
 
     run(scenario())
-
-
-def test_backup_path_is_split_into_parent_folder_and_name() -> None:
-    name = "carts-20260101T000000Z"
-    assert backups._parent_and_name(f"/a/b/{name}/") == ("/a/b", name)
-    assert backups._parent_and_name(f"/{name}") == ("/", name)
-    assert backups._parent_and_name(name) == (".", name)
-    assert backups._parent_and_name(f"s3://b/x/{name}?region=eu") == ("s3://b/x?region=eu", name)

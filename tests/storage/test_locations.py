@@ -85,7 +85,7 @@ def test_missing_path_raises_missing_file_error(place: Folder) -> None:
         assert not place.exists(path)
 
 
-@pytest.mark.parametrize("path", ["../x", "/x", "a/../x", "a//x", ".x", "a/"])
+@pytest.mark.parametrize("path", ["../x", "/x", "a/../x", "a//x", "a/"])
 def test_unsafe_path_is_refused(place: Folder, path: str) -> None:
     for act in (place.read, place.size, place.remove, place.make_dir):
         with pytest.raises(UnsafePathError):

@@ -20,8 +20,11 @@ def system_at(uri: str) -> tuple[Any, str]:
     """Return (file system, path in it). Its errors may quote the secrets in `uri`."""
     if BARE_SECRET.match(uri):
         raise pa.ArrowInvalid(MALFORMED)
-    if uri.startswith(("gs://", "gcs://")) and "retry_limit_seconds=" not in uri:
-        uri += f"{'&' if '?' in uri else '?'}retry_limit_seconds={SILENCE_S:g}"  # not 15 minutes
+    if uri.startswith(("gs://", "gcs://")):
+        uri = _with_default(uri, "retry_limit_seconds", f"{SILENCE_S:g}")  # not 15 minutes
+    elif uri.startswith(("abfs://", "abfss://")) and pa.cpp_version_info.major >= 18:
+        # A process cannot exit while one of pyarrow's own threads waits for a server.
+        uri = _with_default(uri, "background_writes", "false")
     try:
         system, path = fs.FileSystem.from_uri(uri)
     except (ValueError, ImportError) as error:
@@ -36,3 +39,7 @@ def system_at(uri: str) -> tuple[Any, str]:
     if "allow_delayed_open" in options:  # a small file then takes one request instead of three
         options["allow_delayed_open"] = True
     return fs.S3FileSystem(**options, retry_strategy=fs.AwsDefaultS3RetryStrategy(1)), path
+
+
+def _with_default(uri: str, option: str, value: str) -> str:
+    return uri if f"{option}=" in uri else f"{uri}{'&' if '?' in uri else '?'}{option}={value}"

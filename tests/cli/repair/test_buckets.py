@@ -127,6 +127,19 @@ def test_printed_and_returned_locations_restore_the_keys(
     assert dr("get", "k").out == dr("get", "e", "--exact").out == b"saved"
 
 
+def test_renamed_backup_in_a_bucket_is_listed_and_restored(
+    backup: Command, port: int, place: str, made: str
+) -> None:
+    files = files_at(port)
+    for name in opened(uri_at(port, made))[0].names(Path(made).name):
+        for copy in f"{place}/last year/{name}", f"bucket/{name}":
+            files.copy_file(f"{made}/{name}", copy)
+    files.copy_file(f"{made}/MANIFEST", f"{place}/notes")
+    assert {one.name for one in listing(uri_at(port, place))} == {"last year", Path(made).name}
+    for path in f"{place}/last%20year/", "bucket":
+        assert backup("restore", uri_at(port, path)).code == 0
+
+
 @pytest.mark.parametrize("fault", ["503", "cut"])
 def test_every_command_outlasts_a_short_outage(
     backup: Command, proxy: Proxy, made: str, fault: str
@@ -271,7 +284,7 @@ def test_local_read_error_is_neither_damage_nor_absence(
     made = backup("create", folder).out.decode().strip()
 
     def failing(path: Any, *more: Any, **options: Any) -> Any:
-        if str(path).endswith(name):
+        if name in str(path).removeprefix(str(tmp_path)):
             raise OSError(errno.EIO, os.strerror(errno.EIO))
         return real(path, *more, **options)
 
