@@ -10,8 +10,7 @@ import csv
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from functools import partial
-from itertools import chain
+from itertools import chain, islice
 from pathlib import Path
 from typing import NamedTuple
 
@@ -37,6 +36,7 @@ NAMED_DELIMITERS = {"tab": "\t", "\\t": "\t"}
 # Matches Excel's optional first line that declares the delimiter, such as `sep=;`.
 EXCEL = re.compile(r'"?sep=(.)"?\s*')
 ROWS_SEARCHED = 20  # how far to search for a header that follows a title
+TITLE_SHOWN = 60  # characters
 SECOND_HEADER = (
     "rows equal to the header, perhaps because files were concatenated; they are stored, too"
 )
@@ -141,6 +141,11 @@ class RowReader:
         if self.last > self.first and self.header:
             self.fault += f", or {self._never_closed()}"
         return []
+
+    @property
+    def width(self) -> int:
+        """The number of cells in the first row that are not empty."""
+        return sum(map(bool, self.header))
 
     @property
     def has_line_end(self) -> bool:
@@ -293,8 +298,18 @@ class CsvSource(TextSource):
                 yield line
 
         reader = self._reader(again)
-        if not self._has_columns(reader):
-            self._search(again, reader.last, skipped)
+        above, may_be_data = self._find_header(again, reader)
+        if above:
+            skipped += above
+            if may_be_data or not self._columns.key:
+                raise self._title_error(skipped)
+            which = "line 1" if skipped == 1 else f"lines 1 to {skipped}"
+            title = first.strip()[:TITLE_SHOWN]
+            self.notes[f"skipped {which} above the header, beginning with {title!r}"] = 0
+            del buffered[:above]
+            reader = self._reader(again)
+        if reader.dialect != (self._dialect or Dialect(self._default_delimiter)):
+            self.notes[f"cells are separated by {DELIMITERS[reader.dialect.delimiter]}"] = 0
         columns, heads, dialect = self._columns, reader.header, reader.dialect
         if columns.are_usual and (lost := header_of(heads)):
             self._converter.columns = self._converter.columns_for({*lost})
@@ -364,7 +379,6 @@ class CsvSource(TextSource):
             names = " or ".join(DELIMITERS[reader.dialect.delimiter] for reader in fitting)
             raise UsageError(f"the file's delimiter could be {names}; choose one with --delimiter")
         if fitting:
-            self.notes[f"cells are separated by {DELIMITERS[fitting[0].dialect.delimiter]}"] = 0
             return fitting[0]
         return max([usual, *every], key=lambda reader: len(reader.header))
 
@@ -375,23 +389,50 @@ class CsvSource(TextSource):
             return self._lacks_header(reader)
         return True
 
-    def _search(self, lines: Callable[[int], Iterator[str]], at: int, skipped: int) -> None:
-        # If the header is further down in the file, tell the user how to skip the lines above it.
-        for _ in range(ROWS_SEARCHED):
-            reader = self._reader(partial(lines, at))
-            if self._has_columns(reader) and not self._lacks_header(reader):
-                options = {"--format": "tsv" if self._default_delimiter == "\t" else "csv"}
-                if self._dialect:
-                    delimiter, is_spaced = self._dialect
-                    name = "tab" if delimiter == "\t" else delimiter
-                    options["--delimiter"] = name + " " * is_spaced
-                number = skipped + at + 1
-                command = self.again(f"tail -n +{number}", options)
-                raise UsageError(
-                    f"the header is on line {number} of {self._text.opened.name}, not on the "
-                    f"first line; skip the lines above it with: {command}"
-                )
-            at += reader.last
+    def _find_header(
+        self, lines: Callable[[int], Iterator[str]], first: RowReader
+    ) -> tuple[int, bool]:
+        """Return the number of lines above the header, if any, and whether they look like data.
+
+        Of several rows with the wanted columns, the narrower is a title, such as `Sorted by,id`.
+        """
+        widths = [first.width]
+        header_width = first.width if self._has_columns(first) else 0
+        at, above, may_be_data = first.last, 0, False
+        may_be_title = not header_width or (header_width == 1 and self._columns.key)
+
+        def following() -> Iterator[str]:
+            # Below a header, only one line: with a wrong delimiter, a quote may never close.
+            return islice(lines(at), 1 if header_width else None)
+
+        for _ in range(ROWS_SEARCHED if may_be_title else 0):
+            try:
+                row = self._reader(following)
+            except UsageError:
+                if not header_width:
+                    raise
+                break  # the row is refused when it is loaded
+            if self._has_columns(row) and not self._lacks_header(row) and row.width > header_width:
+                above, header_width = at, row.width
+                may_be_data = row.width > 2 and len(widths) > 1 and {*widths} == {row.width}
+            elif header_width and (row.width == header_width or row.fault):
+                break
+            widths.append(row.width)
+            at += row.last
+        return above, may_be_data
+
+    def _title_error(self, lines: int) -> UsageError:
+        options = {"--format": "tsv" if self._default_delimiter == "\t" else "csv"}
+        if self._dialect:
+            delimiter, is_spaced = self._dialect
+            name = "tab" if delimiter == "\t" else delimiter
+            options["--delimiter"] = name + " " * is_spaced
+        command = self.again(f"tail -n +{lines + 1}", options)
+        by_key = "check --key" if self._columns.key else "name its key column with --key"
+        return UsageError(
+            f"the header is on line {lines + 1} of {self._text.opened.name}, not on the first "
+            f"line; {by_key}, or skip the lines above it with: {command}"
+        )
 
 
 def _parse_delimiter(text: str) -> Dialect:
