@@ -261,7 +261,12 @@ class RemoteFolder:
         return _below(self._path, path)
 
     def _info(self, path: str) -> Any:
-        found = self._system.get_file_info(self._where(path))
+        try:
+            found = self._system.get_file_info(self._where(path))
+        except OSError as error:
+            if "ACCESS_DENIED during Head" in str(error):  # only a listing says why, as for a clock
+                self._listed(path.rpartition("/")[0])
+            raise
         if found.type == fs.FileType.NotFound:
             self._confirm_missing(path)
         return found

@@ -1,0 +1,182 @@
+"""Tests of refusals and silence of S3, GCS and Azure, with pyarrow's clients and a mock server."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from pyarrow import fs
+
+from dynamo_ray.admin import backup as backups
+from dynamo_ray.admin import backup_retries as retries
+from dynamo_ray.errors import BackupError
+from dynamo_ray.storage import locations
+from dynamo_ray.storage.errors import OutageError, WriteFailedError
+from dynamo_ray.storage.locations import RemoteFolder, open_location
+from dynamo_ray.storage.remote import systems
+from dynamo_ray.storage.remote.requests import Request
+
+URIS = {
+    "s3": "s3://key:secret@bucket/b?region=us-east-1&scheme=http&endpoint_override={}",
+    "gs": "gs://anonymous@bucket/b?scheme=http&endpoint_override={}",
+    "abfs": "abfs://account@{}/bucket/b?enable_tls=false&credential_kind=anonymous",
+}
+
+
+class Refusing(BaseHTTPRequestHandler):
+    """Answers each request with the server's `status` and `code`, or not at all for status 0."""
+
+    timeout = 120
+    server: Any
+
+    def answer(self) -> None:
+        status, code = self.server.status, self.server.code
+        self.server.requests.append(self.requestline)
+        self.rfile.read(int(self.headers["Content-Length"] or 0) if status else -1)
+        if not status:
+            return
+        kind, body = "xml", f"<Error><Code>{code}</Code><Message>no</Message></Error>"
+        if "/storage/v1/" in self.path:
+            kind, body = "json", json.dumps({"error": {"code": status, "message": code}})
+        self.send_response_only(status)
+        if body := body * (self.command != "HEAD"):
+            self.send_header("Content-Type", f"application/{kind}")
+        self.send_header("Content-Length", str(len(body)))
+        self.send_header("Connection", "close")
+        self.send_header("x-ms-error-code", code)
+        self.end_headers()
+        self.wfile.write(body.encode())
+
+    do_GET = do_HEAD = do_PUT = do_POST = answer
+
+
+@pytest.fixture
+def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+    with ThreadingHTTPServer(("127.0.0.1", 0), Refusing) as one:
+        vars(one).update(status=0, code="", requests=[], address=f"127.0.0.1:{one.server_port}")
+        threading.Thread(target=one.serve_forever, args=[0.01], daemon=True).start()
+        yield one
+        one.shutdown()
+
+
+def store_in(folder: Path, kind: str, **methods: Any) -> RemoteFolder:
+    """Return a bucket of this kind whose files are in `folder`."""
+    inner = fs.SubTreeFileSystem(str(folder.parent), fs.LocalFileSystem())
+    names = "get_file_info", "open_input_file", "open_output_stream"
+    system = SimpleNamespace(type_name=kind, **{x: getattr(inner, x) for x in names} | methods)
+    return RemoteFolder(system, folder.name, f"{kind}://bucket", retries.retried)
+
+
+@pytest.mark.parametrize(
+    "store, status, code, advice",
+    [
+        ("s3", 403, "RequestTimeTooSkewed", "clock"),
+        ("s3", 403, "InvalidObjectState", "archive tier"),
+        ("gs", 403, "forbidden", "credentials"),
+        ("gs", 404, "notFound", "create the bucket"),
+        ("gs", 412, "conditionNotMet", "bucket's settings"),
+        ("abfs", 403, "AuthenticationFailed", "credentials"),
+        ("abfs", 401, "NoAuthenticationInformation", "credentials"),
+        ("abfs", 404, "ContainerNotFound", "create the bucket"),
+        ("abfs", 409, "BlobArchived", "archive tier"),
+    ],
+)
+def test_a_refusal_is_no_outage_and_creates_no_container(
+    server: Any, monkeypatch: Any, store: str, status: int, code: str, advice: str
+) -> None:
+    monkeypatch.setattr(retries, "RETRY_FOR_S", 0)
+    monkeypatch.setattr(systems, "SILENCE_S", 60)
+    server.status, server.code, uri = status, code, URIS[store].format(server.address)
+    for read in backups.listing, backups.opened:
+        with pytest.raises(BackupError, match=advice) as raised:
+            read(uri)
+        assert raised.type is BackupError
+    with pytest.raises(WriteFailedError, match=advice):
+        (folder := open_location(uri)).make_dir("new")
+        folder.write("new/file", [b"x"])
+    assert not [x for x in server.requests if x.startswith("PUT") and "restype=container" in x]
+
+
+@pytest.mark.extended
+def test_silence_is_an_outage_and_the_process_exits(server: Any) -> None:
+    program = """if True:
+        import sys
+        from dynamo_ray.admin import backup, backup_retries
+        backup_retries.RETRY_FOR_S = backup_retries.systems.SILENCE_S = 0.2
+        for uri in sys.argv[1:]:
+            try:
+                backup.listing(uri)
+            except Exception as error:
+                print(type(error).__name__)
+    """
+    uris = [URIS[store].format(server.address) for store in ("gs", "abfs")]
+    ran = subprocess.run([sys.executable, "-c", program, *uris], capture_output=True, timeout=100)
+    assert (ran.returncode, ran.stdout) == (0, b"BackupUnavailableError\n" * 2), ran.stderr
+
+
+@pytest.fixture
+def fast_clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    """The time of the retries, which advances by a second whenever they read it."""
+    now = [0.0]
+
+    def read() -> float:
+        now[0] += 1
+        return now[0]
+
+    monkeypatch.setattr(retries, "runtime", SimpleNamespace(monotonic=read))
+    monkeypatch.setattr(retries, "POLL_S", 0.005)
+    return now
+
+
+@pytest.mark.parametrize("kind, attempts", [("gcs", 3), ("abfs", 1)])
+def test_silent_upload_is_repeated_only_where_a_late_one_does_no_harm(
+    tmp_path: Path, fast_clock: list[float], kind: str, attempts: int
+) -> None:
+    ended, before = threading.Event(), set(threading.enumerate())
+    folder = store_in(tmp_path, kind, open_output_stream=lambda _: ended.wait(60))
+    with pytest.raises(OutageError, match="does not answer"):
+        folder.write("file", [b"x"])
+    waiting = set(threading.enumerate()) - before
+    ended.set()
+    assert len(waiting) == attempts and 35 <= fast_clock[0] < 40
+
+
+def test_slow_transfer_is_no_silence(monkeypatch: pytest.MonkeyPatch) -> None:
+    now, looked = [0.0], threading.Semaphore(0)
+
+    def send(on_step: Any) -> str:
+        for _ in range(3):
+            on_step(60)
+            now[0] += 60
+            assert all(looked.acquire(timeout=10) for _ in range(4))
+        return "sent"
+
+    clock = SimpleNamespace(monotonic=lambda: looked.release() or now[0])
+    monkeypatch.setattr(retries, "runtime", clock)
+    monkeypatch.setattr(retries, "POLL_S", 0.005)
+    assert retries.retried(Request("write", send, times_out=False)) == "sent"
+
+
+def test_file_is_moved_in_steps(tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setattr(locations, "STEP_BYTES", 3)
+    (folder := store_in(tmp_path, "gcs")).write("file", [b"ab\0defg", b"", b"h"])
+    assert (folder.read("file"), folder.read("file", 1, 5)) == (b"ab\0defgh", b"b\0def")
+
+
+@pytest.mark.parametrize("kind, state", [("abfs", "unfinished"), ("gcs", "damaged")])
+def test_empty_manifest_is_an_interrupted_upload_only_on_azure(
+    tmp_path: Path, monkeypatch: Any, kind: str, state: str
+) -> None:
+    (backup := tmp_path / "carts-20260101T000000Z").mkdir()
+    (backup / "MANIFEST").touch()
+    monkeypatch.setattr(backups, "open_location", lambda *_, **__: store_in(tmp_path, kind))
+    assert [one.state for one in backups.listing("")] == [state]
