@@ -21,6 +21,7 @@ A *composite* is an object stored in several keys. Its *root* key points to the 
 
 from __future__ import annotations
 
+import re
 from enum import Enum, auto
 from hashlib import sha256
 
@@ -139,6 +140,17 @@ def composite_of_part(key: bytes) -> bytes | None:
         return None
     prefix, _, name, _ = key.split(b"/", 3)
     return name if kind is KeyKind.ITEM_PIECE else b"%b/head/%b" % (prefix, name)
+
+
+def data_prefixes(root: bytes, value: bytes) -> tuple[bytes, ...]:
+    """Return the key prefixes under which a LangGraph thread with this head lists its data."""
+    if kind_of(root) is not KeyKind.HEAD or not _is_head(value):
+        return ()
+    prefix, _, name = root.split(b"/")
+    # The head begins with the thread's id, which may look like its two areas that follow.
+    found = re.search(rb"(\xb4[0-9a-f]{%d}){2,3}" % RANDOM_DIGITS, value)
+    areas = found[0].split(b"\xb4")[-2:] if found else []
+    return tuple(b"%b/data/%b/%b/" % (prefix, name, area) for area in areas)
 
 
 def tracks_parts(root: bytes) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Any
 
 from dynamo_ray import __version__
@@ -14,7 +14,7 @@ from .. import render
 from ..attach import internals_of, managed
 from ..confirm import UNCHANGED, confirmed
 from ..connect import connected
-from ..exits import CommandError, Exit
+from ..exits import CommandError, Exit, UsageError
 from ..options import JSON, NAME, Change, Target, flag, key_bytes, option, required
 
 if TYPE_CHECKING:
@@ -25,11 +25,12 @@ OVERWRITING = (
     "by overwriting: all later changes to the backup's keys are lost, and counters go back; keys"
     " that were created later stay"
 )
+ONLY_MISSING = "only where keys are missing: deleted keys come back, and all others stay"
 NO_SECRETS = (
     "the backup's URI is shown without credentials; to use it, add them or set them in the"
     " environment"
 )
-WAY_BACK = "--overwrite, and --prefix to select keys"
+WAYS_BACK = "--overwrite, and --prefix to select keys", "--only-missing"
 # The wording for each field of RestoreCounts: after a restore, and in a dry run.
 OUTCOMES = {
     "restored": ("restored", "to restore"),
@@ -135,15 +136,16 @@ async def restore(
     backup: str = BACKUP,
     name: str | None = NAME,
     overwrite: bool = flag("Undo later changes and deletes: the backup's values replace them."),
+    only_missing: bool = flag("Undo only deletes: keys that have a value keep it."),
     prefix: str | None = option("Restore only the keys that begin with this.", metavar="TEXT"),
     as_json: bool = JSON,
 ) -> None:
     """Restore a backup into a running cluster, which may have a different number of nodes.
 
     By default the backup is merged in: later changes and deletes are kept, and counted in the
-    report. With --overwrite, those changes and deletes are undone. Keys created after the backup
-    are always kept. The whole backup is verified before anything is written. Requires access to the
-    Ray cluster.
+    report. With --overwrite, those changes and deletes are undone. With --only-missing, only the
+    deletes are. Keys created after the backup are always kept. Before anything is written, the
+    backup is verified and compared with the cluster's limits. Requires access to the Ray cluster.
 
     Exits with code 9 if some nodes did not store their restored copies. In that case, run the
     restore again, or wait for automatic repair.
@@ -152,12 +154,14 @@ async def restore(
     from dynamo_ray.admin.restore import restore as run_restore
     from dynamo_ray.admin.restore_selection import described
 
+    if overwrite and only_missing:
+        raise UsageError("--overwrite replaces the values that --only-missing keeps; give only one")
     with accessing():
         folder, found = await asyncio.to_thread(opened, backup)
     name = managed(target, name).name
     internals = await asyncio.to_thread(internals_of, name)
     keys = f"the keys that begin with {prefix!r} from " if prefix else ""
-    how = OVERWRITING if overwrite else "by merging"
+    how = OVERWRITING if overwrite else ONLY_MISSING if only_missing else "by merging"
     plan = f"restore {keys}{found.name} ({_sizes(found)}) into cluster {name}, {how}"
     start = key_bytes(prefix or "")
     if start:
@@ -174,12 +178,19 @@ async def restore(
         return
     with _Bar("comparing" if change.dry_run else "restoring", 1) as bar:
         done = await run_restore(
-            internals, folder, found, bar.draw, change.dry_run, overwrite=overwrite, prefix=start
+            internals,
+            folder,
+            found,
+            bar.draw,
+            change.dry_run,
+            overwrite=overwrite,
+            only_missing=only_missing,
+            prefix=start,
         )
     if as_json:
         fields = {"backup": found.name, "cluster": name, "dry_run": change.dry_run}
-        fields |= {"overwrite": overwrite, "prefix": prefix or "", **done.to_dict()}
-        render.show_result("backup.restore/1", **(fields | {"advice": done.advice(WAY_BACK)}))
+        fields = done.to_dict() | fields | {"overwrite": overwrite, "prefix": prefix or ""}
+        render.show_result("backup.restore/1", **(fields | {"advice": done.advice(*WAYS_BACK)}))
     _report(name, found, done)
     if prefix and not done.selected:
         text = f"no key in {found.name} begins with {prefix!r}, so nothing was restored"
@@ -197,11 +208,13 @@ def _report(name: str, backup: Backup, done: RestoreResult) -> None:
             render.log(f"{kind}: {told}", "yellow" if counts.not_restored else "")
     if done.exact and done.exact.locks:
         render.log(f"locks: {done.exact.locks:,} left as they are")
-    if advice := done.advice(WAY_BACK):
+    if advice := done.advice(*WAYS_BACK):
         render.log(advice, "yellow")
+    if done.note:
+        render.log(done.note)
     if is_dry_run:
         render.log(UNCHANGED)
-    elif not advice and not done.behind and done.selected:
+    elif not replace(done, lacking_settings={}).advice() and not done.behind and done.selected:
         render.log(f"restored {backup.name} into {name}", "green")
     if done.behind:
         raise CommandError(
@@ -221,6 +234,7 @@ def _backup_as_json(backup: Backup) -> dict[str, Any]:
         "exact_lost": backup.exact_lost,
         "exact_skipped": backup.exact_skipped,
         "origin": asdict(backup.origin),
+        "settings": backup.settings,
     }
 
 

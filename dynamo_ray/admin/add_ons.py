@@ -20,6 +20,10 @@ class MergedValue(Protocol):
     def identity(self) -> Hashable:
         """A hashable value that is equal for two CRDTs if their visible contents are the same."""
 
+    @property
+    def size(self) -> int:
+        """The number of bytes of the merged value."""
+
     def replacing(self, state: State, writer: bytes) -> tuple[bytes, Dot]:
         """Return the write (payload, version id) that replaces a key's `state` with this value."""
 

@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from typing import Any, NamedTuple, TypeVar
 
 from dynamo_ray.admin.backup_retries import ending_retries, retried
+from dynamo_ray.admin.backup_settings import settings_in_use, status_of
 from dynamo_ray.admin.exact import Values, rows_of
 from dynamo_ray.admin.scan import Reader, open_reader
 from dynamo_ray.client.transport.session import Session
@@ -28,7 +29,7 @@ from dynamo_ray.errors import (
 )
 from dynamo_ray.process import runtime
 from dynamo_ray.storage import archive
-from dynamo_ray.storage.archive import Backup, BackupWriter, Origin
+from dynamo_ray.storage.archive import Backup, BackupWriter, OnStates, Origin
 from dynamo_ray.storage.disk import Folder
 from dynamo_ray.storage.errors import (
     UNREADABLE,
@@ -96,7 +97,11 @@ async def create(
             await writing.run()
             origin = _origin(reader, created_ms, version)
         lost, took_ms = sorted(writing.lost), max(0, clock() - created_ms)
-        return await asyncio.to_thread(new.finish, origin, lost, not exact, watermark, took_ms)
+        status = await status_of(session.placement(), credentials)
+        settings = settings_in_use(session.config.settings, status)
+        return await asyncio.to_thread(
+            new.finish, origin, lost, not exact, watermark, took_ms, settings
+        )
 
 
 def _new_name(folder: Folder, cluster: str) -> str:
@@ -157,12 +162,14 @@ def opened(where: str) -> tuple[Folder, Backup]:
         raise BackupRefusedError(str(error), {archive.MANIFEST: str(error)}) from error
 
 
-def verify(folder: Folder, backup: Backup, on_progress: OnProgress) -> dict[str, str]:
+def verify(
+    folder: Folder, backup: Backup, on_progress: OnProgress, on_states: OnStates | None = None
+) -> dict[str, str]:
     """Return {path: damage} for a backup. Raises BackupError if a file cannot be read."""
     damaged, done, keys, size = {}, 0, 0, 0
     files = len(backup.files) + len(backup.exact_files)
     with accessing():
-        for path, file, problem in archive.verify(folder, backup):
+        for path, file, problem in archive.verify(folder, backup, on_states):
             done, keys, size = done + 1, keys + file.records, size + file.size
             on_progress(done, files, keys, size)
             if problem:

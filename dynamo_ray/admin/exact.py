@@ -88,6 +88,14 @@ class Values:
         ]
         await self._write(puts)
 
+    async def put_if(self, rows: Sequence[ExactRow]) -> set[bytes]:
+        """Write the keys that have their row's version (0 if absent), and return those written."""
+        puts = [
+            ExactWrite(row.key, row.value, Kind.PUT, row.version, min(row.left_ms, TTL_MAX_MS))
+            for row in rows
+        ]
+        return await self._write(puts)
+
     async def delete(self, keys: Sequence[bytes]) -> None:
         await self._write([ExactWrite(key, None, Kind.DELETE) for key in keys])
 

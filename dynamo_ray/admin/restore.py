@@ -6,6 +6,7 @@ a deleted key stays deleted while its tombstone exists, and a second restore cha
 
 An overwrite first reads each key from all nodes, and then writes a state that supersedes all the
 versions read (admin/restore_states.py). Keys without a value in the backup are left unchanged.
+A restore of missing keys does the same, but only for keys in which it has read no value.
 """
 
 from __future__ import annotations
@@ -28,13 +29,33 @@ from itertools import accumulate, compress, groupby, repeat
 from operator import add, not_
 from typing import Any, NamedTuple
 
+from dynamo_ray.add_ons import composite_of_root
 from dynamo_ray.admin.backup import OnProgress, accessing, verify
+from dynamo_ray.admin.backup_settings import (
+    LackingSettings,
+    lacking_settings,
+    settings_in_use,
+    status_of,
+)
 from dynamo_ray.admin.clock import Clock, cluster_clock
 from dynamo_ray.admin.exact import Values
 from dynamo_ray.admin.node_connections import NodeConnections, is_epoch_mismatch
 from dynamo_ray.admin.restore_blocks import Planner, compare
-from dynamo_ray.admin.restore_exact import ExactRestorer, roots_in
-from dynamo_ray.admin.restore_report import NO_EXACT_KEYS, DryRunCounts, RestoreResult, lacking_in
+from dynamo_ray.admin.restore_exact import (
+    ExactRestorer,
+    MissingExactRestorer,
+    is_selected,
+    root_of,
+    roots_in,
+)
+from dynamo_ray.admin.restore_limits import LimitCheck
+from dynamo_ray.admin.restore_report import (
+    NO_EXACT_KEYS,
+    DryRunCounts,
+    RestoreResult,
+    lacking_in,
+    note_on_other_cluster,
+)
 from dynamo_ray.admin.restore_source import Source
 from dynamo_ray.admin.restore_versions import raise_floors
 from dynamo_ray.admin.scan import Reader, open_reader
@@ -63,12 +84,13 @@ from dynamo_ray.core.replica.blocks import BLOCK_BYTES, BLOCK_KEYS
 from dynamo_ray.core.scan.partition_scan import Rows, merge_rows
 from dynamo_ray.core.scan.retries import StaleRingRetries
 from dynamo_ray.core.settings import Settings
+from dynamo_ray.core.versions.dates import SKEW_MS
 from dynamo_ray.core.versions.restoring import restorer_id
 from dynamo_ray.errors import BackupRefusedError, RestoreStoppedError, UnavailableError
 from dynamo_ray.process import runtime
 from dynamo_ray.storage.archive import Backup
 from dynamo_ray.storage.disk import Folder
-from dynamo_ray.wire.keys import client_credentials, client_token, peer_credentials
+from dynamo_ray.wire.keys import Credentials, client_credentials, client_token, peer_credentials
 
 CONCURRENCY = 4
 REQUEST_S = 10.0
@@ -86,9 +108,12 @@ class ClusterInternals(NamedTuple):
 
 def peer_connections(cluster: ClusterInternals) -> NodeConnections:
     """Return a pool of connections to the cluster's nodes, using member credentials."""
+    return NodeConnections(placed(cluster.config, cluster.view), _as_peer(cluster), again_s=0)
+
+
+def _as_peer(cluster: ClusterInternals) -> Credentials:
     config = cluster.config
-    credentials = peer_credentials(cluster.secrets[0], config.cluster_id, config.deployment_id)
-    return NodeConnections(placed(config, cluster.view), credentials, again_s=0)
+    return peer_credentials(cluster.secrets[0], config.cluster_id, config.deployment_id)
 
 
 async def restore(
@@ -99,28 +124,21 @@ async def restore(
     dry_run: bool = False,
     *,
     overwrite: bool = False,
+    only_missing: bool = False,
     prefix: bytes = b"",
 ) -> RestoreResult:
     """Restore the backup's keys that begin with `prefix`. With `dry_run`, only report the effect.
 
-    With `overwrite`, their values replace the current ones. Otherwise the two are merged.
+    With `overwrite`, their values replace the current ones. With `only_missing`, they go only to
+    keys that have no value. Otherwise the two are merged.
 
-    Raises BackupRefusedError, before writing anything, if a backup file is damaged. Raises
-    UnavailableError if too few nodes answer, and BackupError if a file cannot be read; it is then
-    safe to restore again.
+    Raises BackupRefusedError, before writing anything, if a backup file is damaged or the keys
+    exceed the cluster's limits. Raises UnavailableError if too few nodes answer, and BackupError if
+    a file cannot be read; it is then safe to restore again.
     """
-    with accessing():
-        damaged = await asyncio.to_thread(verify, folder, backup, lambda *_: None)
-    if damaged:
-        names = ", ".join(sorted(damaged))
-        raise BackupRefusedError(
-            f"the backup {folder.name}/{backup.name} is damaged (files: {names}), so nothing was"
-            " restored; use another backup",
-            damaged,
-        )
-    settings = cluster.config.settings
+    settings, undoes = cluster.config.settings, overwrite or only_missing
     source = Source(folder, backup, prefix, settings.partitions)
-    roots = await roots_in(source, overwrite)
+    roots, lacking = await _check(cluster, folder, source, undoes)
     async with AsyncExitStack() as stack:
         nodes = stack.enter_context(closing(peer_connections(cluster)))
         clock = await cluster_clock(nodes)
@@ -129,14 +147,15 @@ async def restore(
         was_restored = bool(floor_of(await Reader(cluster.config, nodes).exact_watermark()))
         # Also without exact keys in the backup, because a free lock has no key.
         missed = [] if dry_run else await raise_floors(nodes, source, clock)
-        not_raised = [] if is_origin else missed  # a cluster's own numbers rise anyway
-        if not overwrite and not backup.exact_files:
-            return replace(await restorer.run(), lacking=lacking_in(backup), not_raised=not_raised)
-        session, reader = await stack.enter_async_context(_as_client(cluster, backup))
-        done = await restorer.run(reader if overwrite else None)
-        done.lacking, done.not_raised = lacking_in(backup), not_raised
+        if undoes or backup.exact_files:
+            session, reader = await stack.enter_async_context(_as_client(cluster, backup))
+        done = await restorer.run(reader if undoes else None, only_missing)
+        done.cluster, done.only_missing = cluster.config.name, only_missing
+        done.lacking, done.lacking_settings = lacking_in(backup), lacking
+        if not is_origin:  # a cluster's own numbers rise anyway
+            done.not_raised, done.note = missed, note_on_other_cluster(backup)
         if backup.exact_files:
-            done.exact = await ExactRestorer(
+            done.exact = await (MissingExactRestorer if only_missing else ExactRestorer)(
                 source,
                 roots,
                 nodes,
@@ -147,11 +166,40 @@ async def restore(
                 dry_run,
                 clock,
             ).run()
-            if not is_origin and not was_restored:  # this cluster never had the keys
+            # No warning if that was asked for, or if this cluster never had the keys.
+            if only_missing or not (is_origin or was_restored):
                 done.exact.revived = 0
-        elif not done.lacking and await reader.exact_keys():
+        elif undoes and not done.lacking and await reader.exact_keys():
             done.lacking = NO_EXACT_KEYS  # earlier releases did not record --no-exact
         return done
+
+
+async def _check(
+    cluster: ClusterInternals, folder: Folder, source: Source, undoes: bool
+) -> tuple[dict[bytes, bytes], LackingSettings]:
+    """Raise if the restore must not begin. Return `roots_in(source)` and the lacking settings."""
+    config, backup = cluster.config, source.backup
+    with closing(peer_connections(cluster)) as nodes:
+        limits = LimitCheck(source, config, (await cluster_clock(nodes))())
+    with accessing():
+        damaged = await asyncio.to_thread(
+            verify, folder, backup, lambda *_: None, limits.add_states
+        )
+    if damaged:
+        names = ", ".join(sorted(damaged))
+        raise BackupRefusedError(
+            f"the backup {folder.name}/{backup.name} is damaged (files: {names}), so nothing was"
+            " restored; use another backup",
+            damaged,
+        )
+    roots = await roots_in(source, undoes)
+    async for _, rows in source.exact_rows():
+        for key, row in rows.items():
+            if is_selected(key, source.prefix, roots):
+                limits.add_exact(row, composite_of_root(root_of(key, roots)) is not None)
+    status = await status_of(nodes.placement, _as_peer(cluster))
+    limits.finish(status)
+    return roots, lacking_settings(backup, settings_in_use(config.settings, status))
 
 
 @asynccontextmanager
@@ -208,17 +256,20 @@ class _Restorer:
         self._clock = clock
         self._nodes, self._settings, self._source = nodes, settings, source
         self._on_progress, self._dry_run = on_progress, dry_run
-        self._result = RestoreResult(0, [], DryRunCounts() if dry_run else None)
+        self._result = RestoreResult(len(source.omitted), [], DryRunCounts() if dry_run else None)
+        self._result.ordinary.without_value = len(source.omitted)
+        self._began_ms = clock()
         writer = restorer_id(self._clock(), runtime.random_bytes(8))
         self._planner = Planner(self._result, writer)
         self._failed: set[bytes] = set()  # nodes that missed a batch, and get no further ones
         self._partition = self._bytes = 0
 
-    async def run(self, reader: Reader | None = None) -> RestoreResult:
+    async def run(self, reader: Reader | None = None, only_missing: bool = False) -> RestoreResult:
         """Restore the backup's keys into the cluster, and return a report.
 
         By default, the backup is merged with the current values. To overwrite them instead, pass a
         `reader` of the live cluster: an overwrite must read the versions that it supersedes.
+        So must a restore with `only_missing`, which supersedes only deletes and expired values.
         """
         tasks: set[asyncio.Task[None]] = set()
         try:
@@ -226,7 +277,9 @@ class _Restorer:
                 self._partition = partition
                 work: _Work = self._merge_batch
                 if reader is not None:
-                    work = partial(self._overwrite_batch, await self._read_all(reader, saved))
+                    found = await self._read_all(reader, saved, counts_others=not only_missing)
+                    undo = self._missing_batch if only_missing else self._overwrite_batch
+                    work = partial(undo, found)
                 for batch in self._batches(partition, list(saved), list(saved.values())):
                     tasks.add(asyncio.create_task(work(batch)))
                     tasks = await _limit_pending(CONCURRENCY - 1, tasks)
@@ -249,18 +302,21 @@ class _Restorer:
             await self._nodes.reach([node for node in told if node not in self._failed] or told)
             await asyncio.gather(*(self._nodes.ask(node, MISSED, fields) for node in told))
 
-    async def _read_all(self, reader: Reader, saved: Collection[bytes]) -> dict[bytes, bytes]:
+    async def _read_all(
+        self, reader: Reader, saved: Collection[bytes], counts_others: bool
+    ) -> dict[bytes, bytes]:
         """Return the current states of the backed-up keys `saved`, read from all nodes.
 
-        The restore report counts any other live keys that the scan finds as ONLY_IN_CLUSTER.
+        With `counts_others`, the report counts the other live keys of the scan as ONLY_IN_CLUSTER.
         """
         # Asking the owners is not enough: a write that only a stand-in has would outlast ours.
         held: dict[bytes, bytes] = {}
         async for rows in reader.states(self._partition, self._source.prefix):
             is_saved = list(map(saved.__contains__, rows.keys))
             held.update(compress(zip(rows.keys, rows.states, strict=True), is_saved))
-            others = list(compress(rows.states, map(not_, is_saved)))
-            self._planner.unsaved(others, self._clock())
+            if counts_others:
+                others = list(compress(rows.states, map(not_, is_saved)))
+                self._planner.unsaved(others, self._clock())
         return held
 
     async def _merge_batch(self, batch: _Batch) -> None:
@@ -275,6 +331,14 @@ class _Restorer:
         states = self._planner.overwrite(batch.keys, held, batch.states, self._clock())
         # The new states may be much larger than the saved ones, so they are batched anew.
         await self._carry_out(batch, held, self._batches(batch.partition, batch.keys, states))
+
+    async def _missing_batch(self, found: dict[bytes, bytes], batch: _Batch) -> None:
+        await self._at_owners(batch, partial(self._fetch, found))  # the scan may be seconds old
+        held = batch.states_in(found)
+        # A write from now on becomes a sibling. It has the later date, for `last_write_wins`.
+        dated_ms = self._began_ms - SKEW_MS
+        new = self._planner.missing(batch.keys, held, batch.states, self._clock(), dated_ms)
+        await self._carry_out(batch, held, self._batches(batch.partition, [*new], [*new.values()]))
 
     async def _carry_out(self, batch: _Batch, held: list[bytes], writes: Iterable[_Batch]) -> None:
         if self._result.comparison is not None:

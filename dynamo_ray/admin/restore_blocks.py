@@ -67,6 +67,22 @@ class Planner:
             written[row] = one.state
         return list(map(written.get, range(len(saved)), saved))
 
+    def missing(
+        self, keys: list[bytes], held: list[bytes], saved: list[bytes], now_ms: int, dated_ms: int
+    ) -> dict[bytes, bytes]:
+        """Return {key: state} that gives the keys without a value their saved ones."""
+        easy, writer = self._count_easy(held, saved, now_ms), self._writer
+        rows = rows_where(map(is_, easy, repeat(Outcome.RESTORED)))
+        absent, states = _at(rows, keys), _at(rows, saved)
+        new = overwriting_all(absent, states, states, writer, dated_ms)
+        written = dict(zip(absent, new, strict=True))
+        for at in rows_where(map(not_, easy)):
+            one = restore_states.if_missing(keys[at], held[at], saved[at], writer, now_ms, dated_ms)
+            self._count(one)
+            if one.state:
+                written[keys[at]] = one.state
+        return written
+
     def unsaved(self, held: list[bytes], now_ms: int) -> None:
         """Count the live keys among those that are in the cluster but not in the backup."""
         shapes = shapes_of(held, now_ms, SHARED.magic)

@@ -11,8 +11,9 @@ A lock belongs to a running process, so no restore writes one, or writes over on
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from typing import Any
 
-from dynamo_ray.add_ons import composite_of_part, composite_of_root, tracks_parts
+from dynamo_ray.add_ons import composite_of_part, composite_of_root, data_prefixes, tracks_parts
 from dynamo_ray.admin.backup import OnProgress
 from dynamo_ray.admin.clock import Clock
 from dynamo_ray.admin.exact import ExactRow, Values, is_lock, liveness_of, parts_of
@@ -31,10 +32,11 @@ SHORTENED = 0.9
 NAMED_LOCKS = 5
 
 
-async def roots_in(source: Source, overwrite: bool) -> dict[bytes, bytes]:
+async def roots_in(source: Source, undoes: bool) -> dict[bytes, bytes]:
     """Return {object id: root key} for the backup's multi-key objects, such as LangGraph threads.
 
     Raises BadRequestError or BackupRefusedError if the restore would leave an object incomplete.
+    `undoes` is False for a merge.
     """
     roots: dict[bytes, bytes] = {}
     touched: set[bytes] = set()
@@ -49,13 +51,22 @@ async def roots_in(source: Source, overwrite: bool) -> dict[bytes, bytes]:
             "the prefix selects only a part of a first_seen set or of LangGraph's data, so nothing"
             f" was restored; select all of it with the prefix {quoted(own_prefix(min(cut)))}"
         )
-    is_selected = any(selects(source.prefix, root) for root in roots.values())
-    if overwrite and source.backup.exact_lost and is_selected:
+    has_objects = any(selects(source.prefix, root) for root in roots.values())
+    if undoes and source.backup.exact_lost and has_objects:
         raise BackupRefusedError(
             "the backup lacks some exact keys, so its first_seen sets and LangGraph data may be"
             " incomplete, and nothing was restored; use another backup, or a prefix without them"
         )
     return roots
+
+
+def root_of(key: bytes, roots: dict[bytes, bytes]) -> bytes:
+    """Return the root key if `key` is a part of a multi-key object, or else `key` itself."""
+    return roots.get(composite_of_part(key) or b"", key) if roots else key
+
+
+def is_selected(key: bytes, prefix: bytes, roots: dict[bytes, bytes]) -> bool:
+    return selects(prefix, root_of(key, roots)) or has_types_of_rows(prefix, key)
 
 
 class ExactRestorer:
@@ -76,7 +87,8 @@ class ExactRestorer:
         self._source, self._roots, self._reader, self._values = source, roots, reader, values
         self._nodes, self._clock = nodes, clock
         self._on_progress, self._overwrite, self._dry_run = on_progress, overwrite, dry_run
-        self._done, self._bytes = ExactRestoreResult(), 0
+        self._done, self._bytes = ExactRestoreResult(len(source.omitted_exact)), 0
+        self._done.counts.without_value = len(source.omitted_exact)
         self._rewound: set[bytes] = set()  # the roots that are overwritten
         self._left_alone: set[bytes] = set()  # the roots that must not be written
         self._expired_roots: set[bytes] = set()
@@ -100,15 +112,14 @@ class ExactRestorer:
         return self._done
 
     def _root_of(self, key: bytes) -> bytes:
-        """Return the root key if `key` is a part of a multi-key object, or else `key` itself."""
-        return self._roots.get(composite_of_part(key) or b"", key) if self._roots else key
+        return root_of(key, self._roots)
 
     def _selected(self, rows: dict[bytes, ExactRow], are_roots: bool) -> list[ExactRow]:
         prefix = self._source.prefix
         return [
             row
             for key, row in rows.items()
-            if (selects(prefix, self._root_of(key)) or has_types_of_rows(prefix, key))
+            if is_selected(key, prefix, self._roots)
             and (composite_of_root(key) is not None) == are_roots
         ]
 
@@ -163,20 +174,7 @@ class ExactRestorer:
                 self._done.locks += 1
                 if len(self._done.lock_keys) < NAMED_LOCKS:
                     self._done.lock_keys.append(row.key.decode(errors="backslashreplace"))
-        wanted = [row for row, found in held.items() if self._may_write(row, found)]
-        # This kind of write comes first even in an overwrite. It takes a key far beyond the version
-        # in the backup, which clients may know from another cluster.
-        older = [row for row in wanted if held[row].version < row.version]
-        if self._dry_run:
-            written = {row.key for row in older if row.key not in deleted}
-        else:
-            written = await self._values.restore(self._aged(older))
-        if self._overwrite:
-            forced = [x for x in wanted if x.key not in written and self._must_force(x, held[x])]
-            if not self._dry_run:
-                await self._values.put(self._aged(forced))
-                await self._skip_versions([row for row in forced if not tracks_parts(row.key)])
-            written.update(row.key for row in forced)
+        written = await self._write(held, deleted)
         for row, found in held.items():
             outcome = self._outcome(row, found, row.key in written)
             self._done.counts.add(outcome)
@@ -192,6 +190,26 @@ class ExactRestorer:
         self._done.written += 0 if self._dry_run else len(written)
         self._bytes += sum(len(row.value) for row in rows)
 
+    async def _write(
+        self, held: dict[ExactRow, ExactResult], deleted: Collection[bytes]
+    ) -> set[bytes]:
+        """Write the rows that need it, given what their keys hold. Return the keys written."""
+        wanted = [row for row, found in held.items() if self._may_write(row, found)]
+        # This kind of write comes first even in an overwrite. It takes a key far beyond the version
+        # in the backup, which clients may know from another cluster.
+        older = [row for row in wanted if held[row].version < row.version]
+        if self._dry_run:
+            written = {row.key for row in older if row.key not in deleted}
+        else:
+            written = await self._values.restore(self._aged(older))
+        if self._overwrite:
+            forced = [x for x in wanted if x.key not in written and self._must_force(x, held[x])]
+            if not self._dry_run:
+                await self._values.put(self._aged(forced))
+                await self._skip_versions([row for row in forced if not tracks_parts(row.key)])
+            written.update(row.key for row in forced)
+        return written
+
     async def _skip_versions(self, roots: Sequence[ExactRow]) -> None:
         # A set that was in use during the backup may have gaps. Its readers take them for damage,
         # unless a jump in the root's version shows that the set was restored.
@@ -200,7 +218,7 @@ class ExactRestorer:
             [
                 row._replace(version=one.version + 1)
                 for row, one in held
-                if not has_jumped(row.version, one.version)
+                if one.value == row.value and not has_jumped(row.version, one.version)
             ]
         )
 
@@ -255,8 +273,63 @@ class ExactRestorer:
         return bool(row.left_ms) and self._left_ms(row) <= 0
 
     def _left_ms(self, row: ExactRow) -> int:
-        backup = self._source.backup
-        return row.left_ms - max(0, self._clock() - backup.origin.created_ms - backup.took_ms)
+        return self._source.left_ms(row, self._clock())
+
+
+class MissingExactRestorer(ExactRestorer):
+    """Restores only absent keys. Its writes are conditional, so a concurrent write always stays.
+
+    A multi-key object is missing if its root key is. One that has changed is left as it is.
+    """
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        # Each absent root key, with the key prefixes under which its object lists its parts.
+        self._missing_roots: dict[bytes, tuple[bytes, ...]] = {}
+
+    async def _look_at_roots(self, rows: Sequence[ExactRow]) -> None:
+        await super()._look_at_roots(rows)
+        for row, found in zip(rows, await self._values.get([x.key for x in rows]), strict=True):
+            if found.value is None and not self._has_expired(row):
+                self._missing_roots[row.key] = data_prefixes(row.key, row.value)
+            # With a lifetime, an absent part may be the timer that has the others renewed.
+            elif found.value != row.value or found.left_ms:
+                self._left_alone.add(row.key)
+
+    async def _look_at_partition(self, partition: int, saved: dict[bytes, ExactRow]) -> set[bytes]:
+        # A thread that lost only its head has left later parts, which would mix with its next ones.
+        if any(self._missing_roots.values()):
+            async for page in liveness_of(self._reader, self._values, partition):
+                later = [x for x in page if page[x] and x not in saved and self._is_left_over(x)]
+                self._done.counts.add(Outcome.DELETED, len(later))
+                if not self._dry_run:
+                    await self._values.delete(later)
+        return set()
+
+    def _is_left_over(self, key: bytes) -> bool:
+        return key.startswith(self._missing_roots.get(self._root_of(key), ()))
+
+    async def _write(
+        self, held: dict[ExactRow, ExactResult], deleted: Collection[bytes]
+    ) -> set[bytes]:
+        wanted = [
+            row._replace(version=0 if found.value is None else found.version)
+            for row, found in held.items()
+            if self._may_write(row, found) and (found.value is None or self._must_renew(row, found))
+        ]
+        if self._dry_run:
+            return {row.key for row in wanted}
+        written = await self._values.put_if(self._aged(wanted))
+        await self._skip_versions([x for x in held if x.key in written and not tracks_parts(x.key)])
+        refused = {row.key for row in wanted} - written
+        overtaken = [row for row in held if row.key in refused]  # the report needs their new values
+        held.update(zip(overtaken, await self._values.get([x.key for x in overtaken]), strict=True))
+        return written
+
+    def _must_renew(self, row: ExactRow, found: ExactResult) -> bool:
+        # A restored root must not outlive its remaining parts.
+        is_needed = self._root_of(row.key) in self._missing_roots and found.value == row.value
+        return is_needed and bool(found.left_ms)
 
 
 def _batches(rows: Sequence[ExactRow]) -> list[list[ExactRow]]:

@@ -6,6 +6,7 @@ from dataclasses import asdict, dataclass, field
 from enum import StrEnum, auto
 from typing import Any
 
+from dynamo_ray.admin.backup_settings import LackingSettings, settings_advice
 from dynamo_ray.core.versions.merge import merge
 from dynamo_ray.storage.archive import Backup
 
@@ -24,6 +25,17 @@ def lacking_in(backup: Backup) -> str:
     else:
         return ""
     return f"the backup {what}; if you need them, use another backup"
+
+
+def note_on_other_cluster(backup: Backup) -> str:
+    """Return what to know about a restore into a cluster other than the backup's."""
+    note = "the backup is of another cluster, so programs need this one's name and token"
+    if not backup.settings:
+        note += (
+            f"; release {backup.origin.version} recorded only n, r and w, so compare the other"
+            " settings and the Redis port yourself"
+        )
+    return note
 
 
 class Outcome(StrEnum):
@@ -138,6 +150,14 @@ class RestoreResult:
     """A warning if the backup may lack exact keys, which no count includes. Otherwise empty."""
     not_raised: list[str] = field(default_factory=list, compare=False)
     """The nodes that may still give out version numbers which the backup's cluster has used."""
+    cluster: str = field(default="", compare=False)
+    """The name of the cluster that was restored into."""
+    only_missing: bool = field(default=False, compare=False)
+    """Whether the restore was limited to missing keys."""
+    lacking_settings: LackingSettings = field(default_factory=dict, compare=False)
+    """The settings of the backup's cluster that this one lacks, with `original` and `target`."""
+    note: str = field(default="", compare=False)
+    """What else differs, if the backup is of another cluster. Otherwise empty."""
 
     @property
     def selected(self) -> int:
@@ -150,13 +170,17 @@ class RestoreResult:
         exact = self.exact.counts.not_restored if self.exact else 0
         return self.ordinary.not_restored + self.shared.not_restored + exact
 
-    def advice(self, option: str = "overwrite=True") -> str:
-        """Describe what needs attention ("" if nothing), suggesting `option` if it would help."""
+    def advice(self, option: str = "overwrite=True", for_missing: str = "only_missing=True") -> str:
+        """Describe what needs attention ("" if nothing), suggesting the options that would help."""
         exact = self.exact or ExactRestoreResult()
+        has_deleted = any(one.stay_deleted for one in (self.ordinary, self.shared, exact.counts))
+        undelete = f" to bring back only deleted keys, restore with {for_missing};" * has_deleted
         sentences = [
             self.not_restored
+            and not self.only_missing
             and f"a restore keeps later changes, so it leaves {_keys(self.not_restored)} different"
-            f" from the backup; to undo those changes, restore with {option}",
+            f" from the backup;{undelete} to undo all changes, restore with {option}",
+            settings_advice(self.lacking_settings, self.cluster),
             self.lacking,
             exact.revived
             and f"the restore brings back {_keys(exact.revived, 'exact key')} that may have been"

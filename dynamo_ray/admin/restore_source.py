@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left, bisect_right
-from collections.abc import AsyncIterator, Callable, Collection, Iterator
+from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
 from itertools import groupby
 from typing import TypeVar, cast
 
@@ -14,6 +14,7 @@ from dynamo_ray.errors import BackupRefusedError
 from dynamo_ray.native.columns import partitions_of
 from dynamo_ray.storage import archive
 from dynamo_ray.storage.archive import Backup
+from dynamo_ray.storage.codec import Columns
 from dynamo_ray.storage.disk import Folder
 from dynamo_ray.storage.errors import StorageError
 
@@ -26,6 +27,8 @@ class Source:
     def __init__(self, folder: Folder, backup: Backup, prefix: bytes, partitions: int) -> None:
         self.backup, self.prefix, self.partitions = backup, prefix, partitions
         self._folder = folder
+        # Keys that have no value to restore, and are too large for the cluster.
+        self.omitted, self.omitted_exact = set[bytes](), set[bytes]()
 
     def states(self) -> AsyncIterator[tuple[int, dict[bytes, bytes]]]:
         """Yield (partition, {key: state}) for the eventually consistent keys to be restored."""
@@ -35,16 +38,27 @@ class Source:
         """Yield (partition, {key: row}) for all the backup's linearizable keys, unfiltered."""
         return self._by_partition(self.backup.exact_files, self._read_exact)
 
-    def _read_states(self, partition: int) -> dict[bytes, bytes]:
-        columns = archive.read_file(self._folder, self.backup, partition)
+    def left_ms(self, row: ExactRow, now_ms: int) -> int:
+        """Return the lifetime that an exact key with a TTL has left; 0 or less if none."""
+        return row.left_ms - max(0, now_ms - self.backup.origin.created_ms - self.backup.took_ms)
+
+    def selected(self, columns: Columns) -> tuple[Sequence[bytes], Sequence[bytes]]:
+        """Return the keys of a file that begin with the prefix, and their states."""
         keys, states, prefix = columns.keys, cast("list[bytes]", columns.states), self.prefix
         end = bisect_right(keys, prefix, key=lambda key: key[: len(prefix)])
         selected = slice(bisect_left(keys, prefix), end)
-        return dict(zip(keys[selected], states[selected], strict=True))
+        return keys[selected], states[selected]
+
+    def _read_states(self, partition: int) -> dict[bytes, bytes]:
+        columns = archive.read_file(self._folder, self.backup, partition)
+        states = dict(zip(*self.selected(columns), strict=True))
+        for key in states.keys() & self.omitted:
+            del states[key]
+        return states
 
     def _read_exact(self, partition: int) -> dict[bytes, ExactRow]:
         rows = archive.read_exact_file(self._folder, self.backup, partition)
-        return {row.key: row for row in rows}
+        return {row.key: row for row in rows if row.key not in self.omitted_exact}
 
     async def _by_partition(
         self, files: Collection[int], read: Callable[[int], dict[bytes, T]]

@@ -18,7 +18,7 @@ class Decision(NamedTuple):
     outcome: Outcome
     is_shared: bool
     state: bytes
-    """The data that the key's owners must merge."""
+    """The data that the key's owners must merge, or b"" for none."""
 
 
 class _Contents(NamedTuple):
@@ -32,6 +32,10 @@ class _Contents(NamedTuple):
         """The Unix time in ms at which the key's last sibling expires, or 0 for never."""
         expiries = [one.expiry_ms for one in self.versions if not is_placeholder(one)]
         return max(expiries) if expiries and all(expiries) else 0
+
+    def exists(self, now_ms: int) -> bool:
+        # While a deleted shared value is being changed, reads show the record of its delete.
+        return any(not (is_placeholder(x) or 0 < x.expiry_ms <= now_ms) for x in self.versions)
 
     @property
     def identity(self) -> Hashable:
@@ -70,15 +74,37 @@ def overwrite(key: bytes, held: bytes | None, saved: bytes, writer: bytes, now_m
     if is_present and _contents(both, now_ms).identity == wanted.identity:
         # It is written all the same, because an interrupted run may have reached only one owner.
         return Decision(Outcome.PRESENT, shared, both)
+    outcome = Outcome.OVERWRITTEN if before.versions else Outcome.RESTORED
+    written = _replacing(key, both, before, wanted, writer, now_ms)
+    return Decision(Outcome.PRESENT if is_present else outcome, shared, written)
+
+
+def if_missing(
+    key: bytes, held: bytes, saved: bytes, writer: bytes, now_ms: int, dated_ms: int
+) -> Decision:
+    """Return the write that gives a key the backup's values, dated `dated_ms`, if it has none."""
+    wanted, before = _contents(saved, now_ms), _contents(held, now_ms)
+    shared = wanted.shared is not None
+    if not wanted.exists(now_ms):
+        return Decision(Outcome.WITHOUT_VALUE, shared, b"")
+    if not before.exists(now_ms):
+        written = _replacing(key, merge(held or saved, saved), before, wanted, writer, dated_ms)
+        return Decision(Outcome.RESTORED, shared, written)
+    if before.identity == wanted.identity:  # an interrupted run may have reached only one owner
+        return Decision(Outcome.PRESENT, shared, held)
+    return Decision(Outcome.KEEP_NEWER, shared, b"")
+
+
+def _replacing(
+    key: bytes, both: bytes, before: _Contents, wanted: _Contents, writer: bytes, dated_ms: int
+) -> bytes:
     # An absent key gets new dots too, because a node that is down may still have its tombstone.
     versions, dot = wanted.versions, Dot(writer, 1)
     if wanted.shared is not None:
         state = State(decode(clock_of(both)).clock, (*before.versions, *versions))
         payload, dot = wanted.shared.replacing(state, writer)
         versions = [versions[-1]._replace(payload=payload, expiry_ms=wanted.expiry_ms)]
-    outcome = Outcome.OVERWRITTEN if before.versions else Outcome.RESTORED
-    written = overwriting(key, both, versions, dot, now_ms)
-    return Decision(Outcome.PRESENT if is_present else outcome, shared, written)
+    return overwriting(key, both, versions, dot, dated_ms)
 
 
 def unsaved(held: bytes, now_ms: int) -> Decision | None:

@@ -44,20 +44,22 @@ def restore(
     overwrite: bool,
     prefix: bytes,
     dry_run: bool,
+    only_missing: bool = False,
 ) -> RestoreResult:
     folder, backup = backups.opened(_uri_of("backup", uri))
     if is_thread_or_set(prefix) and (warning := described(folder, backup, prefix)[1]):
         _log.warning("%s", warning)
+    how = {"overwrite": overwrite, "only_missing": only_missing}
     done = _run_interruptibly(
-        run_restore(cluster, folder, backup, _ignore, dry_run, overwrite=overwrite, prefix=prefix)
+        run_restore(cluster, folder, backup, _ignore, dry_run, prefix=prefix, **how)
     )
     if prefix and not done.selected:
         raise BackupNotFoundError(
             f"no key in {backup.name} begins with {prefix!r}, so nothing was restored;"
             f" {done.lacking or 'check the prefix, or use another backup'}"
         )
-    if done.advice() and not dry_run:
-        _log.warning("%s", done.advice())
+    for text in () if dry_run else filter(None, (done.advice(), done.note)):
+        _log.warning("%s", text)
     return done
 
 

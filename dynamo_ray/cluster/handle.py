@@ -134,6 +134,7 @@ class Cluster(NodeChanges, ClusterAddOns):
         backup: str | os.PathLike[str],
         *,
         overwrite: bool = False,
+        only_missing: bool = False,
         prefix: Key = b"",
         dry_run: bool = False,
     ) -> RestoreResult:
@@ -141,21 +142,26 @@ class Cluster(NodeChanges, ClusterAddOns):
 
         By default the backup is merged: newer values are kept and deleted keys stay deleted, which
         the report counts as `not_restored`. With `overwrite`, the backup's values replace all later
-        changes, without a confirmation. Keys that were created after the backup stay in either
-        case. With `dry_run`, only the report is returned. See docs/operating/backup.md.
+        changes, without a confirmation. With `only_missing`, deleted keys come back, and keys that
+        have a value keep it. Keys that were created after the backup always stay. With `dry_run`,
+        only the report is returned. See docs/operating/backup.md.
 
         Raises BackupNotFoundError if there is no such backup or none of its keys has the prefix,
-        and BackupRefusedError if it is damaged. After an UnavailableError or an interruption,
-        repeat the call.
+        and BackupRefusedError if it is damaged or exceeds this cluster's limits. After an
+        UnavailableError or an interruption, repeat the call.
         """
         overwrite, dry_run = bool_of("overwrite", overwrite), bool_of("dry_run", dry_run)
+        if (only_missing := bool_of("only_missing", only_missing)) and overwrite:
+            raise BadRequestError(
+                "overwrite replaces the values that only_missing keeps; pass one of the two"
+            )
         start = key_bytes(prefix)
         found = internals(self.name)
         if found.config.cluster_id != self.config.cluster_id:
             raise ClusterNotFoundError(
                 f"the name {self.name!r} now belongs to another cluster; attach to it again"
             )
-        return backups.restore(found, backup, overwrite, start, dry_run)
+        return backups.restore(found, backup, overwrite, start, dry_run, only_missing)
 
     def snapshot(
         self, timeout_s: float = 600.0, *, nodes: Sequence[str] | None = None

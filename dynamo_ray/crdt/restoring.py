@@ -22,6 +22,10 @@ class SavedValue(NamedTuple):
     def identity(self) -> Hashable:
         return frozenset(self.value.entries())
 
+    @property
+    def size(self) -> int:
+        return len(encode(self.value))
+
     def replacing(self, state: State, writer: bytes) -> tuple[bytes, Dot]:
         kind, entries = self.value.kind, list(dict.fromkeys(self.value.entries()))
         readable = tuple(one for one in state.versions if saved_value([one]) is not None)

@@ -14,7 +14,7 @@ import logging
 import re
 import struct
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field, fields
 from operator import lt
@@ -56,6 +56,8 @@ EXACT = "exact-"
 EXACT_HEAD = struct.Struct(">QQ")
 OWN_FILE = re.compile(rf"({EXACT})?p[0-9]{{5}}\.arrow|{MANIFEST}\.new")
 
+# Called with the ordinary keys of each sound file.
+OnStates = Callable[[Columns], None]
 _log = logging.getLogger("dynamo_ray.backup")
 
 
@@ -95,6 +97,8 @@ class Backup:
     """The highest version in the cluster's GC watermarks, or 0 if it was not recorded."""
     took_ms: int = 0
     """How long after `origin.created_ms` the last exact key was read, at most. 0 if unknown."""
+    settings: dict[str, Any] = field(repr=False, default_factory=dict)
+    """The cluster's settings by name, such as "limits.key_bytes". Empty up to release 0.7."""
 
     @property
     def bytes(self) -> int:
@@ -151,6 +155,7 @@ class BackupWriter:
         exact_skipped: bool = False,
         exact_watermark: int = 0,
         took_ms: int = 0,
+        settings: Mapping[str, Any] | None = None,
     ) -> Backup:
         counts = BackupCounts(**sum(self._counts.values(), Counter[str]()))
         self._folder.sync_dir(self.name)
@@ -167,13 +172,14 @@ class BackupWriter:
             content["exact_lost"] = list(exact_lost)
         if exact_skipped:
             content["exact_skipped"] = True
+        if settings := dict(settings or {}):  # not in `origin`, where 0.7 refuses unknown fields
+            content["settings"] = settings
         numbers = {"exact_watermark": exact_watermark, "took_ms": took_ms * bool(self._exact_files)}
         content |= {name: number for name, number in numbers.items() if number}
         write_checksummed(self._folder, f"{self.name}/{MANIFEST}", content)
         files, exact_files = dict(self._files), dict(self._exact_files)
-        return Backup(
-            self.name, origin, counts, files, exact_files, [*exact_lost], exact_skipped, **numbers
-        )
+        exact = exact_files, [*exact_lost], exact_skipped
+        return Backup(self.name, origin, counts, files, *exact, settings=settings, **numbers)
 
 
 def unused_name(folder: Folder, cluster: str, stamp: str) -> str:
@@ -252,7 +258,8 @@ def read_backup(folder: Folder, name: str) -> Backup:
         lost = [int(partition) for partition in content.get("exact_lost", [])]
         skipped = bool(content.get("exact_skipped"))
         numbers = int(content.get("exact_watermark", 0)), int(content.get("took_ms", 0))
-        return Backup(name, origin, counts, files, exact_files, lost, skipped, *numbers)
+        settings = dict(content.get("settings", {}))
+        return Backup(name, origin, counts, files, exact_files, lost, skipped, *numbers, settings)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise DamagedFileError(
             f"{where}/{MANIFEST} is damaged: a field is missing or invalid ({error});"
@@ -327,7 +334,9 @@ def _read(
     return columns
 
 
-def verify(folder: Folder, backup: Backup) -> Iterator[tuple[str, FileChecksum, str]]:
+def verify(
+    folder: Folder, backup: Backup, on_states: OnStates | None = None
+) -> Iterator[tuple[str, FileChecksum, str]]:
     """Check each file of a backup, and yield (path, manifest entry, damage or "").
 
     Raises one of UNREADABLE if a file cannot be read.
@@ -339,7 +348,9 @@ def verify(folder: Folder, backup: Backup) -> Iterator[tuple[str, FileChecksum, 
         for partition, entry in sorted(files.items()):
             problem = ""
             try:
-                read(folder, backup, partition)
+                found = read(folder, backup, partition)
+                if on_states and isinstance(found, Columns):
+                    on_states(found)
             except UNREADABLE:
                 raise
             except StorageError as error:

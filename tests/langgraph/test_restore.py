@@ -64,3 +64,29 @@ def test_restore_brings_back_all_chunks_of_an_overwritten_large_item(tmp_path):
             assert [key async for key in client.exact.keys("")] == keys
 
     run(story())
+
+
+@pytest.mark.extended
+def test_restore_of_missing_keys_brings_back_deleted_threads_and_items_whole(tmp_path):
+    async def story():
+        async with serving(tmp_path) as (cluster, client):
+            saver, site = DynamoRaySaver(client), Site(cluster, client)
+            store, item = DynamoRayStore(client), {"large": os.urandom(1_100_000)}
+            for name in "deleted", "headless", "pruned":
+                await grow(saver, name, 8)
+            await store.aput(("users",), "k", item)
+            await site.back_up()
+            await saver.aprune(["pruned"])
+            expected = {x: await contents(saver, x) for x in ("deleted", "headless", "pruned")}
+            keys = [key async for key in client.exact.keys("")]
+            await saver.adelete_thread("deleted")
+            await store.adelete(("users",), "k")
+            await grow(saver, "headless", 8)
+            await client.exact.delete("langgraph/head/headless")
+
+            await site.predicted(only_missing=True)
+            assert {name: await contents(saver, name) for name in expected} == expected
+            assert (await store.aget(("users",), "k")).value == item
+            assert [key async for key in client.exact.keys("")] == keys
+
+    run(story())

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import cli.repair.backup
-from dynamo_ray import BackupNotFoundError, Cluster
+from dynamo_ray import BackupNotFoundError, BadRequestError, Cluster
 from dynamo_ray.actors.ray_cluster.local_ray import _pids_of
 from dynamo_ray.admin.restore import ClusterInternals
 from dynamo_ray.admin.restore_report import RestoreCounts
@@ -98,6 +98,10 @@ def test_restore_keeps_and_reports_later_changes_unless_overwrite_is_given(
     assert "1 to restore, 1 to overwrite, 1 not in the backup" in dr(*undo, "p:", "--dry-run").err
     assert (dr(*undo, "", "--yes").code, dr(*undo, "typo", "--yes").code) == (2, 3)
     assert dr("get", "p:7").out == b"oops"
+    assert "--only-missing" in merged.err and dr(*undo, "p:", "--only-missing", "--yes").code == 2
+    done = dr("backup", "restore", where, "--only-missing", "--yes")
+    assert done.code == 0 and "keys: 1 restored, 2 left with a newer value" in done.err
+    assert (dr("get", "p:1").out, dr("get", "p:7").out) == (b"good", b"oops")
     done = dr(*undo, "p:", "--yes", "--json")
     assert (done.code, done.json["not_restored"], done.json["advice"]) == (0, 0, "")
     values = [dr("get", key).out for key in ("p:1", "p:7", "p:8", "q:1")]
@@ -126,6 +130,10 @@ def test_a_cluster_handle_backs_up_and_restores(
         assert client.get("k").value == b"oops"
         assert not cluster.restore(where, overwrite=True, prefix="k").not_restored
         assert client.get("k").value == b"good"
+        client.delete("k")
+        with pytest.raises(BadRequestError, match="one of the two"):
+            cluster.restore(where, overwrite=True, only_missing=True)
+        assert cluster.restore(where, only_missing=True).ordinary == RestoreCounts(restored=1)
         caplog.clear()
         assert cluster.restore(where).lacking and "made without exact keys" in caplog.text
         client.exact.put_many({"langgraph/head/t1": b"", "langgraph/head/t10": b""})
