@@ -25,13 +25,12 @@ from dynamo_ray.storage.errors import (
 from dynamo_ray.storage.remote.failures import ADVICE, advice_for, attempt
 from dynamo_ray.storage.remote.requests import OnStep, Request, Retrying, once
 from dynamo_ray.storage.remote.systems import system_at
+from dynamo_ray.storage.remote.transfers import download, upload
 from dynamo_ray.uris import masked
 
 T = TypeVar("T")
 
 OBJECT_STORES = {"s3", "gcs", "abfs"}
-STEP_BYTES = 8 << 20  # files move in such steps, which tells a slow server from a silent one
-SLOWEST_BYTES_PER_S = 128 << 10
 LISTING_S = 600.0  # for a listing of all files of all backups, which shows no progress
 HERE = "."  # the name of a backup that is the location itself
 # `s3:/bucket` would be a folder named `s3:`, and `s3//KEY:SECRET@bucket` one named after a secret.
@@ -89,18 +88,6 @@ def _is_folder(path: str) -> bool:
         return False
     except OSError as error:
         raise ReadFailedError(path, error.strerror or str(error), ADVICE) from error
-
-
-def _read_whole(file: Any, start: int, size: int) -> bytes:
-    """Read exactly `size` bytes of a pyarrow file. Raises OSError if fewer arrive."""
-    # If an answer without a length is cut, pyarrow counts the unfilled rest of the buffer as read.
-    # So the last byte must change. If the file happens to end in one filler, the other shows it.
-    for filler in (0x00, 0xFF):
-        content = bytearray([filler]) * size
-        file.seek(start)
-        if file.readinto(content) == size and content[-1] != filler:
-            return bytes(content)
-    raise OSError("the transfer was cut short")
 
 
 def _below(root: str, path: str) -> str:
@@ -180,23 +167,16 @@ class RemoteFolder:
         return (parent, name) if parent._path else (self, HERE)
 
     def read(self, path: str, start: int = 0, size: int | None = None) -> bytes:
-        def download(on_step: OnStep) -> bytes | None:
+        def if_there(on_step: OnStep) -> bytes | None:
             try:
-                file = self._system.open_input_file(self._where(path))
+                return download(self._system, self._where(path), on_step)
             except FileNotFoundError:
                 self._confirm_missing(path)
                 return None
-            with file:
-                pieces, end = [], file.size() if size is None else min(start + size, file.size())
-                for at in range(start, end, STEP_BYTES):
-                    length = min(STEP_BYTES, end - at)
-                    on_step(length / SLOWEST_BYTES_PER_S)
-                    pieces.append(_read_whole(file, at, length))
-                return b"".join(pieces)
 
-        if (content := self._read(path, download)) is None:
+        if (content := self._read(path, if_there)) is None:
             raise missing_file(f"{self.name}/{path}")
-        return content
+        return content[start:][:size]
 
     def size(self, path: str) -> int:
         found = self._read(path, lambda _: self._info(path))
@@ -224,19 +204,7 @@ class RemoteFolder:
 
     def write(self, path: str, parts: Iterable[bytes]) -> None:
         # Every attempt must send the same bytes, because one that timed out may still arrive last.
-        content = list(map(memoryview, parts))
-        pieces = [x[at : at + STEP_BYTES] for x in content for at in range(0, len(x), STEP_BYTES)]
-        # pyarrow collects small pieces, so any write, or closing the file, may send a whole step.
-        step_s = min(sum(map(len, pieces)), STEP_BYTES) / SLOWEST_BYTES_PER_S
-
-        def upload(on_step: OnStep) -> None:
-            with self._system.open_output_stream(self._where(path)) as file:
-                for piece in pieces:
-                    on_step(step_s)
-                    file.write(piece)
-                on_step(step_s)
-
-        self._write(path, upload)
+        self._write(path, partial(upload, self._system, self._where(path), list(parts)))
 
     def sync(self, path: str) -> None:
         """Do nothing: a file is durable once it is closed."""

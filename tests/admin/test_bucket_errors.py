@@ -18,10 +18,9 @@ from pyarrow import fs
 from dynamo_ray.admin import backup as backups
 from dynamo_ray.admin import backup_retries as retries
 from dynamo_ray.errors import BackupError
-from dynamo_ray.storage import locations
 from dynamo_ray.storage.errors import OutageError, WriteFailedError
 from dynamo_ray.storage.locations import RemoteFolder, open_location
-from dynamo_ray.storage.remote import systems
+from dynamo_ray.storage.remote import systems, transfers
 from dynamo_ray.storage.remote.requests import Request
 
 URIS = {
@@ -32,26 +31,32 @@ URIS = {
 
 
 class Refusing(BaseHTTPRequestHandler):
-    """Answers each request with the server's `status` and `code`, or not at all for status 0."""
+    """Answers each request with the status and error code of `server.answer_to`; 0 is silence."""
 
     timeout = 120
     server: Any
 
     def answer(self) -> None:
-        status, code = self.server.status, self.server.code
+        status, code = self.server.answer_to(self.requestline)
         self.server.requests.append(self.requestline)
         self.rfile.read(int(self.headers["Content-Length"] or 0) if status else -1)
         if not status:
             return
         kind, body = "xml", f"<Error><Code>{code}</Code><Message>no</Message></Error>"
         if "/storage/v1/" in self.path:
-            kind, body = "json", json.dumps({"error": {"code": status, "message": code}})
+            kind, body = (
+                "json",
+                json.dumps({"size": "1"} if status == 200 else {"error": {"code": status}}),
+            )
         self.send_response_only(status)
         if body := body * (self.command != "HEAD"):
             self.send_header("Content-Type", f"application/{kind}")
         self.send_header("Content-Length", str(len(body)))
         self.send_header("Connection", "close")
         self.send_header("x-ms-error-code", code)
+        self.send_header("x-ms-request-server-encrypted", "true")
+        self.send_header("ETag", "1")
+        self.send_header("Last-Modified", self.date_time_string())
         self.end_headers()
         self.wfile.write(body.encode())
 
@@ -62,7 +67,7 @@ class Refusing(BaseHTTPRequestHandler):
 def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
     with ThreadingHTTPServer(("127.0.0.1", 0), Refusing) as one:
-        vars(one).update(status=0, code="", requests=[], address=f"127.0.0.1:{one.server_port}")
+        vars(one).update(requests=[], address=f"127.0.0.1:{one.server_port}")
         threading.Thread(target=one.serve_forever, args=[0.01], daemon=True).start()
         yield one
         one.shutdown()
@@ -71,7 +76,7 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
 def store_in(folder: Path, kind: str, **methods: Any) -> RemoteFolder:
     """Return a bucket of this kind whose files are in `folder`."""
     inner = fs.SubTreeFileSystem(str(folder.parent), fs.LocalFileSystem())
-    names = "get_file_info", "open_input_file", "open_output_stream"
+    names = "get_file_info", "open_input_file", "open_input_stream", "open_output_stream"
     system = SimpleNamespace(type_name=kind, **{x: getattr(inner, x) for x in names} | methods)
     return RemoteFolder(system, folder.name, f"{kind}://bucket", retries.retried)
 
@@ -95,7 +100,7 @@ def test_a_refusal_is_no_outage_and_creates_no_container(
 ) -> None:
     monkeypatch.setattr(retries, "RETRY_FOR_S", 0)
     monkeypatch.setattr(systems, "SILENCE_S", 60)
-    server.status, server.code, uri = status, code, URIS[store].format(server.address)
+    server.answer_to, uri = lambda _: (status, code), URIS[store].format(server.address)
     for read in backups.listing, backups.opened:
         with pytest.raises(BackupError, match=advice) as raised:
             read(uri)
@@ -108,19 +113,39 @@ def test_a_refusal_is_no_outage_and_creates_no_container(
 
 @pytest.mark.extended
 def test_silence_is_an_outage_and_the_process_exits(server: Any) -> None:
+    commits = iter([(403, "AuthenticationFailed")])
+
+    def answer_to(request: str) -> tuple[int, str]:
+        if "download" in request and "alt=media" not in request:
+            return 200, ""
+        if "comp=blocklist" in request:
+            return next(commits, (0, ""))
+        if "upload" in request:
+            return (201, "") if request.startswith("PUT") else (404, "ContainerNotFound")
+        return (400, "") if request.startswith("HEAD") else (0, "")
+
     program = """if True:
         import sys
-        from dynamo_ray.admin import backup, backup_retries
-        backup_retries.RETRY_FOR_S = backup_retries.systems.SILENCE_S = 0.2
-        for uri in sys.argv[1:]:
+        from dynamo_ray.admin.backup import listing, open_location
+        from dynamo_ray.admin import backup_retries as retries
+        retries.RETRY_FOR_S = retries.systems.SILENCE_S = 0.2
+        _, gcs, azure = sys.argv
+        for call in (
+            lambda: listing(gcs),
+            lambda: listing(azure),
+            lambda: open_location(gcs, retrying=retries.retried).read("download"),
+            lambda: open_location(azure).write("upload", [b"x"]),
+        ):
             try:
-                backup.listing(uri)
+                call()
             except Exception as error:
                 print(type(error).__name__)
     """
-    uris = [URIS[store].format(server.address) for store in ("gs", "abfs")]
-    ran = subprocess.run([sys.executable, "-c", program, *uris], capture_output=True, timeout=100)
-    assert (ran.returncode, ran.stdout) == (0, b"BackupUnavailableError\n" * 2), ran.stderr
+    server.answer_to, uris = answer_to, [URIS[x].format(server.address) for x in ("gs", "abfs")]
+    ran = subprocess.run([sys.executable, "-c", program, *uris], capture_output=True, timeout=60)
+    errors = [b"BackupUnavailableError"] * 2 + [b"OutageError", b"RefusedWriteError"]
+    assert (ran.returncode, ran.stdout.split()) == (0, errors), ran.stderr
+    assert not next(commits, None)
 
 
 @pytest.fixture
@@ -166,10 +191,11 @@ def test_slow_transfer_is_no_silence(monkeypatch: pytest.MonkeyPatch) -> None:
     assert retries.retried(Request("write", send, times_out=False)) == "sent"
 
 
-def test_file_is_moved_in_steps(tmp_path: Path, monkeypatch: Any) -> None:
-    monkeypatch.setattr(locations, "STEP_BYTES", 3)
-    (folder := store_in(tmp_path, "gcs")).write("file", [b"ab\0defg", b"", b"h"])
-    assert (folder.read("file"), folder.read("file", 1, 5)) == (b"ab\0defgh", b"b\0def")
+@pytest.mark.parametrize("kind", ["gcs", "abfs"])
+def test_file_is_moved_in_steps(tmp_path: Path, kind: str, monkeypatch: Any) -> None:
+    monkeypatch.setattr(transfers, "STEP_BYTES", 3)
+    (folder := store_in(tmp_path, kind)).write("file", [b"ab\xa5defg", b"", b"h"])
+    assert (folder.read("file"), folder.read("file", 1, 5)) == (b"ab\xa5defgh", b"b\xa5def")
 
 
 @pytest.mark.parametrize("kind, state", [("abfs", "unfinished"), ("gcs", "damaged")])
