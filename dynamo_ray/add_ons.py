@@ -21,7 +21,6 @@ A *composite* is an object stored in several keys. Its *root* key points to the 
 
 from __future__ import annotations
 
-import re
 from enum import Enum, auto
 from hashlib import sha256
 
@@ -105,9 +104,14 @@ def _is_head(value: bytes) -> bool:
     """Return whether `value` begins like the msgpack record that describes a LangGraph thread."""
     if len(value) < 6 or value[0] != 0x92 or value[2:4] != b"\xdc\x00":
         return False
-    start = 6 + _LENGTH_BYTES.get(value[5], 0)
-    area = start + (int.from_bytes(value[6:start]) if start > 6 else value[5] & 0x1F) + 1
+    area = _area_at(value)
     return _is_hex(value[area : area + RANDOM_DIGITS], RANDOM_DIGITS) and value[area - 1] == 0xB4
+
+
+def _area_at(value: bytes) -> int:
+    """Return the offset of the first area's name in a thread's head."""
+    start = 6 + _LENGTH_BYTES.get(value[5], 0)
+    return start + (int.from_bytes(value[6:start]) if start > 6 else value[5] & 0x1F) + 1
 
 
 def _is_hex(text: bytes, digits: int) -> bool:
@@ -147,9 +151,8 @@ def data_prefixes(root: bytes, value: bytes) -> tuple[bytes, ...]:
     if kind_of(root) is not KeyKind.HEAD or not _is_head(value):
         return ()
     prefix, _, name = root.split(b"/")
-    # The head begins with the thread's id, which may look like its two areas that follow.
-    found = re.search(rb"(\xb4[0-9a-f]{%d}){2,3}" % RANDOM_DIGITS, value)
-    areas = found[0].split(b"\xb4")[-2:] if found else []
+    first = _area_at(value)  # that of values; that of pages follows
+    areas = (value[at : at + RANDOM_DIGITS] for at in (first, first + RANDOM_DIGITS + 1))
     return tuple(b"%b/data/%b/%b/" % (prefix, name, area) for area in areas)
 
 

@@ -147,6 +147,7 @@ async def restore(
         was_restored = bool(floor_of(await Reader(cluster.config, nodes).exact_watermark()))
         # Also without exact keys in the backup, because a free lock has no key.
         missed = [] if dry_run else await raise_floors(nodes, source, clock)
+        session = reader = None
         if undoes or backup.exact_files:
             session, reader = await stack.enter_async_context(_as_client(cluster, backup))
         done = await restorer.run(reader if undoes else None, only_missing)
@@ -154,6 +155,8 @@ async def restore(
         done.lacking, done.lacking_settings = lacking_in(backup), lacking
         if not is_origin:  # a cluster's own numbers rise anyway
             done.not_raised, done.note = missed, note_on_other_cluster(backup)
+        if session is None or reader is None:
+            return done
         if backup.exact_files:
             done.exact = await (MissingExactRestorer if only_missing else ExactRestorer)(
                 source,
@@ -169,7 +172,7 @@ async def restore(
             # No warning if that was asked for, or if this cluster never had the keys.
             if only_missing or not (is_origin or was_restored):
                 done.exact.revived = 0
-        elif undoes and not done.lacking and await reader.exact_keys():
+        elif not done.lacking and await reader.exact_keys():
             done.lacking = NO_EXACT_KEYS  # earlier releases did not record --no-exact
         return done
 

@@ -172,14 +172,14 @@ class BackupWriter:
             content["exact_lost"] = list(exact_lost)
         if exact_skipped:
             content["exact_skipped"] = True
-        if settings := dict(settings or {}):  # not in `origin`, where 0.7 refuses unknown fields
-            content["settings"] = settings
+        if settings:  # not in `origin`, where 0.7 refuses unknown fields
+            content["settings"] = dict(settings)
         numbers = {"exact_watermark": exact_watermark, "took_ms": took_ms * bool(self._exact_files)}
         content |= {name: number for name, number in numbers.items() if number}
         write_checksummed(self._folder, f"{self.name}/{MANIFEST}", content)
         files, exact_files = dict(self._files), dict(self._exact_files)
-        exact = exact_files, [*exact_lost], exact_skipped
-        return Backup(self.name, origin, counts, files, *exact, settings=settings, **numbers)
+        exact = exact_files, [*exact_lost], exact_skipped, exact_watermark, numbers["took_ms"]
+        return Backup(self.name, origin, counts, files, *exact, dict(settings or {}))
 
 
 def unused_name(folder: Folder, cluster: str, stamp: str) -> str:

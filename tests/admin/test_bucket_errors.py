@@ -33,7 +33,7 @@ URIS = {
 class Refusing(BaseHTTPRequestHandler):
     """Answers each request with the status and error code of `server.answer_to`; 0 is silence."""
 
-    timeout = 120
+    protocol_version, timeout = "HTTP/1.1", 120
     server: Any
 
     def answer(self) -> None:
@@ -49,7 +49,7 @@ class Refusing(BaseHTTPRequestHandler):
                 json.dumps({"size": "1"} if status == 200 else {"error": {"code": status}}),
             )
         self.send_response_only(status)
-        if body := body * (self.command != "HEAD"):
+        if body := body * (self.command != "HEAD" and status != 201):
             self.send_header("Content-Type", f"application/{kind}")
         self.send_header("Content-Length", str(len(body)))
         self.send_header("Connection", "close")

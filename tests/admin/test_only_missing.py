@@ -42,24 +42,25 @@ def test_deletes_are_undone_and_later_changes_stay(run_scenario: Any) -> None:
 def test_a_write_between_the_read_and_the_write_of_a_restore_stays(
     run_scenario: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    merge, write = _Restorer._merge, Values._write
+    fetch, write = _Restorer._fetch, Values._write
 
     async def scenario(site: Site) -> None:
         client = site.client
 
-        async def late_merge(self: Any, batch: Any) -> None:
+        async def outdated_fetch(self: Any, held: Any, batch: Any) -> None:
+            await fetch(self, held, batch)
             if b"deleted" in batch.keys:
                 await client.put("deleted", b"new", w=3)
             if b"set:deleted" in batch.keys:
                 await client.shared_set("set:deleted").add("new")
-            await merge(self, batch)
+            await asyncio.sleep(0.1)
 
         async def late_write(self: Any, rows: Any) -> set[bytes]:
             await client.exact.put_many({row.key: b"new" for row in rows})
             return await write(self, rows)
 
         await make_mistakes(site)
-        monkeypatch.setattr(_Restorer, "_merge", late_merge)
+        monkeypatch.setattr(_Restorer, "_fetch", outdated_fetch)
         monkeypatch.setattr(Values, "_write", late_write)
         done = await site.restore(only_missing=True)
         assert last_write_wins((await client.get("deleted", r=3)).siblings) == b"new"

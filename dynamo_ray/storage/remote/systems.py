@@ -9,8 +9,8 @@ import pyarrow as pa
 from pyarrow import fs
 
 SILENCE_S = 5.0  # a request fails when no bytes have moved for this long
-# pyarrow accepts these options only in a URI, so a file system that is made anew would lose them.
-URI_ONLY = re.compile(r"[?&](tls_|smart_defaults)")
+# pyarrow may accept these options only in a URI, and a file system made anew would lose them.
+URI_ONLY = re.compile(r"[?&](tls_\w+|smart_defaults)")
 # With a slash in the secret key, the access key may pass for a bucket and the secret for a path.
 BARE_SECRET = re.compile(r"s3://[^/?#@]*:[^/?#@]*[/?#].*@", re.DOTALL)
 MALFORMED = "the URI is malformed; percent-encode special characters, such as / in a secret as %2F"
@@ -31,10 +31,12 @@ def system_at(uri: str) -> tuple[Any, str]:
         # These two errors name the offending character, which may be part of a secret.
         is_malformed = isinstance(error, UnicodeError) or "Cannot parse URI" in str(error)
         raise pa.ArrowInvalid(MALFORMED if is_malformed else str(error)) from None
-    if system.type_name != "s3" or URI_ONLY.search(uri):
+    if system.type_name != "s3":
         return system, path
     # A URI cannot set time limits, and pyarrow's own retries take minutes if a server hangs.
     _, (options,) = system.__reduce__()
+    if not options.keys() >= set(URI_ONLY.findall(uri)):
+        return system, path
     options |= {"connect_timeout": SILENCE_S, "request_timeout": SILENCE_S}
     if "allow_delayed_open" in options:  # a small file then takes one request instead of three
         options["allow_delayed_open"] = True

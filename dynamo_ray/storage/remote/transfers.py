@@ -59,10 +59,10 @@ def upload(system: Any, path: str, parts: Sequence[bytes], on_step: OnStep) -> N
     file = system.open_output_stream(path)
     try:
         with file:
-            for part in map(memoryview, parts):
+            for part in parts:
                 for at in range(0, len(part), STEP_BYTES):
                     on_step(step_s)
-                    file.write(part[at : at + STEP_BYTES])
+                    file.write(memoryview(part)[at : at + STEP_BYTES])
             on_step(step_s)
     finally:
         if system.type_name == "abfs" and not file.closed:
