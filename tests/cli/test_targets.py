@@ -81,8 +81,14 @@ def inputs(served, tmp_path_factory):
     return {"folder": folder, "rows": folder / "rows.csv", "backup": backup}
 
 
+@pytest.fixture(scope="module")
+def parser():
+    """All commands, built once, because that takes longer than running one."""
+    return get_command(_application())
+
+
 @pytest.fixture
-def local(served, inputs, dr, fake, tmp_path, monkeypatch):
+def local(served, inputs, parser, dr, fake, tmp_path, monkeypatch):
     """The user's only cluster. `reached` lists how commands got at its members or its Ray."""
     config, token, folder = served.cluster.config, served.cluster.token, tmp_path / "data"
     write_stored(StoredCluster(folder, config, served.cluster.secrets, False))
@@ -111,6 +117,7 @@ def local(served, inputs, dr, fake, tmp_path, monkeypatch):
         return dr(*options, *shlex.split(line.format(name=config.name, **inputs)))
 
     absent = {"problem": "Ray has no such cluster", "refused": False}
+    monkeypatch.setattr("cli.main._application", lambda *_: parser)
     monkeypatch.setattr(address_lookup, "_call", lambda *_: absent)
     monkeypatch.setattr(dynamo_ray, "attach", Handle)
     monkeypatch.setattr(handle, "internals", Handle)
