@@ -9,7 +9,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from dynamo_ray.ray_compat.ray_internals import TOKENS, has, uses_token
+from dynamo_ray.ray_compat.ray_internals import TOKENS, has, session_dir, uses_token
 from dynamo_ray.server.ray_settings import missing
 
 RAYLET = "RAY_RAYLET_PID"
@@ -43,8 +43,21 @@ def advice() -> list[str]:
     except OSError:  # not Linux, or the raylet has just exited
         scores = 0, 0
     if uses_token() is False and not has(TOKENS):
-        return [*missing(os.environ, *scores), NO_TOKENS]
-    return missing(os.environ, *scores, is_open=uses_token() is False)
+        return [*missing(os.environ, *scores), NO_TOKENS, *_deleted_files()]
+    return [*missing(os.environ, *scores, is_open=uses_token() is False), *_deleted_files()]
+
+
+def _deleted_files() -> list[str]:
+    """Return a warning if a file is gone without which Ray cannot start a member."""
+    needed = [os.path.join(session, "sockets")] if (session := session_dir()) else []
+    if uses_token() and not os.environ.get("RAY_AUTH_TOKEN"):
+        needed.append(os.environ.get("RAY_AUTH_TOKEN_PATH", ""))
+    return [
+        f"Ray cannot restart members, because {path} was deleted; stop the cluster and its Ray, and"
+        " start them again"
+        for path in needed
+        if path and not os.path.exists(path)
+    ][:1]
 
 
 def _score_of(process: str) -> int:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 import dynamo_ray
@@ -15,3 +17,12 @@ def test_members_in_local_ray_report_no_configuration_warnings(cluster: dynamo_r
     """The local Ray cluster requires a token, if its release can."""
     advice = {text for node in cluster.status().nodes for text in node.advice}
     assert advice == (set() if has(TOKENS) else {NO_TOKENS})
+
+
+def test_status_warns_if_rays_sockets_are_gone(cluster: dynamo_ray.Cluster, ray_here: str) -> None:
+    sockets = Path(ray_here, "session_latest/sockets")
+    moved = sockets.rename(sockets.with_name("moved"))
+    try:
+        assert "Ray cannot restart members" in str(cluster.status().nodes[0].advice)
+    finally:
+        moved.rename(sockets)
