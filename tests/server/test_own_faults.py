@@ -178,10 +178,11 @@ def test_exporter_status_and_a_running_scan_name_the_revoked_token(tmp_path):
     run(scenario())
 
 
-def test_lack_of_descriptors_is_named_and_passes(tmp_path, monkeypatch):
-    async def no_socket(*_):
-        raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+async def no_socket(*_):
+    raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
 
+
+def test_lack_of_descriptors_is_named_and_passes(tmp_path, monkeypatch):
     async def scenario():
         async with Loopback(tmp_path, **SMALL) as cluster:
             client = await cluster.connect()
@@ -202,5 +203,17 @@ def test_lack_of_descriptors_is_named_and_passes(tmp_path, monkeypatch):
                         await call()
             await until(lambda: client.session.is_connected)
             await client.put("k", b"v")
+
+    run(scenario())
+
+
+def test_connect_names_the_lack_if_its_first_socket_took_the_last_descriptor(tmp_path, monkeypatch):
+    async def scenario():
+        async with Loopback(tmp_path, **SMALL) as cluster:
+            ways = iter([runtime.connect])
+            with monkeypatch.context() as patch:  # it must end before the simulation's patches
+                patch.setattr(runtime, "connect", lambda *to: next(ways, no_socket)(*to))
+                with pytest.raises(UnavailableError, match="no free file descriptor"):
+                    await cluster.connect()
 
     run(scenario())

@@ -500,4 +500,4 @@ class Session:
 def _outcomes(peers: Sequence[Peer]) -> Outcomes:
     """Return the outcome of the last attempt to connect to each address that has been tried."""
     failed = {one.address: one.problem for one in peers if one.problem and not one.closed}
-    return (failed | {one.address: None for one in peers if one.connected}).values()
+    return [*failed.values(), *(None for one in peers if one.connected)]
