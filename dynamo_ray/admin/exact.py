@@ -16,6 +16,7 @@ from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.batches import batches_of
 from dynamo_ray.core.client.exact import ExactWrite
 from dynamo_ray.core.messages.exact import Kind, Outcome
+from dynamo_ray.core.messages.read_replies import AgreedValue
 from dynamo_ray.core.messages.summaries import KeySummary, summary_from
 from dynamo_ray.core.scan.listing import ExactRow, TooFewOwners
 from dynamo_ray.core.versions.expiry import TTL_MAX_MS
@@ -148,7 +149,12 @@ async def rows_of(
     reader: Reader, values: Values, partition: int, lost: set[int] | None = None
 ) -> AsyncGenerator[list[ExactRow], None]:
     async for keys in keys_of(reader, partition, lost):
-        found = zip(keys, await values.get(keys), strict=True)
+        read: list[ExactResult | AgreedValue] = []
+        if await reader.has_lost_logs(partition):  # a get may need a vote
+            read += await reader.peek(partition, keys)
+        else:
+            read += await values.get(keys)
+        found = zip(keys, read, strict=True)
         yield [
             ExactRow(key, one.value, one.version, one.left_ms)
             for key, one in found

@@ -17,8 +17,8 @@ from dynamo_ray.core.membership.slots import Placement
 
 # The problems for which a node takes back the readiness of its pod. Those that another pod causes
 # are left out, or one lost pod would take all pods out of their Services.
-OWN_PROBLEMS = frozenset({"state", "doubted", "votes", "check", "drain"})
-CAUSES = ("state", "lost votes")  # which are shown before the problems that follow from them
+OWN_PROBLEMS = frozenset({"state", "doubted", "votes", "check", "drain", "lost files"})
+CAUSES = ("lost files", "state", "lost votes")  # shown before the problems that follow from them
 
 
 def readiness(
