@@ -151,6 +151,8 @@ async def restore(
         if undoes or backup.exact_files:
             session, reader = await stack.enter_async_context(_as_client(cluster, backup))
         done = await restorer.run(reader if undoes else None, only_missing)
+        done.keys += len(source.omitted)
+        done.ordinary.without_value += len(source.omitted)
         done.cluster, done.only_missing = cluster.config.name, only_missing
         done.lacking, done.lacking_settings = lacking_in(backup), lacking
         if not is_origin:  # a cluster's own numbers rise anyway
@@ -259,8 +261,7 @@ class _Restorer:
         self._clock = clock
         self._nodes, self._settings, self._source = nodes, settings, source
         self._on_progress, self._dry_run = on_progress, dry_run
-        self._result = RestoreResult(len(source.omitted), [], DryRunCounts() if dry_run else None)
-        self._result.ordinary.without_value = len(source.omitted)
+        self._result = RestoreResult(0, [], DryRunCounts() if dry_run else None)
         self._began_ms = clock()
         writer = restorer_id(self._clock(), runtime.random_bytes(8))
         self._planner = Planner(self._result, writer)

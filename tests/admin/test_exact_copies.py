@@ -282,7 +282,7 @@ def test_backup_has_no_extra_files_or_manifest_fields_if_there_are_no_linearizab
             await client.put("ordinary", b"o")
             where = await back_up(cluster, client, tmp_path / "backups")
             content = decode_checksummed((where / "MANIFEST").read_bytes())
-            assert set(content) == {"format", "kind", "origin", "counts", "files"}
+            assert set(content) == {"format", "kind", "origin", "counts", "files", "settings"}
             assert {file.name for file in where.iterdir()} == {"MANIFEST", *content["files"]}
             assert await restored(cluster, where) is None
 
