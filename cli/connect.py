@@ -74,10 +74,9 @@ def connect_args(target: Target) -> ConnectArguments:
 
 
 def check_not_empty(target: Target) -> None:
-    """Raise UsageError for an empty --cluster or --address, which would select another cluster."""
-    if "" in (target.cluster, target.address) and not (target.cluster or target.address):
-        option = "--cluster" if target.cluster == "" else "--address"
-        raise UsageError(f"{option} must not be empty here; is a shell variable unset?")
+    """Raise UsageError for an empty --cluster, which would select the default cluster."""
+    if target.cluster == "" and not target.address:
+        raise UsageError("--cluster must not be empty here; is a shell variable unset?")
 
 
 def announce(name: str, folders: Sequence[object], addresses: Sequence[str]) -> None:

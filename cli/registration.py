@@ -26,7 +26,7 @@ from .render import masked_error
 NEGATIVE = re.compile(r"^-\d*\.?\d+$")
 # Lets negative numbers through as arguments. _StrictArguments still rejects unknown options.
 SETTINGS = {"ignore_unknown_options": True}
-# The commands for which an empty --token counts as omitted, because it gains them no rights.
+# The commands for which an empty --address or --token counts as omitted, as they change nothing.
 ONLY_READ = {
     *("get", "keys", "wait", "dump", "where", "verify", "status", "logs", "top", "ui", "metrics"),
     *("staleness", "ring", "ring plan", "ring transfers", "repair status"),
@@ -135,8 +135,9 @@ def _expand_groups(function: Callable[..., Any]) -> Callable[..., Any]:
         if "target" not in groups and "ctx" not in hints:
             _refuse_target(ctx)
         elif ctx.invoked_subcommand is None and _typed_name(ctx) not in ONLY_READ:
-            if kwargs.get("target", ctx.obj).token == "":  # the profile's has full access
-                raise UsageError("--token must not be empty here; is a shell variable unset?")
+            for name in ("address", "token"):  # the profile's would be used, with full access
+                if getattr(kwargs.get("target", ctx.obj), name) == "":
+                    raise UsageError(f"--{name} must not be empty here; is a shell variable unset?")
         result = function(ctx=ctx, **kwargs) if "ctx" in hints else function(**kwargs)
         return _run_coroutine(result) if inspect.iscoroutine(result) else result
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 from dynamo_ray.errors import ClusterNotFoundError, DynamoError
@@ -13,11 +14,13 @@ from dynamo_ray.profiles.files import (
 )
 from dynamo_ray.profiles.locks import is_held, stopping, under_way
 from dynamo_ray.profiles.lookup import data_dir_of, is_kept, known_clusters, nothing_runs
+from dynamo_ray.profiles.ray_addresses import other_ray
 
 from .. import render
 from ..attach import announce_managed, attached_to, check_known, managed
 from ..confirm import confirmed
 from ..exits import CommandError, Exit
+from ..monitor.status_warnings import lost_files
 from ..options import JSON, NAME, Change, Target
 
 
@@ -39,7 +42,11 @@ def stop(target: Target, change: Change, name: str | None = NAME, as_json: bool 
     check_known(name, profile)  # before the user is asked
     if profile is None:
         attached_to(name, None)
+    elif other_ray(profile):  # refuse another cluster of that name before the user is asked
+        with suppress(ClusterNotFoundError):
+            attached_to(name, profile)
     announce_managed(name, profile)
+    _warn_of_lost_files(name, profile)
     plan = f"stop cluster {name}"
     if others:
         plan += f"; its Ray goes on for {', '.join(others)}"
@@ -71,6 +78,22 @@ def _name_to_stop() -> str:
     if len(left) > 1:
         raise _NothingToStopError
     return left[0]
+
+
+def _warn_of_lost_files(name: str, profile: Profile | None) -> None:
+    from dynamo_ray.cluster.by_address import status_and_token
+    from dynamo_ray.cluster.connecting import ConnectArguments
+    from dynamo_ray.cluster.running import any_listening
+
+    arguments = ConnectArguments(name)
+    if profile is not None:
+        if not any_listening(profile.addresses):
+            return
+        arguments = ConnectArguments(None, ",".join(profile.addresses), profile.token)
+    with suppress(DynamoError):  # a cluster that does not answer must still be stopped
+        status, _ = status_and_token(arguments, members_only=True)
+        for warning in lost_files(status):
+            render.warn(warning)
 
 
 def _is_stopped(name: str) -> bool:

@@ -19,11 +19,16 @@ def have_exact(nodes: Sequence[NodeStatus]) -> bool:
     return any(node.exact.get("keys") for node in nodes)
 
 
+def lost_files(known: Status) -> list[str]:
+    """Return a warning for each node whose memory may be the last copy of its data."""
+    return [one.text for one in known.problems if one.kind == "lost files"]
+
+
 def warnings_of(known: Status, copies: dict[int, int]) -> list[str]:
     from dynamo_ray.core.membership.rolling import TEMP_COORDINATOR
     from dynamo_ray.monitor.advice import clock_advice, grace_advice, room_advice
 
-    remarks = [one.text for one in known.problems if one.kind == "lost files"]
+    remarks = lost_files(known)
     for node in known.nodes:
         if node.state != "up":
             why = SILENT if node.state == "silent" else why_down(known, node)

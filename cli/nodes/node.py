@@ -11,6 +11,7 @@ from ..attach import attached
 from ..confirm import confirmed
 from ..connect import check_not_empty, chosen, connected
 from ..exits import CommandError, Exit, UsageError
+from ..monitor.status_warnings import lost_files
 from ..options import JSON, Change, Target, argument, option, required
 from .changes import FORCE, WAIT, WAIT_ADVICE, preview_plan, progress_bar, report
 
@@ -148,6 +149,8 @@ async def kill(target: Target, change: Change, node: str = NODE, as_json: bool =
         )
     if problem := running.kill_error(found):
         raise CommandError(Exit.REFUSED, problem)
+    for warning in lost_files(status):
+        render.warn(warning)
     if not confirmed(change, f"kill -9 {found.pid}: {node} of cluster {status.name}"):
         return
     if problem := running.kill_error(found):  # it may have ended while the user was asked

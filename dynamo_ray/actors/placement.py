@@ -92,7 +92,12 @@ def machines() -> list[Machine]:
 
 
 def has_labels() -> bool:
-    return any(MACHINE in node["Labels"] for node in _alive())
+    return bool(labelled())
+
+
+def labelled() -> set[str]:
+    """Return the names of the labelled machines, whether they answer or not."""
+    return {node["Labels"][MACHINE] for node in _alive() if MACHINE in node["Labels"]}
 
 
 # By data directory and Ray node id: (time of the last probe, the disk or None if it was silent).

@@ -24,7 +24,7 @@ from dynamo_ray.errors import (
     WrongTypeError,
     shown,
 )
-from dynamo_ray.profiles.files import Profile, check_name, list_profiles, load_profile, user_path
+from dynamo_ray.profiles.files import Profile, check_name, load_all, load_profile, user_path
 from dynamo_ray.profiles.lookup import data_dir_of, data_dir_to_start
 from dynamo_ray.wire.errors import TokenError
 from dynamo_ray.wire.keys import (
@@ -59,7 +59,7 @@ class Choice:
 
     def profiles_at_addresses(self) -> list[Profile]:
         """Return the profiles that have the name, if one is given, and one of the addresses."""
-        profiles = map(load_profile, [self.name] if self.name else list_profiles())
+        profiles = [load_profile(self.name)] if self.name else load_all()
         return [one for one in profiles if one and {*self.addresses} & {*one.addresses}]
 
     def token_for_addresses(self) -> str:

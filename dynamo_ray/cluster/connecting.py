@@ -195,12 +195,19 @@ def connect_found(
     found: ConnectArguments,
     resolver: Resolver[Any] | None = None,
     codec: Any = None,
+    coordination: str = "server",
+    transport: str = "wire",
+    token: str | None = None,
     **defaults: Any,
 ) -> Client[Any]:
-    """Connect like `connect`, to the address and with the token of an earlier lookup."""
-    arguments = connect_args(None, found.address, found.token, resolver, "server", "wire", defaults)
+    """Connect like `connect`, to the cluster of an earlier lookup, by default with its token."""
+    name, address = None, found.address
+    if found.origin and (coordination, transport) != ("server", "wire"):
+        name, address = found.origin[0], None
+    token, origin = (found.token, found.origin) if token is None else (token, None)
+    arguments = connect_args(name, address, token, resolver, coordination, transport, defaults)
     chosen = codecs.codec(bytes if codec is None else codec)
-    return client_of(replace(arguments, origin=found.origin)).with_options(codec=chosen)
+    return client_of(replace(arguments, origin=origin)).with_options(codec=chosen)
 
 
 def client_of(arguments: ConnectArguments, lazily: bool = False) -> Client:

@@ -23,7 +23,7 @@ from dynamo_ray.cluster.access import rotating
 from dynamo_ray.cluster.add_ons import ClusterAddOns
 from dynamo_ray.cluster.arguments import plain_list, plain_text
 from dynamo_ray.cluster.by_address import arguments_for, count_nodes, scan_pages, status_and_token
-from dynamo_ray.cluster.connecting import ConnectArguments, connect, connect_found, run_in_thread
+from dynamo_ray.cluster.connecting import ConnectArguments, connect_found, run_in_thread
 from dynamo_ray.cluster.node_changes import NodeChanges
 from dynamo_ray.cluster.running import end_leftover_ray, kill_error
 from dynamo_ray.cluster.start_arguments import check_no_host, coordinator_pool
@@ -77,10 +77,7 @@ class Cluster(NodeChanges, ClusterAddOns):
 
     def connect(self, **options: Any) -> Client[Any]:
         """Return a client of this cluster. Takes the same options as `dynamo_ray.connect`."""
-        if not options.keys() & {"coordination", "transport"}:
-            return connect_found(self._arguments(), **options)
-        client: Client[Any] = connect(self.name, **options)
-        return client
+        return connect_found(self._arguments(), **options)
 
     def _arguments(self) -> ConnectArguments:
         origin = self.name, self.config.cluster_id.hex()
@@ -245,7 +242,10 @@ class Cluster(NodeChanges, ClusterAddOns):
         actors.fleet.stop(list(actors.fleet.members(self.name).values()))
         if late := actors.fleet.members(self.name):  # a coordinator may just have recreated one
             actors.fleet.stop(list(late.values()))
-        files.remove_profile(self.name, ray_goes_on=True)
+        # The profile may be that of a cluster with the same name in another Ray cluster.
+        saved = next(files.load_all(self.name), None)
+        if saved is None or saved.cluster_id in ("", self.config.cluster_id.hex()):
+            files.remove_profile(self.name, ray_goes_on=True)
         self._is_stopped = True
         if actors.fleet.clusters():
             return

@@ -21,7 +21,7 @@ from dynamo_ray.cluster.finding import on_disks
 from dynamo_ray.cluster.handle import Cluster
 from dynamo_ray.cluster.start_arguments import StartArguments, check_no_host
 from dynamo_ray.core.membership.health import WORK, problems
-from dynamo_ray.core.membership.machines import MACHINE, Machine
+from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import View, view_from
 from dynamo_ray.core.membership.pool import with_leave_records
 from dynamo_ray.core.settings import SettingsError
@@ -34,9 +34,9 @@ HEALTH_POLL_S = 0.05
 _log = logging.getLogger("dynamo_ray.start")
 
 
-def machines(ray_address: str, is_new: bool = False) -> list[Machine]:
+def machines(ray_address: str, needed: int = 0) -> list[Machine]:
     attaching.attach_ray(ray_address)
-    return _machines(None, is_new)
+    return _machines(None, needed)
 
 
 def is_only_on_disks(name: str, arguments: StartArguments, folder: Path, ray_address: str) -> bool:
@@ -60,7 +60,7 @@ def planned(arguments: StartArguments, folder: Path, ray_address: str) -> StartA
     if stored and not stored.machines:
         return arguments
     if not (stored.spread if stored else arguments.spread):
-        return replace(arguments, machines=machines(ray_address, is_new=stored is None))
+        return replace(arguments, machines=machines(ray_address, 0 if stored else arguments.copies))
     attaching.attach_ray(ray_address)
     arguments = with_machines(arguments, folder, None)
     # `start` will choose other names for new disks.
@@ -95,7 +95,7 @@ def with_machines(arguments: StartArguments, folder: Path, host: str | None) -> 
     if stored is None and arguments.spread and placement.has_labels():
         arguments = replace(arguments, spread=False)  # the labels say which machines hold data
     if not (stored.spread if stored else arguments.spread):
-        return replace(arguments, machines=_machines(host, is_new=stored is None))
+        return replace(arguments, machines=_machines(host, 0 if stored else arguments.copies))
     check_no_host(host, True)
     path = str(folder.absolute())
     placement.forget_disks(path)
@@ -105,13 +105,15 @@ def with_machines(arguments: StartArguments, folder: Path, host: str | None) -> 
     return replace(arguments, machines=[one for one in found if arguments.spot or not one.is_spot])
 
 
-def _machines(host: str | None, is_new: bool) -> list[Machine]:
+def _machines(host: str | None, needed: int) -> list[Machine]:
+    """Return the labelled machines that answer. Raises if silent ones leave fewer than `needed`."""
     machines = placement.machines()
-    if is_new and not machines and placement.has_labels():  # no machines would mean the head alone
-        raise SettingsError(
-            f"none of the machines with the label {MACHINE} answers, so nothing was created; check"
-            " their load, and that they have dynamo-ray, then try again"
-        )
+    if len(machines) < needed:  # without any, the cluster would be created on the head alone
+        if silent := sorted(placement.labelled() - {one.name for one in machines}):
+            raise SettingsError(
+                f"too few labelled machines answer, so nothing was created; check the load of"
+                f" {', '.join(silent)}, and that dynamo-ray is installed there, then try again"
+            )
     check_no_host(host, bool(machines))
     return machines
 

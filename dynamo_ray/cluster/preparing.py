@@ -6,7 +6,9 @@ import errno
 import logging
 import os
 import secrets
+import socket
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryFile
@@ -110,8 +112,14 @@ def check_same_dir(name: str, given: Path, used: Sequence[Path]) -> None:
 def check_same_host(name: str, given: str | None, addresses: Sequence[str]) -> None:
     """Raise ClusterExistsError if a running cluster has `addresses`, and none at `given`."""
     hosts = [parse_address(one)[0] for one in addresses]
-    if given and hosts and given not in hosts:
+    if given and hosts and given not in hosts and _ip_of(given) not in map(_ip_of, {*hosts}):
         raise runs_otherwise(name, "--host", hosts[0], given)
+
+
+def _ip_of(host: str) -> str:
+    with suppress(OSError, UnicodeError):
+        return socket.gethostbyname(host)
+    return host
 
 
 def runs_otherwise(name: str, option: str, actual: object, given: object) -> ClusterExistsError:

@@ -259,8 +259,15 @@ def _path(kind: str, name: str) -> Path:
 
 
 def names_in(kind: str) -> list[str]:
-    paths = (home() / kind).glob("*.json")
+    try:
+        paths = [*(home() / kind).glob("*.json")]
+    except OSError as error:
+        raise BadRequestError(unreadable_profiles(error)) from error
     return sorted(path.stem for path in paths if NAME_PATTERN.fullmatch(path.stem))
+
+
+def unreadable_profiles(error: OSError) -> str:
+    return f"the profiles in {home()} cannot be read ({error.strerror}); {advice_for(error)}"
 
 
 def _load(kind: str, name: str) -> Profile | None:
@@ -279,7 +286,7 @@ def _load(kind: str, name: str) -> Profile | None:
     except (ValueError, TypeError, AttributeError) as error:
         raise BadRequestError(
             f"the profile {path}, which records where cluster {name!r} is, cannot be read"
-            f" ({error}); remove the file"
+            f" ({error}); remove the file, and give the cluster's --data-dir at its next start"
         ) from error
     if kind != RUNNING or profile.mount:
         return profile

@@ -16,13 +16,13 @@ from dynamo_ray.profiles.files import (
     RUNNING,
     STOPPED,
     Profile,
-    advice_for,
     check_name,
     cluster_in,
     home,
     last_record,
     load_all,
     names_in,
+    unreadable_profiles,
 )
 from dynamo_ray.profiles.locks import holder_of
 
@@ -144,7 +144,7 @@ def nothing_runs() -> str:
         with suppress(FileNotFoundError, NotADirectoryError):
             os.listdir(home() / RUNNING)
     except OSError as error:
-        return f"the profiles in {home()} cannot be read ({error.strerror}); {advice_for(error)}"
+        return unreadable_profiles(error)
     stopped = known_clusters()
     if not stopped:
         return (

@@ -155,8 +155,9 @@ def test_environment_goes_before_the_profile(line, local, monkeypatch):
 
 
 @pytest.mark.parametrize("line", WRITE + DESTROY + CHANGE_BY_RAY + ON_STOPPED)
-def test_read_only_or_empty_token_changes_nothing(line, local, monkeypatch):
-    assert local.run(line, "--token", "").code == 2
+def test_read_only_token_or_empty_option_changes_nothing(line, local, monkeypatch):
+    for option in ("--token", "--address"):
+        assert local.run(line, "-c", local.name, option, "").code == 2
     results = [local.run(line, "--token", read_only_token(local.token))]
     monkeypatch.setenv("DYNAMO_RAY_TOKEN", read_only_token(local.token))
     for done in (*results, local.run(line)):
@@ -175,6 +176,14 @@ def test_destructive_command_names_the_cluster_and_its_directory(line, local, se
         first = local.run(line, *options, "--token", local.token).err.splitlines()[0]
         assert f"cluster {local.name} " in first and str(local.folder) in first
     assert os.environ["DYNAMO_RAY_TOKEN"] == WRONG_TOKEN
+
+
+@pytest.mark.parametrize("line", CHANGE_BY_RAY)
+def test_other_cluster_of_that_name_in_the_users_own_ray_is_refused(line, local, monkeypatch):
+    save_profile(replace(load_profile(local.name), cluster_id="00", ray={}))
+    monkeypatch.setenv("RAY_ADDRESS", OTHER_RAY)
+    done = local.run(line)
+    assert done.code == 8 and "RAY_ADDRESS" in done.err and str(local.folder) not in done.err
 
 
 @pytest.mark.parametrize("line", READ_BY_RAY)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pickle
 import shutil
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -14,7 +15,7 @@ from dynamo_ray.actors import fleet
 from dynamo_ray.actors.ray_cluster import address_lookup, attaching, ray_selection
 from dynamo_ray.cluster import connecting, directory, launch, lifecycle
 from dynamo_ray.cluster.datasets import arguments_for_tasks
-from dynamo_ray.profiles.files import Profile, remove_profile, save_profile
+from dynamo_ray.profiles.files import Profile, load_profile, remove_profile, save_profile
 from dynamo_ray.wire.keys import client_token, read_only_token
 from tests.support.loopback import Threaded
 
@@ -97,7 +98,21 @@ def test_handle_needs_the_client_token_if_one_is_set(carts, monkeypatch):
         with pytest.raises(error, match="DYNAMO_RAY_TOKEN"):
             dynamo_ray.attach("carts")
     monkeypatch.setenv("DYNAMO_RAY_TOKEN", TOKEN)
-    assert dynamo_ray.attach("carts").token == TOKEN
+    cluster = dynamo_ray.attach("carts")
+    monkeypatch.setenv("DYNAMO_RAY_TOKEN", WRONG)  # a handle has a token of its own
+    for options in ({}, {"transport": "wire"}, {"coordination": "client"}):
+        with cluster.connect(**options) as client:
+            client.put("handle", b"v")
+            assert client.get("handle").value == b"v"
+
+
+def test_stop_keeps_the_profile_of_another_cluster_with_that_name(carts, monkeypatch):
+    monkeypatch.setattr(fleet, "members", lambda _: {})
+    monkeypatch.setattr(fleet, "stop", lambda _: None)
+    monkeypatch.setattr(fleet, "clusters", lambda: ["others"])
+    other = replace(carts.cluster.config, name="carts", cluster_id=b"o" * 16)
+    dynamo_ray.Cluster(other, [], WRONG).stop()
+    assert load_profile("carts").token == TOKEN
 
 
 def test_ray_address_is_refused_in_a_process_that_has_joined_another_ray(monkeypatch):
@@ -197,7 +212,7 @@ def test_tilde_means_the_home_folder_unless_data_lies_under_that_name(run, home,
 def test_running_cluster_must_have_the_given_directory_and_host(carts, run, home, monkeypatch):
     monkeypatch.setattr(fleet, "member_names", lambda *_: ["n1"])
     monkeypatch.setattr(lifecycle, "data_dirs_in_ray", lambda _: [home / "used"])
-    dynamo_ray.start("carts", exist_ok=True, data_dir="~/used", host="127.0.0.1")
+    dynamo_ray.start("carts", exist_ok=True, data_dir="~/used", host="localhost")
     for option in ({"data_dir": "~/other"}, {"host": "127.0.0.2"}):
         with pytest.raises(dynamo_ray.ClusterExistsError, match="already running with"):
             dynamo_ray.start("carts", exist_ok=True, **option)

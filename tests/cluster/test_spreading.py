@@ -178,12 +178,15 @@ def test_brief_node_status_omits_membership_entries_that_the_requester_already_h
 
 
 @pytest.mark.parametrize("spread", [True, False])
-def test_no_cluster_is_created_while_no_labelled_machine_answers(spread, tmp_path, monkeypatch):
+@pytest.mark.parametrize("up", [0, 1])
+def test_no_cluster_is_created_while_labelled_machines_are_silent(
+    spread, up, tmp_path, monkeypatch
+):
     monkeypatch.setattr(launch.attaching, "attach_ray", lambda _: None)
-    monkeypatch.setattr(launch.placement, "has_labels", lambda: True)
-    monkeypatch.setattr(launch.placement, "machines", list)
+    monkeypatch.setattr(launch.placement, "labelled", lambda: {"m1", "m2", "m3"})
+    monkeypatch.setattr(launch.placement, "machines", lambda: arguments(up).machines)
     given = StartArguments({}, None, (), (), spread=spread)
-    with pytest.raises(SettingsError, match="none of the machines with the label"):
+    with pytest.raises(SettingsError, match="check the load of .*m2, m3,"):
         launch.with_machines(given, tmp_path, None)
-    with pytest.raises(SettingsError, match="none of the machines with the label"):
+    with pytest.raises(SettingsError, match="check the load of .*m2, m3,"):
         launch.planned(given, tmp_path, "127.0.0.1:1")

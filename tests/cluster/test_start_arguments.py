@@ -186,7 +186,7 @@ def test_interrupted_start_is_recorded_as_unfinished_only_if_it_left_nodes_runni
     monkeypatch.setattr(ray_selection, "ensure", lambda *_: False)
     monkeypatch.setattr(attaching, "ray_address", lambda: "127.0.0.1:6379")
     monkeypatch.setattr(fleet, "member_names", lambda name, role: running)
-    monkeypatch.setattr(launch_module, "_machines", lambda host, is_new: [])
+    monkeypatch.setattr(launch_module, "_machines", lambda host, needed: [])
     monkeypatch.setattr(launch_module, "find_on_disks", lambda *_: None)
     monkeypatch.setattr(launch_module, "start_members", launch)
     with pytest.raises(KeyboardInterrupt):

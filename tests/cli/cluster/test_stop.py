@@ -157,3 +157,13 @@ def test_stop_shuts_down_a_ray_instance_it_cannot_attach_to_except_on_a_ray_vers
     monkeypatch.setattr(dynamo_ray, "attach", refuse)
     done = dr("stop", "carts", "--yes")
     assert (done.code, fake.ended) == (code, ended)
+
+
+@pytest.mark.extended
+def test_stop_and_kill_warn_if_memory_is_the_last_copy(dr, fragile, monkeypatch):
+    monkeypatch.setenv("RAY_ADDRESS", "127.0.0.1:1")
+    monkeypatch.setattr(running, "kill_error", lambda _: "")
+    assert "restart would lose" not in dr("stop", "--dry-run").err
+    (fragile.cluster.folder / "n1/IDENTITY").unlink()
+    for words in (["stop"], ["node", "kill", "n1"]):
+        assert "n1 has data that a restart would lose" in dr(*words, "--dry-run").err
