@@ -399,13 +399,13 @@ class CsvSource(TextSource):
         widths = [first.width]
         header_width = first.width if self._has_columns(first) else 0
         at, above, may_be_data = first.last, 0, False
-        may_be_title = not header_width or (header_width == 1 and self._columns.key)
+        is_first = bool(header_width)  # the first row may be the header, as it usually is
 
         def following() -> Iterator[str]:
             # Below a header, only one line: with a wrong delimiter, a quote may never close.
             return islice(lines(at), 1 if header_width else None)
 
-        for _ in range(ROWS_SEARCHED if may_be_title else 0):
+        for _ in range(ROWS_SEARCHED if self._columns.key or not is_first else 0):
             try:
                 row = self._reader(following)
             except UsageError:
@@ -414,9 +414,12 @@ class CsvSource(TextSource):
                 break  # the row is refused when it is loaded
             if self._has_columns(row) and not self._lacks_header(row) and row.width > header_width:
                 above, header_width = at, row.width
-                may_be_data = row.width > 2 and len(widths) > 1 and {*widths} == {row.width}
-            elif header_width and (row.width == header_width or row.fault):
+                is_one_table = len(widths) > 1 and all(widths) and widths[0] >= row.width
+                may_be_data = is_one_table and row.width > 1
+            elif header_width and row.fault:
                 break
+            elif header_width and row.width and (is_first or max(header_width, row.width) > 2):
+                break  # data has begun; a title's rows have at most a label and a value
             widths.append(row.width)
             at += row.last
         return above, may_be_data
