@@ -39,7 +39,7 @@ from dynamo_ray.storage.errors import (
     ReadFailedError,
     StorageError,
 )
-from dynamo_ray.storage.locations import HERE, RemoteFolder, open_location
+from dynamo_ray.storage.locations import HERE, LocalFolder, RemoteFolder, open_location
 from dynamo_ray.uris import SecretUri, masked
 from dynamo_ray.wire.keys import Credentials
 
@@ -129,6 +129,8 @@ def listing(where: str) -> list[Listed]:
     with _converting_errors():
         folder = open_location(where, retrying=retried)
         names = archive.backup_names(folder)
+        if isinstance(folder, LocalFolder):  # or a script that keeps K backups would keep fewer
+            names = folder.distinct(names)
         if not names and archive.is_backup(folder, HERE):
             names = [HERE]
         return sorted((_entry(folder, name) for name in names), key=_original_name)

@@ -121,6 +121,16 @@ class LocalFolder(RealDisk):
     def names(self, path: str) -> list[str]:
         return sorted(self._found(os.listdir, path) or [])
 
+    def distinct(self, names: list[str]) -> list[str]:
+        """Return `names` without links to one of the others. Raises for a link to nothing."""
+        paths, by_target = {name: _below(self.name, name) for name in names}, dict[str, str]()
+        for name in sorted(names, key=lambda name: os.path.islink(paths[name])):
+            if os.path.islink(paths[name]) and not self.exists(name):
+                advice = "mount the disk that it leads to, or remove the link"
+                raise ReadFailedError(self._where(name), "it is a link to nothing", advice)
+            by_target.setdefault(os.path.realpath(paths[name]), name)
+        return sorted(by_target.values())
+
     def _found(self, look: Callable[[str], T], path: str) -> T | None:
         try:
             return look(_below(self.name, path))

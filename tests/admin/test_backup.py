@@ -499,10 +499,14 @@ def test_listing_has_only_backups_and_the_newest_last(source: Path, tmp_path: Pa
         (tmp_path / file).write_text("x")
     (tmp_path / "loop").symlink_to("loop")
     (tmp_path / "dangling").symlink_to("nowhere")
+    (tmp_path / "latest").symlink_to(newest)
     found = [one[:2] for one in listing(str(tmp_path))]
     assert found == [("broken", "damaged"), ("zzz", "whole"), (newest, "whole")]
     with pytest.raises(BackupNotFoundError, match="backup list"):
         opened(str(tmp_path / outer))
+    (tmp_path / "loopback-29990102T000000Z").symlink_to("unmounted")
+    with pytest.raises(BackupError, match="link to nothing"):
+        listing(str(tmp_path))
 
 
 @pytest.mark.parametrize("change", ["key", "order", "state", "hint"])
