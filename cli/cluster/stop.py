@@ -46,7 +46,8 @@ def stop(target: Target, change: Change, name: str | None = NAME, as_json: bool 
         with suppress(ClusterNotFoundError):
             attached_to(name, profile)
     announce_managed(name, profile)
-    _warn_of_lost_files(name, profile)
+    for warning in (losses := _lost_files(name, profile)):
+        render.log(f"! {warning}", "yellow")
     plan = f"stop cluster {name}"
     if others:
         plan += f"; its Ray goes on for {', '.join(others)}"
@@ -57,6 +58,8 @@ def stop(target: Target, change: Change, name: str | None = NAME, as_json: bool 
     with stopping(name):
         _stop(name, profile, instance, others)
     clear_abandoned()
+    if losses and not as_json:
+        return render.log(f"{name} is stopped; its files are incomplete, so it may need a backup")
     return _report_stopped(
         name, f"{name} is stopped{_data_location(name)}", as_json, instance and not others
     )
@@ -80,7 +83,7 @@ def _name_to_stop() -> str:
     return left[0]
 
 
-def _warn_of_lost_files(name: str, profile: Profile | None) -> None:
+def _lost_files(name: str, profile: Profile | None) -> list[str]:
     from dynamo_ray.cluster.by_address import status_and_token
     from dynamo_ray.cluster.connecting import ConnectArguments
     from dynamo_ray.cluster.running import any_listening
@@ -88,12 +91,12 @@ def _warn_of_lost_files(name: str, profile: Profile | None) -> None:
     arguments = ConnectArguments(name)
     if profile is not None:
         if not any_listening(profile.addresses):
-            return
+            return []
         arguments = ConnectArguments(None, ",".join(profile.addresses), profile.token)
     with suppress(DynamoError):  # a cluster that does not answer must still be stopped
         status, _ = status_and_token(arguments, members_only=True)
-        for warning in lost_files(status):
-            render.warn(warning)
+        return lost_files(status)
+    return []
 
 
 def _is_stopped(name: str) -> bool:

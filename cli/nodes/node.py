@@ -150,7 +150,7 @@ async def kill(target: Target, change: Change, node: str = NODE, as_json: bool =
     if problem := running.kill_error(found):
         raise CommandError(Exit.REFUSED, problem)
     for warning in lost_files(status):
-        render.warn(warning)
+        render.log(f"! {warning}", "yellow")
     if not confirmed(change, f"kill -9 {found.pid}: {node} of cluster {status.name}"):
         return
     if problem := running.kill_error(found):  # it may have ended while the user was asked

@@ -7,6 +7,8 @@ named-files in docs/internals/invariants.md.
 from __future__ import annotations
 
 import logging
+import os
+from pathlib import Path
 from typing import Any
 
 from dynamo_ray.process import runtime
@@ -25,6 +27,10 @@ class FileWatch:
         self._next_check_s = 0.0
         self._logged_loss = ""
         self._is_rewriting = False
+        # On several machines, the nodes' copies make up for this file.
+        path = Path(log.storage.disk.name).absolute().parent / "CLUSTER.json"
+        is_only_copy = not any(node.machine for node in member.config.members)
+        self._config_file = path if is_only_copy and os.path.exists(path) else None
 
     def on_tick(self) -> None:
         if (now_s := runtime.monotonic()) < self._next_check_s:
@@ -52,6 +58,8 @@ class FileWatch:
     def _check(self) -> str:
         losses, votes = [log.check_files() for log in self._logs().values()], self._registers.log
         self._driver.node.admission.has_lost_vote_log = bool(votes and votes.store.loss)
+        if self._config_file and not os.path.exists(self._config_file):
+            losses.append(f"{self._config_file} was deleted or moved")
         return next(filter(None, losses), "")
 
     async def _rewrite(self) -> None:

@@ -120,7 +120,8 @@ class Log:
         self.position = position
         self.segments = segments
         self._written_before = size  # excludes the headers of segments that `_start` creates
-        self._old_segment_bytes = sum(_size(disk, number) for number, _ in segments)
+        self._ended_sizes = {number: _size(disk, number) for number, _ in segments}
+        self._old_segment_bytes = sum(self._ended_sizes.values())
         self._disk = disk
         self._native = module()
         self._owner = owner
@@ -157,12 +158,16 @@ class Log:
         if not (last := self.segments[-1:]):
             return None
         number, size = last[0][0], self._size  # `_start` changes the number before the size
-        return segment_path(number), size if number == self.number else 0
+        size = size if number == self.number else 0
+        return segment_path(number), self._ended_sizes.get(number, size)
 
-    def ended_after(self, position: int) -> list[str]:
-        """Return the paths of the segments before the newest that have frames after `position`."""
-        pairs = pairwise(self.segments.copy())
-        return [segment_path(number) for (number, _), (_, end) in pairs if end > position + 1]
+    def ended_after(self, position: int) -> dict[str, int]:
+        """Return {path: size} of the segments before the newest with frames after `position`."""
+        return {
+            segment_path(number): self._ended_sizes.get(number, 0)
+            for (number, _), (_, end) in pairwise(self.segments.copy())
+            if end > position + 1
+        }
 
     def append(self, records: Records) -> int:
         """Append all of the records or none, and return the sequence number of the last frame.
@@ -270,7 +275,7 @@ class Log:
             size = _size(self._disk, self.segments[0][0])
             self._disk.remove(segment_path(self.segments[0][0]))
             self._old_segment_bytes -= size
-            del self.segments[0]
+            self._ended_sizes.pop(self.segments.pop(0)[0], None)
             removed += 1
         return removed
 
@@ -341,6 +346,8 @@ class Log:
             raise AppendFailedError(True, str(error)) from error
         self._written_before += self._size - SEGMENT_BYTES
         self._old_segment_bytes += self._size
+        if self._size:
+            self._ended_sizes[self.number] = self._size
         self.number, self._path, self._size, self._first = number, path, SEGMENT_BYTES, first
         self.starts_segment = False
         self.segments.append((number, first))

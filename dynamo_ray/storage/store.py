@@ -322,7 +322,7 @@ class Store:
         if not isinstance(disk, RealDisk) or log is None:
             return ""
         self._update_covered()
-        sizes = dict.fromkeys(log.ended_after(self._covered), 0)
+        sizes = log.ended_after(self._covered)
         if (last := self._last_snapshot) is not None:
             start = self._checked_files if self._checked_files < len(last.files) else 0
             self._checked_files = start + CHECKED_FILES

@@ -117,6 +117,19 @@ def test_no_write_is_acknowledged_into_a_deleted_log(tmp_path, monkeypatch, dura
     (run_for_real if path == "C" else run)(scenario())
 
 
+def test_loss_of_the_only_file_with_the_secret_is_shown(tmp_path):
+    async def scenario():
+        (tmp_path / "CLUSTER.json").touch()
+        async with cluster_in(tmp_path) as cluster:
+            client = await filled(cluster)
+            (tmp_path / "CLUSTER.json").unlink()
+            assert "CLUSTER.json was deleted" in (await shown(cluster, client))[0]
+            (tmp_path / "CLUSTER.json").touch()
+            await cluster.healthy()
+
+    run(scenario())
+
+
 def test_others_serve_until_a_moved_directory_is_back(tmp_path):
     async def scenario():
         async with cluster_in(tmp_path, nodes=3) as cluster:
@@ -133,7 +146,8 @@ def test_others_serve_until_a_moved_directory_is_back(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "pattern", ["snap-*/p00001.arrow", "snap-*/MANIFEST", "log-*", "VIEW", "BOOKMARKS"]
+    "pattern",
+    ["snap-*/p00001.arrow", "snap-*/MANIFEST", "log-*", "log-*.dynr", "VIEW", "BOOKMARKS"],
 )
 def test_node_makes_up_for_a_lost_older_file(tmp_path, pattern):
     async def scenario():
@@ -143,7 +157,8 @@ def test_node_makes_up_for_a_lost_older_file(tmp_path, pattern):
                 await cluster.nodes["n1"].snapshot()
         async with cluster:
             await (await cluster.connect()).put("in a new segment", b"v")
-            min((tmp_path / "n1").glob(pattern)).unlink()
+            path = min((tmp_path / "n1").glob(pattern))
+            os.truncate(path, 0) if pattern.endswith(".dynr") else path.unlink()
             await asyncio.sleep(3)
             await cluster.healthy()
             assert [*(tmp_path / "n1").glob(pattern)]
