@@ -10,7 +10,7 @@ import csv
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from itertools import chain, islice
+from itertools import chain, islice, takewhile
 from pathlib import Path
 from typing import NamedTuple
 
@@ -412,14 +412,18 @@ class CsvSource(TextSource):
                 if not header_width:
                     raise
                 break  # the row is refused when it is loaded
+            follows_header = is_first and header_width > 1
+            if follows_header and row.width and widths[-1]:
+                break  # only a blank row shows that such a first row is a title
             if self._has_columns(row) and not self._lacks_header(row) and row.width > header_width:
                 above, header_width = at, row.width
-                is_one_table = len(widths) > 1 and all(widths) and widths[0] >= row.width
-                may_be_data = is_one_table and row.width > 1
+                may_be_data = _continues_table(widths, row.width)
             elif header_width and row.fault:
                 break
-            elif header_width and row.width and (is_first or max(header_width, row.width) > 2):
-                break  # data has begun; a title's rows have at most a label and a value
+            elif header_width and row.width:
+                # Data has begun, unless this may be a title's label and value.
+                if max(header_width, row.width) > 2 or (is_first and row.width <= header_width):
+                    break
             widths.append(row.width)
             at += row.last
         return above, may_be_data
@@ -436,6 +440,12 @@ class CsvSource(TextSource):
             f"the header is on line {lines + 1} of {self._text.opened.name}, not on the first "
             f"line; {by_key}, or skip the lines above it with: {command}"
         )
+
+
+def _continues_table(widths: list[int], width: int) -> bool:
+    """Return whether a row looks like data, given its filled cells and those of the rows above."""
+    table = [*takewhile(lambda above: above > 1, reversed(widths))]
+    return width > 1 and len(table) > 1 and table[-1] >= width
 
 
 def _parse_delimiter(text: str) -> Dialect:

@@ -21,6 +21,8 @@ from tests.cli.bulk.loading import loaded, written
         ('"Report\nof May"\n\n', "lines 1 to 3"),
         ("Report\nSorted by,id\n\n", "lines 1 to 3"),
         ("ID\n", "line 1"),
+        ("ID\nDate,May\n", "lines 1 to 2"),
+        ("Sales, May, 2026\nBy region\n", "lines 1 to 2"),
         ("Sorted by,id\n\n", "lines 1 to 2"),
         ("Sorted by,id,\n,,\n", "lines 1 to 2"),
         ("Report\nSorted by,id\nDate,May\n", "lines 1 to 3"),
@@ -42,16 +44,16 @@ def test_title_is_skipped_and_named(
         (b"Report\n\nkey,a\n1,x\n", None),
         (b"n,a,b\n1,x,y\n2,id,z\n3,x,y\n", "id"),
         (b"n,a,b\n1,x,\n2,id,z\n3,x,y\n", "id"),
-        (b"user,via\nann,post\nbob,email\ncy,post\n", "email"),
+        (b"Report\nuser,via\nann,post\nbob,email\ncy,post\n", "email"),
     ],
 )
 def test_doubtful_header_is_refused(tmp_path: Path, text: bytes, key: str | None) -> None:
-    with pytest.raises(UsageError, match=r"line 3.*--key"):
+    with pytest.raises(UsageError, match=r"line [34].*--key"):
         loaded(written(tmp_path, {"t.csv": text}) / "t.csv", key)
 
 
 def test_rows_below_the_header_are_not_taken_for_it(tmp_path: Path) -> None:
     text = b'Report\nid,a,b\n1,"x\nid,a,b,c\n",\n2,y,z\n'
     assert [*loaded(written(tmp_path, {"t.csv": text}) / "t.csv", "id").rows] == ["1", "2"]
-    text = b"id,a,\n1,x,y\n2,id,z\n"
+    text = b"id,a,\n1,id,y\n2,id,z\n"
     assert [*loaded(written(tmp_path, {"u.csv": text}) / "u.csv", "id").rows] == ["1", "2"]
