@@ -23,13 +23,15 @@ def _may_lead_to(wanted: str, own: str, can_move: bool) -> bool:
     if wanted == "auto":  # the Ray of the last `ray start` here, or else any on this machine
         note = Path(os.environ.get("RAY_TMPDIR") or gettempdir(), "ray", "ray_current_cluster")
         with suppress(OSError):
-            return can_move or is_same_ray(note.read_text().strip(), own)
+            return is_same_ray(note.read_text().strip(), own)
         return True
     (host, _, port), (own_host, _, own_port) = wanted.rpartition(":"), own.rpartition(":")
     if "://" in wanted:  # Ray Client or the job server, at another port of the head
+        if not can_move:  # a launched Ray has neither, so a local port is forwarded elsewhere
+            return False
         host, port = (host if "://" in host else wanted).partition("://")[2], own_port
     # A head that comes back at a new address keeps its disk, and with it the profile.
-    is_new_head = can_move and host in ("127.0.0.1", "localhost")
+    is_new_head = can_move and wanted.startswith(("127.0.0.1:", "localhost:"))
     return port == own_port and (is_new_head or _is_same_machine(host, own_host))
 
 

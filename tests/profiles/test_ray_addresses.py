@@ -15,11 +15,11 @@ LAUNCHED = Profile("carts", "00", [], "", ray={"address": "[::ffff:127.0.0.1]:70
     ("profile", "same", "other"),
     [
         (IN_OWN_RAY, "198.51.100.1:6379", "198.51.100.2:6379"),
-        (IN_OWN_RAY, "ray://198.51.100.1:10001", "ray://198.51.100.2:10001"),
+        (IN_OWN_RAY, "ray://198.51.100.1:10001", "ray://localhost:10001"),
         (IN_OWN_RAY, "https://198.51.100.1", "https://198.51.100.2"),
         (IN_OWN_RAY, "127.0.0.1:6379", "127.0.0.1:6380"),
         (LAUNCHED, "localhost:7000", "localhost:6379"),
-        (LAUNCHED, "http://127.0.0.1:8265", "http://198.51.100.1:8265"),
+        (LAUNCHED, "127.0.0.1:7000", "http://127.0.0.1:8265"),
         (LAUNCHED, "local", "198.51.100.1:7000"),
     ],
 )
