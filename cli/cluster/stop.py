@@ -59,7 +59,7 @@ def stop(target: Target, change: Change, name: str | None = NAME, as_json: bool 
         _stop(name, profile, instance, others)
     clear_abandoned()
     if losses and not as_json:
-        return render.log(f"{name} is stopped; its files are incomplete, so it may need a backup")
+        return render.log(f"{name} is stopped; it has lost files, so you may have to restore it")
     return _report_stopped(
         name, f"{name} is stopped{_data_location(name)}", as_json, instance and not others
     )

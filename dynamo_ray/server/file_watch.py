@@ -58,8 +58,8 @@ class FileWatch:
     def _check(self) -> str:
         losses, votes = [log.check_files() for log in self._logs().values()], self._registers.log
         self._driver.node.admission.has_lost_vote_log = bool(votes and votes.store.loss)
-        if self._config_file and not os.path.exists(self._config_file):
-            losses.append(f"{self._config_file} was deleted or moved")
+        if self._config_file and not _has_content(self._config_file):
+            losses.append(f"{self._config_file} was deleted, moved or emptied")
         return next(filter(None, losses), "")
 
     async def _rewrite(self) -> None:
@@ -67,3 +67,10 @@ class FileWatch:
             await self._driver.run(self._driver.storage.rewrite_small_files)
         finally:
             self._is_rewriting = False
+
+
+def _has_content(path: Path) -> bool:
+    try:
+        return path.stat().st_size > 0
+    except OSError:
+        return False

@@ -119,12 +119,12 @@ def test_no_write_is_acknowledged_into_a_deleted_log(tmp_path, monkeypatch, dura
 
 def test_loss_of_the_only_file_with_the_secret_is_shown(tmp_path):
     async def scenario():
-        (tmp_path / "CLUSTER.json").touch()
+        (tmp_path / "CLUSTER.json").write_text("{}")
         async with cluster_in(tmp_path) as cluster:
             client = await filled(cluster)
             (tmp_path / "CLUSTER.json").unlink()
             assert "CLUSTER.json was deleted" in (await shown(cluster, client))[0]
-            (tmp_path / "CLUSTER.json").touch()
+            (tmp_path / "CLUSTER.json").write_text("{}")
             await cluster.healthy()
 
     run(scenario())
