@@ -36,6 +36,10 @@ class Refusing(BaseHTTPRequestHandler):
     protocol_version, timeout = "HTTP/1.1", 120
     server: Any
 
+    def handle_expect_100(self) -> bool:
+        # Azure's library misreads an answer that arrives together with "100 Continue", and aborts.
+        return self.headers["Content-Length"] == "0" or super().handle_expect_100()
+
     def answer(self) -> None:
         status, code = self.server.answer_to(self.requestline)
         self.server.requests.append(self.requestline)
