@@ -27,6 +27,8 @@ _MOVES = {
     ("", "profiles"): "restarts",
     ("", "ray_compat"): "ray_internals ray_options",
     ("", "sim"): "virtual",
+    ("actors", ""): "access:actors",
+    ("actors.ray_cluster", "actors"): "copy_updates",
     ("actors", "actors"): "doors:ray_channels fitting:tls_preflight installed:release_check"
     " lasting:actor_stub moving:relocation renewing:rolling_restart",
     ("actors", "actors.ray_cluster"): "attaching choosing:ray_selection driver_notice"
@@ -63,6 +65,7 @@ _MOVES = {
     " sending:operations session shared_sessions sharing:shared_sessions single_requests"
     " traffic:flow_control",
     ("client", "first_seen"): "first_seen:client first_seen_storage:stored_sets ray_task",
+    ("cluster", ""): "access:cluster",
     ("cluster", "cluster"): "launching:running",
     ("cluster", "first_seen"): "deduplicating:datasets",
     ("cluster", "redis.admin"): "redis_port:port_changes redis_urls:urls",
@@ -93,6 +96,7 @@ _MOVES = {
     " receive:transfer_target takeover:replacement",
     ("core.replica", "core.replica"): "lives:dot_allocator orders:key_index plain:fast_path"
     " remembered:recent_put_ids",
+    ("core.membership", "core.exact"): "lease_dates",
     ("core.membership", "core.following"): "following:follower following_checks:checks"
     " following_drain:drain following_journal:journal",
     ("core.versions", "core.versions"): "pieces:state_editing remains:garbage"

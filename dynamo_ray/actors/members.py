@@ -25,15 +25,22 @@ from typing import Any
 import ray
 from ray.util.annotations import RayDeprecationWarning
 
-from dynamo_ray.actors import disk_names, fleet, member_logs, rate_limits
-from dynamo_ray.actors.access import current_secrets, deployment
+from dynamo_ray.actors import (
+    copy_updates,
+    current_secrets,
+    deployment,
+    disk_names,
+    fleet,
+    member_logs,
+    rate_limits,
+)
 from dynamo_ray.actors.following import FollowingLoop
 from dynamo_ray.actors.homing import monitor_homes
 from dynamo_ray.actors.hosting import REQUEST_S, HostedServer
 from dynamo_ray.actors.placement import own_machine
 from dynamo_ray.actors.pods.node import NodeInPod
 from dynamo_ray.actors.ports import bind_error, port_range
-from dynamo_ray.actors.ray_cluster import copy_updates, head, temporary_files
+from dynamo_ray.actors.ray_cluster import head, temporary_files
 from dynamo_ray.actors.rejoining import introduce_members, tell_head
 from dynamo_ray.actors.relocation import monitor_machines
 from dynamo_ray.actors.replies import replies

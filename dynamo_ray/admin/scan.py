@@ -11,13 +11,13 @@ from typing import Any
 from dynamo_ray.admin.clock import Clock, cluster_clock
 from dynamo_ray.admin.node_connections import NodeConnections, is_epoch_mismatch, message_in
 from dynamo_ray.client.transport.session import Session
+from dynamo_ray.core.exact.peeking import latest_value
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.ring import Member, by_name
 from dynamo_ray.core.messages.kinds import LIST, PEEK
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.read_replies import AgreedValue
 from dynamo_ray.core.messages.repair import Copied, Copy, Scan, Scanned
-from dynamo_ray.core.node.peeking import latest_value
 from dynamo_ray.core.replica.pages import is_ascending
 from dynamo_ray.core.scan.listing import ExactListing, Listed, TooFewOwners, Unsupported
 from dynamo_ray.core.scan.partition_scan import (

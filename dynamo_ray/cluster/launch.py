@@ -10,8 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from dynamo_ray.actors import fleet, placement, pool, pool_setting, rate_limits
-from dynamo_ray.actors.access import current_secrets
+from dynamo_ray.actors import current_secrets, fleet, placement, pool, pool_setting, rate_limits
 from dynamo_ray.actors.ray_cluster import attaching, head
 from dynamo_ray.actors.ray_cluster.signal_shield import uninterrupted
 from dynamo_ray.cluster import directory, following, preparing

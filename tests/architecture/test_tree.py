@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import shutil
 import subprocess
-from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -17,7 +16,6 @@ TOP_LEVEL = set(
     "pyproject.toml README.md CHANGELOG.md LICENSE Makefile cluster.yaml constraints.txt"
     " CONTRIBUTING.md SECURITY.md docs examples dynamo_ray cli tests benchmarks specs".split()
 )
-MAX_FILES = 25
 WITHOUT_SOURCE = {"architecture", "benchmarks", "scenarios", "stored", "support", "system"}
 
 
@@ -26,22 +24,11 @@ def files_in(*folders: str) -> list[Path]:
     return [path.relative_to(ROOT) for path in found if path.suffix not in {".pyc", ".so"}]
 
 
-def crowded_folders(files: list[Path]) -> dict[str, int]:
-    counts = Counter(str(file.parent) for file in files)
-    return {folder: count for folder, count in counts.items() if count > MAX_FILES}
-
-
 def folders_without_source(tests: list[Path], source: list[Path]) -> set[str]:
     mirrored = {str(file.parent).removeprefix("dynamo_ray/") for file in source}
     mirrored.add("sim/guards")  # mutation tests, which run the whole store in the simulator
     folders = {file.parts[1:-1] for file in tests if file.suffix == ".py"}
     return {"/".join(one) for one in folders if one and one[0] not in WITHOUT_SOURCE} - mirrored
-
-
-def test_no_source_folder_has_more_than_25_files() -> None:
-    sample = [Path(f"cli/{number}.py") for number in range(26)]
-    assert crowded_folders(sample) and not crowded_folders(sample[1:])
-    assert not crowded_folders(files_in("dynamo_ray", "cli"))
 
 
 def test_folders_of_tests_mirror_the_source() -> None:

@@ -2,8 +2,8 @@
 
 import pytest
 
+from dynamo_ray.core.exact.lease_dates import LeaseClock
 from dynamo_ray.core.membership.cluster_time import Reading
-from dynamo_ray.core.membership.lease_dates import LeaseClock
 from tests.sim.test_restored_locks import site
 
 

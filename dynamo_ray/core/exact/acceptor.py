@@ -32,6 +32,7 @@ from dynamo_ray.core.exact.content import (
     has_no_margin,
     lifetime_of,
 )
+from dynamo_ray.core.exact.lease_dates import LeaseClock, is_dated
 from dynamo_ray.core.exact.metadata import (
     META_KEY,
     PartitionMeta,
@@ -42,7 +43,6 @@ from dynamo_ray.core.exact.metadata import (
 from dynamo_ray.core.exact.registers import KeyRef, Registers, Updates
 from dynamo_ray.core.exact.registers import Row as Row
 from dynamo_ray.core.exact.timers import Timers, TtlStart
-from dynamo_ray.core.membership.lease_dates import LeaseClock, is_dated
 from dynamo_ray.core.membership.membership import Slot
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.membership.slots import Placement

@@ -59,7 +59,7 @@ class ExactOperation(NamedTuple):
     floor: int = 0
     """A number that the new version must exceed (version_floors.py). The proposer sets it."""
     date: bytes = b""
-    """The date for a lease (core/membership/lease_dates.py). The proposer sets it if it can."""
+    """The date for a lease (core/exact/lease_dates.py). The proposer sets it if it can."""
 
 
 class Result(NamedTuple):

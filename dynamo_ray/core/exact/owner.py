@@ -19,6 +19,7 @@ from dynamo_ray.core.exact.content import NO_ID, TIME, decode_content
 from dynamo_ray.core.exact.cutoffs import Compactor
 from dynamo_ray.core.exact.gc import GarbageCollector
 from dynamo_ray.core.exact.gc_rules import GarbageRules
+from dynamo_ray.core.exact.lease_dates import LeaseClock
 from dynamo_ray.core.exact.recovery_pace import Limiter
 from dynamo_ray.core.exact.registers import ROLLED_BACK, Registers
 from dynamo_ray.core.exact.removal import Remover
@@ -26,7 +27,6 @@ from dynamo_ray.core.exact.spare_votes import SpareVotes
 from dynamo_ray.core.exact.timers import Timers
 from dynamo_ray.core.exact.validity import CORRUPT, is_valid_page, is_valid_reply, is_valid_request
 from dynamo_ray.core.exact.vote_transfer import on_transfer_registers
-from dynamo_ray.core.membership.lease_dates import LeaseClock
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.effects import Effect, LocalCaller, PersistVotes, Reply, ReplyTo, Send
 from dynamo_ray.core.messages.exact import FetchExact, Operate

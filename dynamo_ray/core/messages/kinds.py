@@ -14,7 +14,7 @@ from __future__ import annotations
 #   COPY [partition, after]     get a page of keys and states     COPIED [keys, states, size,
 #                                                                         complete]
 #   LIST [partition, after]     get a page of exact keys          COPIED, with summaries as states
-#   PEEK [partition, keys]      read exact keys without a vote    COPIED (core/node/peeking.py)
+#   PEEK [partition, keys]      read exact keys without a vote    COPIED (core/exact/peeking.py)
 #   REPAIR [partition or -1]    repair one partition or all now   REPAIRED [JSON]
 #   BOOKMARKS [report]          check disks (disk_check.py)       BOOKMARKED [report]
 #   MISSED [node, partitions]   report copies that a node missed  NOTED []

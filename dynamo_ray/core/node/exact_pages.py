@@ -16,11 +16,11 @@ from dynamo_ray.core.exact.ballots import ACCEPTOR_ID_BYTES, LENGTH, content_in
 from dynamo_ray.core.exact.content import ENTRY, HEAD, has_no_margin, is_over, lifetime_of
 from dynamo_ray.core.exact.metadata import META_KEY
 from dynamo_ray.core.exact.owner import ExactOwner
+from dynamo_ray.core.exact.peeking import peek
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.effects import Reply, ReplyTo
 from dynamo_ray.core.messages.repair import Copied, Copy
 from dynamo_ray.core.messages.summaries import EXPIRED, PROBABLY_EXPIRED, KeySummary
-from dynamo_ray.core.node.peeking import peek
 from dynamo_ray.core.replica.blocks import BLOCK_BYTES
 
 PAGE_KEYS = 1000

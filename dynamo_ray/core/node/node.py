@@ -13,11 +13,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Never
 
+from dynamo_ray.core.exact.lease_dates import LeaseClock
 from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.exact.watches import OwnerWatches
 from dynamo_ray.core.healing.healer import Healer
 from dynamo_ray.core.membership.cluster_time import ClusterTime
-from dynamo_ray.core.membership.lease_dates import LeaseClock
 from dynamo_ray.core.membership.membership import View, merge_views
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.effects import (

@@ -1,11 +1,10 @@
-"""Metrics of a storage node: the latency and refusals of members' requests, and its fsync times."""
+"""Metrics of a storage node: the latency and refusals of members' requests."""
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
 from typing import Any
 
-from dynamo_ray.core.membership.delays import FsyncTimes
 from dynamo_ray.core.messages.exact import FetchExact, Operate
 from dynamo_ray.core.messages.messages import AllRefused, Code, Fetch, Frames, Merge, Mint, Refused
 from dynamo_ray.core.messages.paxos import Accept, Vote
@@ -15,8 +14,6 @@ from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.metrics.histogram import Histogram
 from dynamo_ray.native import CompiledNode
 from dynamo_ray.process import runtime
-from dynamo_ray.server.node.log_driver import LogDriver
-from dynamo_ray.server.node.register_store import RegisterStore
 
 MINT, MERGE, FETCH, OPERATE, VOTE = FAST = "mint", "merge", "fetch", "operate", "vote"
 _KINDS = {Mint: MINT, Merge: MERGE, Fetch: FETCH}
@@ -84,24 +81,3 @@ def _kind_of(message: Any) -> str:
     if isinstance(message, Merge) and message.durable:
         return DELIVERY  # deliveries of hints wait for an fsync, so they are timed separately
     return _KINDS.get(type(message), UPKEEP)
-
-
-class FsyncWatch:
-    """Samples the fsync totals of a node's two logs at each tick, for the node's status."""
-
-    def __init__(self, log: LogDriver, registers: RegisterStore) -> None:
-        self._log, self._registers = log, registers
-        self._ordinary, self._exact = FsyncTimes(), FsyncTimes()
-
-    def on_tick(self) -> None:
-        now, fsyncs = runtime.monotonic(), self._log.storage.fsyncs
-        self._ordinary.on_tick(now, fsyncs.count, fsyncs.total_s, self._log.is_syncing)
-        if (votes := self._registers.log) is not None:
-            fsyncs = votes.fsyncs
-            self._exact.on_tick(now, fsyncs.count, fsyncs.total_s, self._registers.is_writing)
-
-    def ms(self) -> float | None:
-        """Return the recent fsync time of the slower log, or None if both are nearly idle."""
-        now = runtime.monotonic()
-        both = self._ordinary.ms(now), self._exact.ms(now)
-        return max((one for one in both if one is not None), default=None)

@@ -51,7 +51,6 @@ from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.native import compiled_node
 from dynamo_ray.process import runtime
-from dynamo_ray.server.file_watch import FileWatch
 from dynamo_ray.server.host import MemoryBudget
 from dynamo_ray.server.listening import listen
 from dynamo_ray.server.member import Member, monotonic_ms, reply_to, wall_ms
@@ -62,12 +61,14 @@ from dynamo_ray.server.node.disk_check import CHECKING, DiskCheckDriver
 from dynamo_ray.server.node.exact_keys import ExactKeyDriver
 from dynamo_ray.server.node.fast_path import NodeFastPath
 from dynamo_ray.server.node.feature_gate import NodeFeatureNegotiation
+from dynamo_ray.server.node.file_watch import FileWatch
+from dynamo_ray.server.node.fsync_watch import FsyncWatch
 from dynamo_ray.server.node.health_driver import HealthDriver
 from dynamo_ray.server.node.housekeeping import Housekeeping
 from dynamo_ray.server.node.incoming_connections import IncomingConnections
 from dynamo_ray.server.node.inline_writes import InlineWrites
 from dynamo_ray.server.node.log_driver import LogDriver
-from dynamo_ray.server.node.metrics import FsyncWatch, NodeMetrics
+from dynamo_ray.server.node.metrics import NodeMetrics
 from dynamo_ray.server.node.rebuild_driver import record_complete
 from dynamo_ray.server.node.recovery_progress import RecoveryProgress
 from dynamo_ray.server.node.register_store import RegisterStore, open_registers

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 import dynamo_ray
+from dynamo_ray.actors import copy_updates
 from dynamo_ray.actors.fleet import ClusterInfo
-from dynamo_ray.actors.ray_cluster import copy_updates
 from dynamo_ray.cluster import directory, launch
 from dynamo_ray.cluster.finding import on_disks
 from dynamo_ray.core.membership.membership import View

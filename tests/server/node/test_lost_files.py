@@ -18,7 +18,7 @@ from dynamo_ray.monitor.collecting import Collector
 from dynamo_ray.monitor.exposition import render_metrics
 from dynamo_ray.monitor.health import health_of
 from dynamo_ray.monitor.history import History
-from dynamo_ray.server.file_watch import FileWatch
+from dynamo_ray.server.node.file_watch import FileWatch
 from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.errors import WriteFailedError
 from tests.admin.test_exact_copies import back_up, restored

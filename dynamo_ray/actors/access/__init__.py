@@ -1,1 +1,0 @@
-"""The Ray side of a change of the cluster's secret."""

@@ -1,1 +1,0 @@
-"""Access to a running cluster: the change of its secret."""

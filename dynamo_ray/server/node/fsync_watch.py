@@ -1,0 +1,29 @@
+"""Measures how long a node's fsyncs take, of late."""
+
+from __future__ import annotations
+
+from dynamo_ray.core.membership.delays import FsyncTimes
+from dynamo_ray.process import runtime
+from dynamo_ray.server.node.log_driver import LogDriver
+from dynamo_ray.server.node.register_store import RegisterStore
+
+
+class FsyncWatch:
+    """Samples the fsync totals of a node's two logs at each tick, for the node's status."""
+
+    def __init__(self, log: LogDriver, registers: RegisterStore) -> None:
+        self._log, self._registers = log, registers
+        self._ordinary, self._exact = FsyncTimes(), FsyncTimes()
+
+    def on_tick(self) -> None:
+        now, fsyncs = runtime.monotonic(), self._log.storage.fsyncs
+        self._ordinary.on_tick(now, fsyncs.count, fsyncs.total_s, self._log.is_syncing)
+        if (votes := self._registers.log) is not None:
+            fsyncs = votes.fsyncs
+            self._exact.on_tick(now, fsyncs.count, fsyncs.total_s, self._registers.is_writing)
+
+    def ms(self) -> float | None:
+        """Return the recent fsync time of the slower log, or None if both are nearly idle."""
+        now = runtime.monotonic()
+        both = self._ordinary.ms(now), self._exact.ms(now)
+        return max((one for one in both if one is not None), default=None)
