@@ -82,7 +82,7 @@ _MOVES = {
     " takeover:fallback_to_python",
     ("core.crdt", "crdt.logic"): "folding:compaction",
     ("core.exact", "core.exact"): "gift:vote_transfer heirs:acceptor_recovery memory:metadata"
-    " sweep:gc",
+    " spare_votes:retained_votes sweep:gc",
     ("core.first_seen", "first_seen.logic"): "claimants:callers sealed_log:checksummed_log"
     " seals:checksums",
     ("core.membership", "core.membership"): "charter:cluster_config settle:rebalance",

@@ -77,8 +77,8 @@ class Acceptor:
         """The partitions in which this node owns a slot but lacks its earlier votes."""
         self.cutoffs: dict[int, bytes] = {}
         """The cutoff of each partition in `voting` that has one (compaction.py)."""
-        self.spare: set[int] = set()
-        """The partitions of other nodes whose registers this node keeps (spare_votes.py)."""
+        self.retained: set[int] = set()
+        """The partitions of other nodes whose registers this node keeps (retained_votes.py)."""
         self.founding: dict[int, tuple[int, int]] = {}
         """The slots of a new node that never had votes, kept until that fact is fsynced."""
         self.timers = Timers()
@@ -98,7 +98,7 @@ class Acceptor:
             return []
         self._placed = slots, ring
         before, self._slots = self._slots, dict(self._owned(placement))
-        self.spare.clear()
+        self.retained.clear()
         for partition in before.keys() - self._slots.keys():
             self.voting.pop(partition, None)
             self.without_votes.discard(partition)
@@ -118,14 +118,14 @@ class Acceptor:
             elif self._me in placement.view.removals:  # a replaced node deletes nothing
                 kept.append(self.store(partition, now))
             elif self._copies == 1:
-                self.spare.add(partition)
+                self.retained.add(partition)
             else:  # the new owner has fsynced the registers, or recovers them from the others
                 kept += self._drop(partition)
         return [self.registers.put(kept)] if kept else []
 
-    def drop_spare(self, partition: int) -> list[Row]:
+    def drop_retained(self, partition: int) -> list[Row]:
         """Delete the Paxos state kept for a partition no longer owned. Return changes to log."""
-        return self._drop(partition) if partition in self.spare else []
+        return self._drop(partition) if partition in self.retained else []
 
     def _drop(self, partition: int) -> list[Row]:
         assert partition not in self.voting, "registers that count as votes are never dropped"
@@ -221,8 +221,8 @@ class Acceptor:
         self._invalidated.pop(partition, None)
 
     def store(self, partition: int, meta: PartitionMeta) -> Row:
-        if self.spare and meta.voting_as != self.meta(partition).voting_as:
-            self.spare.discard(partition)  # the registers were deleted
+        if self.retained and meta.voting_as != self.meta(partition).voting_as:
+            self.retained.discard(partition)  # the registers were deleted
         self.metadata[partition] = meta
         self._update_votes(partition)
         return partition, META_KEY, meta.to_bytes()

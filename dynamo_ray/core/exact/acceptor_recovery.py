@@ -10,7 +10,7 @@
 
 If too many other owners have lost their state too, recovery waits until an operator accepts the
 data loss, and then merges what remains. With N = 1 it needs no operator, and uses any backup that
-another node kept when the partition moved (spare_votes.py).
+another node kept when the partition moved (retained_votes.py).
 
 See the rule one-vote-history in docs/internals/invariants.md.
 """
@@ -86,9 +86,9 @@ class Recovery:
         self.meta: PartitionMeta | None = None
         self._with_cutoff: list[tuple[bytes, Page, bytes]] = []  # `after`, page and cutoff
         self._first_cutoffs: dict[bytes, bytes] = {}
-        self.spares: list[tuple[bytes, bytes, Page]] = []  # at N = 1: node, `after` and page
+        self.retained: list[tuple[bytes, bytes, Page]] = []  # at N = 1: node, `after` and page
 
-    def add_current_spares(self, own: Watermark) -> bytes:
+    def add_current_copies(self, own: Watermark) -> bytes:
         """Recover a partition's Paxos state from the copies that other nodes kept after transfers.
 
         Such copies are used only with replication factor 1, where there is no other replica to ask.
@@ -97,13 +97,13 @@ class Recovery:
 
         Returns a ballot. Keys last accepted below it were deleted, unless an added copy has them.
         """
-        metas, removed_below = [decode_meta(page.meta) for *_, page in self.spares], NO_BALLOT
+        metas, removed_below = [decode_meta(page.meta) for *_, page in self.retained], NO_BALLOT
         watermarks = [meta.watermark for meta in metas]
-        for meta, spare in zip(metas, self.spares, strict=True):
+        for meta, retained in zip(metas, self.retained, strict=True):
             watermark = meta.watermark
             is_behind = any(watermark != other == watermark.merged(other) for other in watermarks)
             if not is_behind and watermark.merged(own) == watermark:
-                self.add_page(*spare)
+                self.add_page(*retained)
                 if meta.voting_as and watermark != own:  # it is complete, and has later deletions
                     removed_below = max(removed_below, watermark.promised)
         return removed_below
@@ -313,7 +313,7 @@ class VoteRecovery:
             del self._recoveries[partition]
             return [self._acceptor.registers.put(rows)] if rows else []
         if self._ring.copies == 1:
-            recovery.spares.append((node, request.after, reply))
+            recovery.retained.append((node, request.after, reply))
         else:
             recovery.add_page(node, request.after, reply)
         recovery.since_ms = recovery.advanced_ms = now_ms
@@ -435,7 +435,7 @@ class VoteRecovery:
         wall_ms = clock.wall_ms(now_ms) if clock else now_ms + offset_ms
         own = self._acceptor.registers.maps[partition]
         meta = self._acceptor.meta(partition)
-        removed_below = recovery.add_current_spares(meta.watermark)
+        removed_below = recovery.add_current_copies(meta.watermark)
         keys = [
             key
             for key in own

@@ -23,7 +23,7 @@ from dynamo_ray.core.exact.lease_dates import LeaseClock
 from dynamo_ray.core.exact.recovery_pace import Limiter
 from dynamo_ray.core.exact.registers import ROLLED_BACK, Registers
 from dynamo_ray.core.exact.removal import Remover
-from dynamo_ray.core.exact.spare_votes import SpareVotes
+from dynamo_ray.core.exact.retained_votes import RetainedVotes
 from dynamo_ray.core.exact.timers import Timers
 from dynamo_ray.core.exact.validity import CORRUPT, is_valid_page, is_valid_reply, is_valid_request
 from dynamo_ray.core.exact.vote_transfer import on_transfer_registers
@@ -84,7 +84,7 @@ class ExactOwner:
         self._max_in_flight = settings.limits.in_flight
         self.proposer = BulkProposer(me, self.acceptor, ring, page_bytes)
         self._recovery = VoteRecovery(me, self.acceptor, ring, page_bytes)
-        self._spare = SpareVotes(self.acceptor)
+        self._retained = RetainedVotes(self.acceptor)
         self._remover = Remover(me, self.acceptor, self.proposer, ring, page_bytes)
         self.compactor = Compactor(
             me, self.acceptor, self.proposer, self._remover, ring, page_bytes
@@ -278,7 +278,7 @@ class ExactOwner:
         self.acceptor.resume_leases(now_ms)
         out += self.proposer.on_tick(now_ms, unreachable)
         out += self._recovery.on_tick(now_ms, unreachable)
-        out += self._spare.on_tick(self._ring, unreachable)
+        out += self._retained.on_tick(self._ring, unreachable)
         out += self._gc.on_tick(now_ms, unreachable)
         return self.route_local(out)
 
@@ -316,8 +316,8 @@ class ExactOwner:
         if isinstance(request, Accept):
             return self.on_accepted(node, request, reply, now_ms)
         if isinstance(request, RecoverRegisters):
-            if self._spare.has_sent(request):
-                return [*self._spare.on_peer(request, reply)]
+            if self._retained.has_sent(request):
+                return [*self._retained.on_peer(request, reply)]
             return self._recovery.on_peer(node, request, reply, now_ms)
         if isinstance(request, Vote) and not (isinstance(reply, Voted) and all(reply.done)):
             self._on_not_granted(node, request, reply, now_ms)

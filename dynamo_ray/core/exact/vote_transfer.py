@@ -24,7 +24,7 @@ from dynamo_ray.core.messages.paxos import RegistersTransferred, TransferRegiste
 from dynamo_ray.core.messages.unions import PeerResult
 
 MAX_LAG_KEYS = 100
-KEEPS_SPARE = Refused(
+RETAINS_VOTES = Refused(
     Code.NOT_READY,
     "this node keeps a backup of the partition's exact keys until their owner has them all;"
     " try again later",
@@ -101,8 +101,8 @@ def on_transfer_registers(
     `slot` identifies the replica, `generation` is its new ownership version, and `copies` is N.
     """
     partition = page.partition
-    if partition in acceptor.spare:  # it may be the only copy, and a transfer would overwrite it
-        return [Reply(to, KEEPS_SPARE)]
+    if partition in acceptor.retained:  # it may be the only copy, and a transfer would overwrite it
+        return [Reply(to, RETAINS_VOTES)]
     meta, incoming = acceptor.meta(partition), dict(zip(page.keys, page.registers, strict=True))
     rows: list[tuple[int, bytes, bytes | None]] = []
     if page.first:

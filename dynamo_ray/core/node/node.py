@@ -237,7 +237,7 @@ class Node:
     @property
     def strays(self) -> int:
         """The number of partitions that this node does not own, but has yet to hand off."""
-        spare = self.exact.acceptor.spare if self.exact is not None else set()
+        spare = self.exact.acceptor.retained if self.exact is not None else set()
         return len(self.target.strays | spare)
 
     def on_request(

@@ -1,8 +1,8 @@
-"""Keeps a backup of a partition's Paxos state while it moves between nodes, if N = 1.
+"""Retains a copy of a partition's Paxos state while it moves between nodes, if N = 1.
 
 With one replica, an acceptor has no peers to recover from. If either node is lost just as the move
-completes, the other has the only copy. So whichever node ends up without the partition keeps its
-copy as a backup, until the owner has all votes (see acceptor_recovery.py).
+completes, the other has the only copy. So whichever node ends up without the partition retains its
+copy until the owner has all votes (see acceptor_recovery.py).
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from dynamo_ray.core.messages.unions import PeerResult
 LATE_KEY = b"\xff" * 8  # only asks whether the owner has all votes, so the page should be empty
 
 
-class SpareVotes:
+class RetainedVotes:
     def __init__(self, acceptor: Acceptor) -> None:
         self._acceptor = acceptor
         self._open_requests: dict[int, RecoverRegisters] = {}  # by partition
 
     def on_tick(self, ring: Ring, unreachable: frozenset[bytes]) -> list[Effect]:
         out: list[Effect] = []
-        for partition in sorted(self._acceptor.spare - self._open_requests.keys()):
+        for partition in sorted(self._acceptor.retained - self._open_requests.keys()):
             (owner,) = ring.owners(partition)
             if owner not in unreachable:
                 ids = self._acceptor.meta(partition).acceptor_ids
@@ -43,5 +43,5 @@ class SpareVotes:
         if reply.acceptor_ids:  # the owner confirms its votes only if the ids are current
             rows = acceptor.merge_acceptor_ids(partition, reply.acceptor_ids)
         else:
-            rows = acceptor.drop_spare(partition)
+            rows = acceptor.drop_retained(partition)
         return [acceptor.registers.put(rows)] if rows else []

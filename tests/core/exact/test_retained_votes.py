@@ -49,7 +49,7 @@ def test_old_owner_deletes_its_paxos_state_once_the_new_owner_is_an_acceptor() -
     stage = committed()
     stage.release()
     stage.go(2000)
-    assert holders(stage) == [1] and not stage.nodes[0].owner.acceptor.spare
+    assert holders(stage) == [1] and not stage.nodes[0].owner.acceptor.retained
 
 
 @pytest.mark.parametrize("source_restarts", [False, True])
@@ -234,7 +234,7 @@ def test_partition_moves_back_from_an_owner_whose_disk_is_full() -> None:
 
 
 @pytest.mark.parametrize(
-    ("spares", "removed_below"),
+    ("copies", "removed_below"),
     [
         pytest.param([(b"2", True)], b"2", id="complete and ahead"),
         pytest.param([(b"1", True)], b"", id="not ahead"),
@@ -242,18 +242,20 @@ def test_partition_moves_back_from_an_owner_whose_disk_is_full() -> None:
         pytest.param([(b"2", True), (b"3", False)], b"", id="skipped as outdated"),
     ],
 )
-def test_only_a_merged_complete_and_newer_copy_shows_which_keys_were_deleted(spares, removed_below):
+def test_only_a_merged_complete_and_newer_copy_shows_which_keys_were_deleted(copies, removed_below):
     ids = initial_acceptor_ids(1)
     recovery = Recovery(ids, 0)
-    for promised, is_complete in spares:
+    for promised, is_complete in copies:
         meta = PartitionMeta(ids, b"voting" if is_complete else b"", Watermark(promised))
         page = RecoveredRegisters([], [], meta.to_bytes(), b"", True)
-        recovery.spares.append((promised, b"", page))
-    assert recovery.add_current_spares(Watermark(b"1")) == removed_below
+        recovery.retained.append((promised, b"", page))
+    assert recovery.add_current_copies(Watermark(b"1")) == removed_below
 
 
-@pytest.mark.parametrize("is_in_spare", [True, False])
-def test_recovering_node_keeps_its_write_that_a_copy_cannot_show_to_be_deleted(is_in_spare) -> None:
+@pytest.mark.parametrize("is_in_retained", [True, False])
+def test_recovering_node_keeps_its_write_that_a_copy_cannot_show_to_be_deleted(
+    is_in_retained,
+) -> None:
     """The copy has an older value of the key, or lacks it but has removed only older tombstones."""
     stage = Stage(1)
     stage.put(0, b"older")
@@ -262,10 +264,12 @@ def test_recovering_node_keeps_its_write_that_a_copy_cannot_show_to_be_deleted(i
     stage.put(0, b"value")
     promised, accepted, _ = owner.acceptor.register(0, b"k")
     meta = owner.acceptor.meta(0)
-    spare = meta._replace(watermark=Watermark(promised if is_in_spare else accepted))
-    rows = ([b"k"], [older]) if is_in_spare else ([], [])
+    retained = meta._replace(watermark=Watermark(promised if is_in_retained else accepted))
+    rows = ([b"k"], [older]) if is_in_retained else ([], [])
     recovery = owner._recovery._recoveries[0] = Recovery(meta.acceptor_ids, 0)
-    recovery.spares.append((b"other", b"", RecoveredRegisters(*rows, spare.to_bytes(), b"", True)))
+    recovery.retained.append(
+        (b"other", b"", RecoveredRegisters(*rows, retained.to_bytes(), b"", True))
+    )
     owner._recovery._recover_with_loss(0, recovery, 0)
     assert owner.acceptor.register(0, b"k").content.endswith(b"value")
 
