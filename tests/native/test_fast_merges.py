@@ -126,7 +126,7 @@ def test_any_write_gives_same_bytes_with_and_without_fast_path() -> None:
             node.replica.dots.ended.clear()
             node.replica.puts.on_tick(node.replica.puts._rotated_ms + 10**9)
             node.replica.puts.remember(remembered.items())
-            node.replica._corrected.clear()
+            node.replica._corrections.waiting.clear()
             node.log.clear()
         state = random_state(rng, decode(held) if held else State())
         message = rng.choice((random_mint(rng, held), Merge(KEYS, PARTITIONS, [state])))
@@ -138,7 +138,7 @@ def test_any_write_gives_same_bytes_with_and_without_fast_path() -> None:
         before = nodes[1].taken
         reply = ask_both(nodes, message)
         taken["reports"] += isinstance(message, Merge) and len(reply) == 4
-        assert nodes[0].replica._corrected == nodes[1].replica._corrected
+        assert nodes[0].replica._corrections.waiting == nodes[1].replica._corrections.waiting
         if nodes[1].taken > before:
             after = nodes[1].maps[PARTITIONS[0]][KEYS[0]]
             taken[type(message).__name__] += 1

@@ -14,7 +14,7 @@ from array import array
 
 from dynamo_ray.core.versions.clock import KEY_EPOCH_BYTES, Dot
 from dynamo_ray.core.versions.mint import own_dot
-from dynamo_ray.core.versions.self_contained import is_flagged, key_epoch_after
+from dynamo_ray.core.versions.self_contained import FOREVER, Lifetime, is_flagged, key_epoch_after
 from dynamo_ray.core.versions.version import clock_of
 
 
@@ -32,22 +32,25 @@ class DotAllocator:
     def begin(self, incarnation: bytes) -> None:
         """Start allocating version ids under `incarnation`, which must be new and fsynced."""
         assert self._node + incarnation != self.prefix, "the same dots would be minted again"
-        self.prefix, self.begun = self._node + incarnation, True
+        self.prefix = self._node + incarnation
+        self.begun = True
         self.last[0] = 0
         self.ended.clear()
 
     def end(self) -> None:
         """Stop allocating version ids until `begin` is called. Used after a failed log append."""
-        self.prefix, self.begun = b"", False
+        self.prefix = b""
+        self.begun = False
 
-    def next_dot(self, key: bytes, held: bytes | None, self_contained: bool | None = None) -> Dot:
-        """Return the dot of a key's next version. `self_contained` is None if it never expires."""
+    def next_dot(self, key: bytes, held: bytes | None, lifetime: Lifetime = FOREVER) -> Dot:
+        """Return the dot of a key's next version, under the same writer id if that is possible."""
         assert self.begun, "the incarnation is on disk"
         last = own_dot(held, self.prefix) if held is not None else None
         if last is not None and key not in self.ended:
-            if self_contained is None or self_contained == is_flagged(last.writer):
+            # The writer id of a version that expires says whether it is self-contained.
+            if not lifetime.expiry_ms or lifetime.is_self_contained == is_flagged(last.writer):
                 return Dot(last.writer, last.counter + 1)
-        return Dot(self.prefix + self.next_key_epoch(bool(self_contained)), 1)
+        return Dot(self.prefix + self.next_key_epoch(lifetime.is_self_contained), 1)
 
     def next_key_epoch(self, flagged: bool = False) -> bytes:
         self.last[0] = key_epoch_after(self.last[0], flagged)
@@ -60,9 +63,6 @@ class DotAllocator:
         matter. Their counters may be stale, so incrementing one could reuse a version id (dot).
         The next write of a flagged key therefore starts a new entry.
         """
-        # The node forgot that writer's counter when it deleted its copy of the key, and the merged
-        # counter may be outdated. Counting on from it could reuse a version id, so the key's next
-        # write must take a new writer id.
         if not self.prefix or self.prefix not in clock_of(after):
             return
         mine = own_dot(before, self.prefix)

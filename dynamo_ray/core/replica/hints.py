@@ -1,4 +1,4 @@
-"""The hints of a fallback replica, and their delivery to owners (Dynamo §4.6, hinted handoff).
+"""The hints of a stand-in, and their delivery to owners (Dynamo §4.6, hinted handoff).
 
 A hint records that this node keeps its copy of a key for an owner. On every tick, the node sends
 each reachable owner the oldest copies that it keeps for that owner. It deletes a hint only after
@@ -76,7 +76,8 @@ class Hints:
         `me` is this node's id, and `maps` has its data, as one dict per partition.
         """
         for owner in self.owners():
-            if all(owner in ring.owners(one) for one in set(self._for_owner[owner].values())):
+            partitions = set(self._for_owner[owner].values())
+            if all(owner in ring.owners(partition) for partition in partitions):
                 continue
             for key, partition in list(self._for_owner[owner].items()):
                 owners = ring.owners(partition)
@@ -91,7 +92,7 @@ class Hints:
         keys = self._for_owner.get(owner, {})
         if keys.pop(key, None) is not None and not keys:
             del self._for_owner[owner]
-        left = [one for one in owners_in(self.of(key)) if one != owner]
+        left = [other for other in owners_in(self.of(key)) if other != owner]
         if left:
             self.of_key[key] = b"".join(left)
         elif self.of_key.pop(key, None) is not None:

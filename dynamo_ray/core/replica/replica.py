@@ -33,8 +33,17 @@ from dynamo_ray.core.replica.forest import MerkleForest
 from dynamo_ray.core.replica.hints import Hints
 from dynamo_ray.core.replica.importer import Importer
 from dynamo_ray.core.replica.key_index import KeyIndex
+from dynamo_ray.core.replica.mint_results import (
+    INVALID_CONTEXT,
+    TOO_MANY_SIBLINGS,
+    MintedRow,
+    has_too_many_siblings,
+    minted_reply,
+)
 from dynamo_ray.core.replica.pruned_entries import PrunedEntries
 from dynamo_ray.core.replica.recent_put_ids import RecentPuts
+from dynamo_ray.core.replica.retried_puts import Corrections, marked, outdated_puts, result_of_retry
+from dynamo_ray.core.replica.survivor_reports import reports_of, rows_to_report
 from dynamo_ray.core.replica.unpersisted import Changes, WriteQueue
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.clock import Dot
@@ -42,31 +51,18 @@ from dynamo_ray.core.versions.dates import has_old_date
 from dynamo_ray.core.versions.duplicate_puts import (
     mark_in,
     mark_of,
-    normalize_marks,
-    replaced_puts,
-    with_mark,
     with_outdated_covered,
 )
-from dynamo_ray.core.versions.expiry import expiry_of
 from dynamo_ray.core.versions.merge import merge_into, replaced
-from dynamo_ray.core.versions.mint import (
-    CONCURRENT,
-    VersionBody,
-    mint,
-    retry_context,
-    stored_put_id,
-)
-from dynamo_ray.core.versions.self_contained import is_droppable, replaced_expiry_ms
+from dynamo_ray.core.versions.mint import CONCURRENT, VersionBody, mint, operation_id
+from dynamo_ray.core.versions.self_contained import is_droppable, lifetime_of_write
 from dynamo_ray.core.versions.state_editing import RemovedVersion
-from dynamo_ray.core.versions.survivors import has_seen_more
 from dynamo_ray.core.versions.version import (
     EXPIRY_AT,
     SIMPLE_HEAD,
     WALL_AT,
     Kind,
     MalformedStateError,
-    clock_of,
-    decode,
     decode_dot,
     dot_of,
     put_ids_of,
@@ -75,7 +71,6 @@ from dynamo_ray.core.versions.version import (
 
 # States up to this size are logged whole, which is faster to replay. Larger ones may log a delta.
 DELTA_THRESHOLD = 1024
-MAX_CORRECTIONS = 1_000  # limit on keys queued for `corrections`; anti-entropy repairs the rest
 NOT_READY = Refused(Code.NOT_READY, "the node cannot accept writes yet; try another node")
 TOO_LONG = Refused(Code.TOO_LONG, "the states are too large for one answer; request fewer keys")
 CORRUPT = Refused(
@@ -85,66 +80,72 @@ CORRUPT = Refused(
 )
 HINTS_FULL = Refused(Code.HINTS_FULL, "the node has reached its limit on hints; try another node")
 
-# The result of minting one key: the result code, the delta, and the context for the client.
-MintedRow = tuple[int, bytes | None, bytes | None]
-UNKNOWN: MintedRow = int(Code.UNKNOWN), None, None
-TOO_MANY_SIBLINGS: MintedRow = Code.TOO_MANY_SIBLINGS, None, None
-INVALID_CONTEXT: MintedRow = Code.INVALID_CONTEXT, None, None
-
 
 class Replica:
-    """The data of one storage node. `maps` has one dict from key to state per partition."""
+    """The ordinary keys of one storage node. `maps` has one dict from key to state per partition.
+
+    A put reaches one node as `on_mint` and the others as `on_merge`; a get is `on_fetch`. The
+    changes of one message go this way together:
+
+        in `maps` ──record──► also in `queue` ──on_persisted──► logged
+                                     └──on_append_failed──► undone, with their hints and put ids
+
+    A reply names the log position that it must wait for; the replica itself holds none back.
+    Every change of `maps`, and every rollback, is reported to the indexes by `_on_changed`.
+    A stand-in keeps its copies in `maps` too, so a partition with keys need not be `owned`.
+    """
 
     def __init__(
         self, node: bytes, settings: Settings, maps: list[dict[bytes, bytes]], owned: frozenset[int]
     ) -> None:
         self.node = node
         self.maps = maps
+        self._limits = settings.limits
+
+        # The node's place in the ring.
         self.owned = owned
         self.doubted: frozenset[int] = frozenset()
-        # The partitions that were given away: those whose target has yet to confirm the transfer,
-        # and the others with their targets (rule synced-transfer).
+        """The partitions, owned or not, in which this node may lack acknowledged writes."""
         self.unconfirmed: set[int] = set()
+        """The partitions given away whose target has yet to confirm it (rule synced-transfer)."""
         self.transferred_to: dict[int, bytes] = {}
-        self.hints = Hints(settings.limits.hint_bytes)
-        keep_ms = int(settings.times.remember_s * 1000)
-        self.puts = RecentPuts(keep_ms, settings.limits.remembered_puts)
-        self.dots = DotAllocator(node)
-        self.pruned = PrunedEntries(int(settings.times.max_message_lifetime_s * 1000))
+        """The other partitions that were given away, each with its target."""
+        self.without_blocks: frozenset[bytes] = frozenset()
+        """The nodes whose release is from before Level.BLOCKS."""
+        self._ring: Ring | None = None
+        self._placed_at = 0  # the last log position when the hints were updated for `_ring`
+
+        # What the node knows of the cluster's time.
         self.knows_time = True
         """False while a starting node has not yet compared its clock, and so dates no expiry."""
         self.has_compared_time = True
         """False while the node goes by its own clock alone, and so calls no other's date old."""
         self.expired_ms = 0
         """Self-contained keys that expired by this wall time count as absent."""
-        self.removed = 0
-        """The number of dead keys that were removed since startup."""
-        self.queue = WriteQueue()
+
+        # The parts that a write uses.
+        self.dots = DotAllocator(node)
+        self.hints = Hints(settings.limits.hint_bytes)
+        keep_ms = int(settings.times.remember_s * 1000)
+        self.puts = RecentPuts(keep_ms, settings.limits.remembered_puts)
+        self.pruned = PrunedEntries(int(settings.times.max_message_lifetime_s * 1000))
         self.importer = Importer()
+        self.queue = WriteQueue()
+        self.delta_threshold = DELTA_THRESHOLD
+        self._corrections = Corrections(node, maps, self.queue)
+
+        # The indexes of `maps`, for comparisons and for ranges of keys.
         self.fingerprints = Fingerprints(maps)
         self.forest = MerkleForest(maps)
-        self.without_blocks: frozenset[bytes] = frozenset()
-        """The nodes whose release is from before Level.BLOCKS."""
         self.key_index = KeyIndex(maps)
-        self.delta_threshold = DELTA_THRESHOLD
-        self._corrected: dict[bytes, tuple[int, int]] = {}  # key -> partition and log position
-        # Counters since startup: copies kept with hints, copies delivered to their owners, and
-        # puts recognised as retries.
-        self.kept = self.delivered = self.recognised = 0
-        self._limits = settings.limits
-        self._ring: Ring | None = None
-        self._placed_at = 0  # the last log position when the hints were updated for `_ring`
 
-    @property
-    def in_doubt(self) -> frozenset[int]:
-        """The partitions that this node owns, but in which it may lack acknowledged writes."""
-        return self.doubted & self.owned
+        # Counters since startup.
+        self.kept = 0  # copies kept with hints
+        self.delivered = 0  # copies delivered to their owners
+        self.recognised = 0  # puts recognised as retries
+        self.removed = 0  # dead keys removed
 
-    def load_hints(self, hints: dict[bytes, bytes]) -> None:
-        self.hints.load(hints, self.maps)
-
-    def on_incarnation(self, incarnation: bytes) -> None:
-        self.dots.begin(incarnation)
+    # Requests
 
     def on_mint(self, to: ReplyTo, message: Mint, now_ms: int) -> list[Effect]:
         """Create a version for each key in `message` at wall time `now_ms`, and reply to `to`.
@@ -155,16 +156,19 @@ class Replica:
             return [Reply(to, NOT_READY)]
         if message.hint_for and not self.hints.has_room(_size(message.values)):
             return [Reply(to, HINTS_FULL)]
-        changes, recognised = Changes(), self.recognised
-        minted = self._mint_all(message, now_ms, changes)
+        changes = Changes()
+        recognised_before = self.recognised
+        rows = range(len(message.keys))
+        minted = minted_reply([self._mint_one(message, row, now_ms, changes) for row in rows])
         if message.hint_for:
-            held = [i for i, state in enumerate(minted.states) if state is not None]
-            self._add_hints(message.hint_for, message, held, changes)
-        if message.overwrites and self._doubts(message):
-            minted = replace(minted, doubted=True)
-        is_resent = self.recognised > recognised  # only then can another node have dated a put
-        if message.overwrites and is_resent and self._finds_old(minted.states, now_ms):
-            minted = replace(minted, now_ms=now_ms)
+            stored = [row for row in rows if minted.states[row] is not None]
+            self._add_hints(message.hint_for, message, stored, changes)
+        if message.overwrites:
+            if self._doubts(message):
+                minted = replace(minted, doubted=True)
+            # Only a retried put can have been dated by another node.
+            if self.recognised > recognised_before and self._finds_old(minted.states, now_ms):
+                minted = replace(minted, now_ms=now_ms)
         return self._persist(to, minted, changes, message.keys)
 
     def on_merge(self, to: ReplyTo, message: Merge, now_ms: int = 0) -> list[Effect]:
@@ -174,49 +178,23 @@ class Replica:
         # The limits on the size and the siblings of a put do not apply to merges.
         if message.hint_for and not self.hints.has_room(_size(message.states)):
             return [Reply(to, HINTS_FULL)]
-        changes, to_report = Changes(), self._rows_to_report(message)
-        for row in self.importer.merge(message, changes):
-            key, partition, state = message.keys[row], message.partitions[row], message.states[row]
+        changes = Changes()
+        to_report = rows_to_report(self.maps, message, self.expired_ms)
+        for row in self.importer.merge(message, changes):  # the rows that the C code leaves
+            key = message.keys[row]
+            partition = message.partitions[row]
+            state = message.states[row]
             if message.hint_for or not self._ignores(key, partition, state):
                 self._merge_one(key, partition, self.pruned.filter(key, state), changes)
         if message.hint_for:
             self._add_hints(message.hint_for, message, range(len(message.keys)), changes)
         is_doubted = bool(message.overwrites) and self._doubts(message)
-        merged = Merged(is_doubted, self._reports(message, to_report) if to_report else ())
+        room = self._limits.batch_bytes
+        reports = reports_of(self.maps, message, to_report, room) if to_report else ()
+        merged = Merged(is_doubted, reports)
         if message.overwrites and self._finds_old(message.states, now_ms):
             merged = replace(merged, now_ms=now_ms)
         return self._persist(to, merged, changes, message.keys, message.durable)
-
-    def _finds_old(self, states: Sequence[bytes | None], now_ms: int) -> bool:
-        return self.has_compared_time and has_old_date(states, now_ms)
-
-    def _doubts(self, message: Mint | Merge) -> bool:
-        return not message.hint_for and not self._has_all_data(message.partitions)
-
-    def _has_all_data(self, partitions: Sequence[int]) -> bool:
-        return self.owned.issuperset(partitions) and self.doubted.isdisjoint(partitions)
-
-    def _rows_to_report(self, message: Merge) -> list[int]:
-        """Return the rows of the puts without a context whose minter lacked a write seen here."""
-        rows = []
-        for row in compress(range(len(message.keys)), message.overwrites):
-            held = self.maps[message.partitions[row]].get(message.keys[row])
-            # Owners drop an expired key at different moments, and nothing of it can be read.
-            if held and has_seen_more(held, message.states[row]):
-                rows += [] if is_droppable(held, self.expired_ms) else [row]
-        return rows
-
-    def _reports(self, message: Merge, rows: Sequence[int]) -> list[tuple[int, bytes]]:
-        reports, room = [], self._limits.batch_bytes
-        for row in rows:
-            state = self.maps[message.partitions[row]][message.keys[row]]
-            reports.append((row, state if len(state) <= room else clock_of(state)))
-            room -= len(reports[-1][1])
-        return reports
-
-    def _ignores(self, key: bytes, partition: int, state: bytes) -> bool:
-        # Owners drop a key at different moments, so read repair could pass it around for ever.
-        return key not in self.maps[partition] and is_droppable(state, self.expired_ms)
 
     def on_fetch(self, to: ReplyTo, message: Fetch) -> list[Effect]:
         """Reply to `to` with the states of the requested keys, once those states are in the log."""
@@ -230,38 +208,149 @@ class Replica:
         complete = self._has_all_data(message.partitions)
         return [Reply(to, Fetched(states, complete), self.queue.pending_at(message.keys))]
 
-    def on_fast_path(self, to: ReplyTo, done: FastResults) -> list[Effect]:
-        effects: list[Effect] = []
-        if (changed := done.changes) is not None:
-            self._on_fast_changes(changed)
-            record = fast_record(self.queue.add(Changes.of(changed)), changed)
-            effects += [record, Reply(to, Frames(done.writes, done.write_calls), record.position)]
-        if done.reads:
-            effects += self._send_reads(to, done)
-        return effects
+    def _has_all_data(self, partitions: Sequence[int]) -> bool:
+        return self.owned.issuperset(partitions) and self.doubted.isdisjoint(partitions)
 
-    def on_logged(self, changed: FastChanges, position: int) -> None:
-        self._on_fast_changes(changed)
-        self.queue.on_fast_logged(position, changed.growth)
+    def _doubts(self, message: Mint | Merge) -> bool:
+        """Return whether this node is asked as an owner, but may lack acknowledged writes."""
+        return not message.hint_for and not self._has_all_data(message.partitions)
 
-    def _on_fast_changes(self, changed: FastChanges) -> None:
-        self.puts.enforce_limit()
-        self._on_changed(changed.partitions, changed.keys)
-        for owner, key, partition, size in changed.hinted:
-            self.kept += self.hints.partition_of(owner, key) is None
-            self.hints.add(owner, key, partition, size)
+    def _finds_old(self, states: Sequence[bytes | None], now_ms: int) -> bool:
+        """Return whether an expiry seems to count from too early a time (versions/dates.py)."""
+        return self.has_compared_time and has_old_date(states, now_ms)
 
-    def on_placement(self, placement: Placement) -> None:
-        """Update the owned partitions and the hints for a new ring. No data is deleted here."""
-        before, self.owned = self.owned, placement.owned(self.node)
-        self.transferred_to = {
-            p: to for p, to in self.transferred_to.items() if p not in self.owned
+    # Minting and merging one key
+
+    def _mint_one(self, message: Mint, row: int, now_ms: int, changes: Changes) -> MintedRow:
+        """Create and store the version of one put, unless it is a retry or exceeds a limit."""
+        key = message.keys[row]
+        partition = message.partitions[row]
+        value = message.values[row]
+        context = message.contexts[row]
+        put_id = message.put_ids[row]
+        ttl_ms = message.ttls_ms[row]
+        kind = Kind.TOMBSTONE if value is None else Kind.VALUE
+        stored_id = operation_id(put_id, kind, value or b"", context, ttl_ms)
+        held = self.maps[partition].get(key)
+
+        if (earlier := self._minted_before(held, stored_id)) is not None:
+            self.recognised += 1
+            return result_of_retry(held, earlier, context)
+        if held is not None and context == CONCURRENT and siblings(held) >= self._limits.siblings:
+            return TOO_MANY_SIBLINGS  # checked early, since clients may keep sending such puts
+
+        try:
+            context = context and self._effective_context(key, held, context)
+            lifetime = lifetime_of_write(held, context, value, ttl_ms, now_ms)
+            dot = self.dots.next_dot(key, held, lifetime)
+            body = VersionBody(kind, now_ms, lifetime.expiry_ms, stored_id, value or b"")
+            minted = mint(held, dot, context, body)
+        except MalformedStateError:
+            return INVALID_CONTEXT
+        if message.again or message.hint_for:  # another node may mint this put too
+            minted = marked(minted, mark_of(put_id, stored_id, context is not None))
+        if has_too_many_siblings(held, minted.state, self._limits):
+            return TOO_MANY_SIBLINGS
+
+        self._store(key, partition, held, minted.state, changes, minted.gone, minted.delta)
+        self.dots.on_minted(key, dot, minted.state, context is not None)
+        return MintedRow(Code.OK, minted.delta, minted.context)
+
+    def _minted_before(self, held: bytes | None, stored_id: bytes) -> Dot | None:
+        """Return the dot or the mark by which this node already knows a put, or None."""
+        dot = self.puts.get(stored_id)
+        if dot is not None:
+            return decode_dot(dot)
+        if held is None:
+            return None
+        return dot_of(held, stored_id) or mark_in(held, stored_id)
+
+    def _effective_context(self, key: bytes, held: bytes | None, context: bytes) -> bytes:
+        """Return `context` without pruned entries, and with the hidden duplicates of its puts."""
+        context = self.pruned.filter(key, context)
+        return context if held is None else with_outdated_covered(context, held)
+
+    def _merge_one(self, key: bytes, partition: int, state: bytes, changes: Changes) -> None:
+        held = self.maps[partition].get(key)
+        if held is None:
+            self._store(key, partition, None, state, changes, removed=(), delta=state)
+            self.dots.watch(key, None, state)
+            return
+        if state == held:
+            return
+        replaced_here = self._already_replaced(held, state)
+        merged, removed = merge_into(held, state, replaced_here)
+        if merged == held:
+            return
+        delta = state
+        if replaced_here:
+            delta = merged  # a replay of `state` alone would not know which puts were replaced
+            self._corrections.add(key, partition)
+        self._store(key, partition, held, merged, changes, removed, delta)
+        self.dots.watch(key, held, merged)
+
+    def _ignores(self, key: bytes, partition: int, state: bytes) -> bool:
+        """Return whether `state` would only bring back a key that has expired."""
+        # Owners drop a key at different moments, so read repair could pass it around for ever.
+        return key not in self.maps[partition] and is_droppable(state, self.expired_ms)
+
+    def _already_replaced(self, held: bytes, state: bytes) -> set[bytes]:
+        """Return the ids of the puts in the incoming `state` that were already overwritten here."""
+        remembered = {
+            put_id: decode_dot(dot)
+            for put_id in put_ids_of(state)
+            if (dot := self.puts.get(put_id)) is not None
         }
-        self.doubted |= before - self.owned  # former partitions will miss new writes
-        self.hints.on_ring(placement.ring, self.node, self.maps)
-        self._ring, self._placed_at = placement.ring, self.queue.last
-        records = placement.view.nodes().items()
-        self.without_blocks = frozenset(n for n, x in records if published_level(x) < Level.BLOCKS)
+        return outdated_puts(held, state, remembered) if remembered else set()
+
+    def _store(
+        self,
+        key: bytes,
+        partition: int,
+        held: bytes | None,
+        state: bytes,
+        changes: Changes,
+        removed: Sequence[RemovedVersion],
+        delta: bytes,
+    ) -> None:
+        """Replace the state `held` by `state` in memory, and add that to `changes` for the log."""
+        logs_whole_state = len(state) <= self.delta_threshold or 2 * len(delta) > len(state)
+        logged = None if logs_whole_state else delta
+        owners = self.hints.of(key)
+        changes.merge(partition, key, held, state, owners, logged, keeps_all=not removed)
+        self.maps[partition][key] = state
+        if removed:
+            self.puts.remember(removed)
+
+    # The log
+
+    def _persist(
+        self,
+        to: ReplyTo,
+        message: Minted | Merged,
+        changes: Changes,
+        keys: Sequence[bytes],
+        durable: bool = False,
+    ) -> list[Effect]:
+        """Log `changes`, and reply once all changes of `keys` are logged."""
+        if not changes:
+            # A durable reply promises an fsync even of states that this request did not change.
+            after = self.queue.last if durable else self.queue.pending_at(keys)
+            return [Reply(to, message, after, durable)]
+        record = self.record(changes)
+        return [record, Reply(to, message, record.position, durable)]
+
+    def record(self, changes: Changes) -> Persist:
+        """Queue changes that have been made in `maps`, and return the effect that logs them."""
+        self._on_changed(changes.partitions, changes.keys)
+        position = self.queue.add(changes)
+        hints = [self.hints.of(key) for key in changes.keys] if len(self.hints) else ()
+        return Persist(position, changes.partitions, changes.keys, changes.records, hints)
+
+    def _on_changed(self, partitions: Sequence[int], keys: Sequence[bytes]) -> None:
+        self.fingerprints.on_changed(partitions, keys)
+        self.forest.on_changed(partitions, keys)
+        self.key_index.on_changed(partitions, keys)
 
     def on_persisted(self, position: int) -> None:
         self.queue.on_persisted(position)
@@ -279,8 +368,92 @@ class Replica:
         self.dots.end()
         return [Renew()]
 
+    def on_incarnation(self, incarnation: bytes) -> None:
+        self.dots.begin(incarnation)
+
+    # Hinted handoff (Dynamo §4.6)
+
+    def load_hints(self, hints: dict[bytes, bytes]) -> None:
+        self.hints.load(hints, self.maps)
+
+    def _add_hints(
+        self, owner: bytes, message: Mint | Merge, rows: Sequence[int], changes: Changes
+    ) -> None:
+        """Note that the keys in `rows` are kept for `owner` (rule copy-with-hint)."""
+        for row in rows:
+            key = message.keys[row]
+            partition = message.partitions[row]
+            state = self.maps[partition][key]
+            is_new = self.hints.partition_of(owner, key) is None
+            has_changed = changes.has_merged(key)
+            if is_new and not has_changed:  # otherwise the record of that change gets the hint
+                changes.add(partition, key, state, state, self.hints.of(key))
+            if is_new or has_changed:
+                self.hints.add(owner, key, partition, len(state))
+            self.kept += is_new
+
+    def deliver(self, owner: bytes) -> list[Effect]:
+        """Send `owner` its next block of hinted copies, unless one is on its way."""
+        assert owner != self.node
+        logged = self.queue.logged_states()
+        hinted_merge = self.hints.delivery(owner, self.maps, logged, self._limits.batch_bytes)
+        if hinted_merge is None:
+            return []
+        self.hints.sent(owner, dict(zip(hinted_merge.keys, hinted_merge.states, strict=True)))
+        return [Send(owner, hinted_merge)]
+
+    def on_delivered(self, owner: bytes, must_keep: Callable[[int], bool]) -> list[Effect]:
+        """Remove the hints of the block that `owner` has fsynced.
+
+        A copy goes with its last hint, unless `must_keep` is true of its partition.
+        """
+        changes = Changes()
+        for key, sent in self.hints.settled(owner).items():
+            partition = self.hints.partition_of(owner, key)
+            if partition is None:
+                continue
+            if self.maps[partition].get(key) != sent:  # the key changed during the delivery
+                self.hints.postpone(owner, key)
+                continue
+            owners = self.hints.of(key)
+            self.hints.remove(owner, key)
+            self.delivered += 1
+            if must_keep(partition) or self.hints.of(key):
+                changes.add(partition, key, sent, sent, owners)  # logs that the hint is gone
+            else:
+                self.delete(partition, key, owners, changes)
+        return [self.record(changes)] if changes else []
+
+    def on_not_delivered(self, owner: bytes) -> None:
+        self.hints.settled(owner)
+
+    # The ring and background work
+
+    @property
+    def in_doubt(self) -> frozenset[int]:
+        """The partitions that this node owns, but in which it may lack acknowledged writes."""
+        return self.doubted & self.owned
+
+    def on_placement(self, placement: Placement) -> None:
+        """Update the owned partitions and the hints for a new ring. No data is deleted here."""
+        before = self.owned
+        self.owned = placement.owned(self.node)
+        self.transferred_to = {
+            partition: target
+            for partition, target in self.transferred_to.items()
+            if partition not in self.owned
+        }
+        self.doubted |= before - self.owned  # former partitions will miss new writes
+        self.hints.on_ring(placement.ring, self.node, self.maps)
+        self._ring = placement.ring
+        self._placed_at = self.queue.last
+        records = placement.view.nodes().items()
+        self.without_blocks = frozenset(
+            node for node, record in records if published_level(record) < Level.BLOCKS
+        )
+
     def on_tick(self, now_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
-        """Run hinted handoff: send the copies kept for other nodes to those that are reachable."""
+        """Age the caches, and send the copies kept for other nodes to those that are reachable."""
         self.puts.on_tick(now_ms)
         self.pruned.on_tick(now_ms)
         self.key_index.on_tick(now_ms)
@@ -291,23 +464,13 @@ class Replica:
                 effects += self.deliver(owner)
         return effects
 
-    def on_delivered(self, owner: bytes, must_keep: Callable[[int], bool]) -> list[Effect]:
-        changes = Changes()
-        for key, sent in self.hints.settled(owner).items():
-            partition = self.hints.partition_of(owner, key)
-            if partition is None:
-                continue
-            if self.maps[partition].get(key) != sent:
-                self.hints.postpone(owner, key)
-                continue
-            owners = self.hints.of(key)
-            self.hints.remove(owner, key)
-            self.delivered += 1
-            if must_keep(partition) or self.hints.of(key):
-                changes.add(partition, key, sent, sent, owners)
-            else:
-                self.delete(partition, key, owners, changes)
-        return [self.record(changes)] if changes else []
+    @property
+    def has_corrections(self) -> bool:
+        return bool(self._corrections.waiting)
+
+    def corrections(self, ring: Ring, unreachable: frozenset[bytes]) -> list[Effect]:
+        """Tell the other owners about the duplicates of retried puts that were hidden here."""
+        return self._corrections.send(ring, self.owned, unreachable)
 
     def delete(self, partition: int, key: bytes, owners: bytes, changes: Changes) -> None:
         """Delete this node's copy of a key, and add the deletion to `changes` for the log.
@@ -337,12 +500,36 @@ class Replica:
         self.dots.ended.difference_update(keys if self.dots.ended else ())
         since = max(0, retried_ms).to_bytes(8, "big")
         recent = (
-            x for x in states if x[WALL_AT:EXPIRY_AT] > since or not x.startswith(SIMPLE_HEAD)
+            state
+            for state in states
+            if state[WALL_AT:EXPIRY_AT] > since or not state.startswith(SIMPLE_HEAD)
         )
-        self.puts.remember([one for state in recent for one in replaced(state, None)])
+        self.puts.remember([version for state in recent for version in replaced(state, None)])
 
-    def on_not_delivered(self, owner: bytes) -> None:
-        self.hints.settled(owner)
+    # Requests that the C code has served
+
+    def on_fast_path(self, to: ReplyTo, done: FastResults) -> list[Effect]:
+        """Log the changes that the C code has made in `maps`, and send its replies."""
+        effects: list[Effect] = []
+        if (changed := done.changes) is not None:
+            self._on_fast_changes(changed)
+            record = fast_record(self.queue.add(Changes.of(changed)), changed)
+            effects += [record, Reply(to, Frames(done.writes, done.write_calls), record.position)]
+        if done.reads:
+            effects += self._send_reads(to, done)
+        return effects
+
+    def on_logged(self, changed: FastChanges, position: int) -> None:
+        """Take note of changes that the C code has both made and logged, up to `position`."""
+        self._on_fast_changes(changed)
+        self.queue.on_fast_logged(position, changed.growth)
+
+    def _on_fast_changes(self, changed: FastChanges) -> None:
+        self.puts.enforce_limit()
+        self._on_changed(changed.partitions, changed.keys)
+        for owner, key, partition, size in changed.hinted:
+            self.kept += self.hints.partition_of(owner, key) is None
+            self.hints.add(owner, key, partition, size)
 
     def _send_reads(self, to: ReplyTo, done: FastResults) -> list[Effect]:
         waits = [self.queue.pending_at(keys) for _, _, keys in done.read_keys]
@@ -354,206 +541,6 @@ class Replica:
             effects.append(Reply(to, Frames(done.reads[start:end], (call,)), after))
             start = end
         return effects
-
-    def _mint_all(self, message: Mint, now_ms: int, changes: Changes) -> Minted:
-        rows = [self._mint_one(message, i, now_ms, changes) for i in range(len(message.keys))]
-        codes = [code for code, _, _ in rows]
-        states = [state for _, state, _ in rows]
-        contexts = [context for _, _, context in rows]
-        if any(codes):
-            return Minted(states, contexts, codes)
-        are_clocks = contexts == [clock_of(state or b"") for state in states]
-        return Minted(states, () if are_clocks else contexts)
-
-    def _mint_one(self, message: Mint, row: int, now_ms: int, changes: Changes) -> MintedRow:
-        key, partition = message.keys[row], message.partitions[row]
-        value, context = message.values[row], message.contexts[row]
-        put_id, ttl_ms = message.put_ids[row], message.ttls_ms[row]
-        operation = stored_put_id(put_id, value, context, ttl_ms)
-        held = self.maps[partition].get(key)
-        earlier = self._minted_before(held, operation)
-        if earlier is not None:
-            return self._result_of_retry(held, earlier, context)
-        if held is not None and context == CONCURRENT and siblings(held) >= self._limits.siblings:
-            return TOO_MANY_SIBLINGS  # checked early, since clients may keep sending such puts
-        kind = Kind.TOMBSTONE if value is None else Kind.VALUE
-        expiry_ms = expiry_of(ttl_ms, now_ms)
-        try:
-            context = context and self.pruned.filter(key, context)
-            if held is not None and context:
-                context = with_outdated_covered(context, held)
-            others_ms = replaced_expiry_ms(held, context) if expiry_ms or value is None else None
-            if value is None:  # a tombstone is needed only until all that it replaces has expired
-                expiry_ms = others_ms or 0
-            is_last = others_ms is not None and others_ms <= expiry_ms
-            dot = self.dots.next_dot(key, held, is_last if expiry_ms else None)
-            body = VersionBody(kind, now_ms, expiry_ms, operation, value or b"")
-            minted = mint(held, dot, context, body)
-        except MalformedStateError:
-            return INVALID_CONTEXT
-        # A stand-in's version may be overwritten before any owner sees it. Only the mark can then
-        # tell the owners that a retry of this put is outdated.
-        if message.again or message.hint_for:
-            mark = mark_of(put_id, operation, context is not None)
-            # Without the cleanup, a chain of puts would add one mark to its context with each put.
-            state = normalize_marks(with_mark(minted.state, mark))
-            delta = normalize_marks(with_mark(minted.delta, mark))
-            minted = minted._replace(state=state, delta=delta)
-        state, delta, removed = minted
-        if self._has_too_many_siblings(held, state):
-            return TOO_MANY_SIBLINGS
-        self._store(key, partition, held, state, changes, removed, delta)
-        self.dots.on_minted(key, dot, state, context is not None)
-        return Code.OK, delta, minted.context
-
-    def _result_of_retry(
-        self, held: bytes | None, earlier: Dot, context: bytes | None
-    ) -> MintedRow:
-        self.recognised += 1
-        # This node may have deleted the key since, and then received it again without the put.
-        if held is None or not decode(clock_of(held)).clock.covers(earlier):
-            return UNKNOWN
-        return Code.OK, held, retry_context(held, earlier, context)
-
-    def _has_too_many_siblings(self, held: bytes | None, state: bytes) -> bool:
-        count, limits = siblings(state), self._limits
-        if count == 1:
-            return False
-        is_large = len(state) > max(limits.sibling_bytes, len(held or b""))
-        return is_large or count > max(limits.siblings, siblings(held) if held else 0)
-
-    def _minted_before(self, held: bytes | None, operation: bytes) -> Dot | None:
-        dot = self.puts.get(operation)
-        if dot is not None:
-            return decode_dot(dot)
-        if held is None:
-            return None
-        return dot_of(held, operation) or mark_in(held, operation)
-
-    def _merge_one(self, key: bytes, partition: int, state: bytes, changes: Changes) -> None:
-        held = self.maps[partition].get(key)
-        merged, removed, replaced_here = state, list[RemovedVersion](), set[bytes]()
-        if held is not None and held != state:
-            replaced_here = self._already_replaced(held, state)
-            merged, removed = merge_into(held, state, replaced_here)
-        if merged != held:
-            # Log the whole state: a replay of the delta would not know which puts were replaced.
-            delta = merged if replaced_here else state
-            if replaced_here and len(self._corrected) < MAX_CORRECTIONS:
-                self._corrected[key] = partition, self.queue.next
-            self._store(key, partition, held, merged, changes, removed, delta)
-            self.dots.watch(key, held, merged)
-
-    @property
-    def has_corrections(self) -> bool:
-        return bool(self._corrected)
-
-    def corrections(self, ring: Ring, unreachable: frozenset[bytes]) -> list[Effect]:
-        """Return effects that tell the other owners about outdated duplicates found here.
-
-        A retried put can be applied at two nodes, which gives it two versions. Once one of them is
-        overwritten, the other is an outdated duplicate, which every owner must hide from reads.
-        """
-        # Failed sends are not retried, because anti-entropy repairs these keys as well.
-        effects: list[Effect] = []
-        logged = self.queue.logged_states() if self._corrected else {}
-        for key, (partition, position) in list(self._corrected.items()):
-            if not self.queue.is_persisted(position):
-                continue  # sent once it is persisted
-            del self._corrected[key]
-            state = logged.get(key, self.maps[partition].get(key))
-            if state is not None and partition in self.owned:
-                merge = Merge([key], [partition], [state])
-                others = [one for one in ring.owners(partition) if one != self.node]
-                effects += [Send(one, merge) for one in others if one not in unreachable]
-        return effects
-
-    def _already_replaced(self, held: bytes, state: bytes) -> set[bytes]:
-        """Return the ids of the puts in the incoming `state` that were already overwritten here."""
-        dots = {one: dot for one in put_ids_of(state) if (dot := self.puts.get(one)) is not None}
-        if not dots:
-            return set()
-        here = decode(held)
-        # A put in `self.puts` was not always overwritten: its copy may have left and come back.
-        alive = {version.put_id for version in here.versions} | replaced_puts(here.clock)
-        incoming = decode(state)
-        there = {version.dot for version in incoming.versions}
-        gone = {one: decode_dot(dot) for one, dot in dots.items() if one not in alive}
-        outdated = {one for one, dot in gone.items() if dot not in there and here.clock.covers(dot)}
-        # If only such puts arrive, and they overwrite a value, hiding them would lose both.
-        arriving = {version.put_id for version in incoming.versions}
-        removed = (one for one in here.versions if one.put_id not in arriving)
-        if arriving - alive <= outdated and any(incoming.clock.covers(one.dot) for one in removed):
-            return set()
-        return outdated
-
-    def _store(
-        self,
-        key: bytes,
-        partition: int,
-        held: bytes | None,
-        state: bytes,
-        changes: Changes,
-        removed: Sequence[RemovedVersion],
-        delta: bytes,
-    ) -> None:
-        is_short = len(state) <= self.delta_threshold or 2 * len(delta) > len(state)
-        logged = None if is_short else delta
-        owners = self.hints.of(key)
-        changes.merge(partition, key, held, state, owners, logged, keeps_all=not removed)
-        self.maps[partition][key] = state
-        if removed:
-            self.puts.remember(removed)
-
-    def _add_hints(
-        self, owner: bytes, message: Mint | Merge, rows: Sequence[int], changes: Changes
-    ) -> None:
-        for i in rows:
-            key, partition = message.keys[i], message.partitions[i]
-            state = self.maps[partition][key]
-            is_new = self.hints.partition_of(owner, key) is None
-            has_changed = changes.has_merged(key)
-            if is_new and not has_changed:  # otherwise the record of that change gets the hint
-                changes.add(partition, key, state, state, self.hints.of(key))
-            if is_new or has_changed:
-                self.hints.add(owner, key, partition, len(state))
-            self.kept += is_new
-
-    def _persist(
-        self,
-        to: ReplyTo,
-        message: Minted | Merged,
-        changes: Changes,
-        keys: Sequence[bytes],
-        durable: bool = False,
-    ) -> list[Effect]:
-        if not changes:
-            # A durable reply promises an fsync even of states that this request did not change.
-            after = self.queue.last if durable else self.queue.pending_at(keys)
-            return [Reply(to, message, after, durable)]
-        record = self.record(changes)
-        return [record, Reply(to, message, record.position, durable)]
-
-    def record(self, changes: Changes) -> Persist:
-        self._on_changed(changes.partitions, changes.keys)
-        position = self.queue.add(changes)
-        hints = [self.hints.of(key) for key in changes.keys] if len(self.hints) else ()
-        return Persist(position, changes.partitions, changes.keys, changes.records, hints)
-
-    def _on_changed(self, partitions: Sequence[int], keys: Sequence[bytes]) -> None:
-        self.fingerprints.on_changed(partitions, keys)
-        self.forest.on_changed(partitions, keys)
-        self.key_index.on_changed(partitions, keys)
-
-    def deliver(self, owner: bytes) -> list[Effect]:
-        """Send `owner` its next block of hinted copies, unless one is on its way."""
-        assert owner != self.node
-        logged = self.queue.logged_states()
-        hinted_merge = self.hints.delivery(owner, self.maps, logged, self._limits.batch_bytes)
-        if hinted_merge is None:
-            return []
-        self.hints.sent(owner, dict(zip(hinted_merge.keys, hinted_merge.states, strict=True)))
-        return [Send(owner, hinted_merge)]
 
 
 def _size(payloads: Sequence[bytes | None]) -> int:

@@ -11,8 +11,11 @@ its key epoch has the bits SELF_CONTAINED, so is each of its versions that has a
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from dynamo_ray.core.versions.clock import KEY_EPOCH_BYTES
 from dynamo_ray.core.versions.duplicate_puts import has_marks
+from dynamo_ray.core.versions.expiry import expiry_of
 from dynamo_ray.core.versions.version import (
     EMPTY_CLOCK,
     SIMPLE_COUNTER,
@@ -30,6 +33,16 @@ SELF_CONTAINED = 1 << 39 | 1
 # Marks hide the duplicates of a retried put, which were minted later and so expire later.
 MARKED_MS = 60_000
 _FIRST = (1).to_bytes(8, "big")
+
+
+class Lifetime(NamedTuple):
+    """When a new version expires (0: never), and whether all that it replaces expires by then."""
+
+    expiry_ms: int
+    is_self_contained: bool
+
+
+FOREVER = Lifetime(0, is_self_contained=False)
 
 
 def is_flagged(writer: bytes) -> bool:
@@ -51,14 +64,31 @@ def last_expiry_ms(state: bytes) -> int:
         is_first = state[SIMPLE_COUNTER] == _FIRST
         return expiry_ms if expiry_ms and (is_first or is_flagged(state[SIMPLE_WRITER])) else 0
     versions = decode(state).versions
-    if all(one.expiry_ms and is_flagged(one.dot.writer) for one in versions):
-        return max((one.expiry_ms for one in versions), default=0)
+    if all(version.expiry_ms and is_flagged(version.dot.writer) for version in versions):
+        return max((version.expiry_ms for version in versions), default=0)
     return 0
 
 
 def is_droppable(state: bytes, expired_ms: int) -> bool:
     """Return whether a node may forget `state` by itself once the time `expired_ms` has passed."""
     return 0 < last_expiry_ms(state) <= expired_ms - MARKED_MS * has_marks(state)
+
+
+def lifetime_of_write(
+    held: bytes | None, context: bytes | None, value: bytes | None, ttl_ms: int, now_ms: int
+) -> Lifetime:
+    """Return the lifetime of the version that a put creates, or a delete if `value` is None.
+
+    May raise MalformedStateError if the context is invalid.
+    """
+    if value is None:  # a tombstone is needed only until all that it replaces has expired
+        replaced_ms = replaced_expiry_ms(held, context)
+        return Lifetime(replaced_ms, is_self_contained=True) if replaced_ms else FOREVER
+    if not ttl_ms:
+        return FOREVER
+    expiry_ms = expiry_of(ttl_ms, now_ms)
+    replaced_ms = replaced_expiry_ms(held, context)
+    return Lifetime(expiry_ms, replaced_ms is not None and replaced_ms <= expiry_ms)
 
 
 def replaced_expiry_ms(held: bytes | None, context: bytes | None) -> int | None:

@@ -7,7 +7,7 @@ import pytest
 from dynamo_ray.core.membership.cluster_time import ClusterTime
 from dynamo_ray.core.repair import forget, reap
 from dynamo_ray.core.repair.backed_up import BackedUp
-from dynamo_ray.core.replica import dot_allocator, replica
+from dynamo_ray.core.replica import dot_allocator
 from dynamo_ray.core.versions import garbage, self_contained
 from dynamo_ray.process import runtime
 from dynamo_ray.server.node.backup_driver import BackupDriver
@@ -70,12 +70,12 @@ def jumps_followed_at_once(patch):
 
 
 def replaced_versions_ignored(patch):
-    patch.setattr(replica, "replaced_expiry_ms", lambda held, context: 0)
+    patch.setattr(self_contained, "replaced_expiry_ms", lambda held, context: 0)
 
 
 def writer_id_kept(patch):
-    def next_dot(self, key, held, is_self_contained=None):
-        return original(self, key, held, None if held else is_self_contained)
+    def next_dot(self, key, held, lifetime):
+        return original(self, key, held, self_contained.FOREVER if held else lifetime)
 
     original = dot_allocator.DotAllocator.next_dot
     patch.setattr(dot_allocator.DotAllocator, "next_dot", next_dot)
@@ -83,7 +83,7 @@ def writer_id_kept(patch):
 
 def context_ignored(patch):
     original = self_contained.replaced_expiry_ms
-    patch.setattr(replica, "replaced_expiry_ms", lambda held, context: original(held, None))
+    patch.setattr(self_contained, "replaced_expiry_ms", lambda held, context: original(held, None))
 
 
 def backups_not_recorded(patch):

@@ -13,7 +13,7 @@ from dynamo_ray.core.messages.effects import Reply
 from dynamo_ray.core.messages.messages import Code, Mint, Refused
 from dynamo_ray.core.node import write_admission
 from dynamo_ray.core.node.write_admission import WriteAdmission
-from dynamo_ray.core.replica import dot_allocator, replica
+from dynamo_ray.core.replica import dot_allocator, replica, retried_puts
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.versions import merge as merging
 from dynamo_ray.core.versions import mint
@@ -69,7 +69,7 @@ FORGETFUL = replace(REPEATED, timeout_ms=300, timeout_max_s=0.3, linger_s=0.1)
 
 def no_marks(patch: Patch) -> None:
     """Stop recording in a key's clock which puts may have been minted twice."""
-    for module in (replica, minted_keys):
+    for module in (retried_puts, minted_keys):
         patch.setattr(module, "with_mark", lambda state, mark: state)
 
 
