@@ -1,7 +1,7 @@
-"""Client logic for linearizable keys: builds requests, and makes retries safe.
+"""Client logic for exact keys: builds requests, and makes retries safe.
 
-Each write has a timestamped operation id, which a key's replicas apply at most once. Requests also
-tell the replicas which writes have finished, so that they can forget those ids.
+Each write has a timestamped operation id, which a key's owners apply at most once. Requests also
+tell the owners which writes have finished, so that they can forget those ids.
 
 The id for a retry depends on how the write failed:
 
@@ -53,7 +53,7 @@ def failures_of(reply: ExactDone | Refused, count: int) -> Sequence[Failure]:
 
 
 class ExactWrite(NamedTuple):
-    """A write to a linearizable key. core/messages/exact.py defines `kind` and `condition`."""
+    """A write to an exact key. core/messages/exact.py defines `kind` and `condition`."""
 
     key: bytes
     value: bytes | None
@@ -63,20 +63,27 @@ class ExactWrite(NamedTuple):
 
 
 def read_request(keys: Sequence[bytes], kind: int = Kind.GET) -> ClientExact:
-    """Return a request to read linearizable keys: values (GET) or also metadata (INSPECT)."""
-    count, id_ = len(keys), b"" if kind == Kind.GET else bytes(ID_BYTES)
+    """Return a request to read exact keys: values (GET) or also metadata (INSPECT)."""
+    count = len(keys)
+    id_ = b"" if kind == Kind.GET else bytes(ID_BYTES)
     nothing = [None] * count
     return ClientExact(keys, [int(kind)] * count, nothing, nothing, [0] * count, [id_] * count)
 
 
 class ExactClient:
-    """Builds requests for linearizable writes, each with a timestamped id for deduplication.
+    """Builds requests for writes of exact keys, each with a timestamped id for deduplication.
 
-    Replicas refuse ids that are too old, so timestamps are adjusted to the cluster's time, as
+        begin ──ids──► request ──► on_reply ──► end
+                          ▲───again───┘
+
+    For writes that are sent only once, `start` does the first two steps, and `finish` the others.
+    Owners may refuse an id after its `end`, so it must not be sent again.
+
+    Owners refuse ids that are too old, so timestamps are adjusted to the cluster's time, as
     reported in replies. With `keeps_own_time` they follow the local clock instead, so that wrong
     clocks elsewhere cannot affect when this client's values expire.
 
-    With `reports_ended`, requests tell replicas which writes have finished, so that they can
+    With `reports_ended`, requests tell owners which writes have finished, so that they can
     forget those ids early. Otherwise each id is kept until it expires, which suits keys that are
     rarely rewritten.
     """
@@ -84,11 +91,15 @@ class ExactClient:
     def __init__(
         self, client_id: bytes, *, keeps_own_time: bool = False, reports_ended: bool = True
     ) -> None:
-        self._usual = self._corrected = IdGenerator(client_id)
+        self._usual = IdGenerator(client_id)
+        # Only `_corrected` learns the cluster's time. If `_usual` must not, the two need different
+        # client ids, or the later timestamps of one would make the other's writes look finished.
+        self._corrected = self._usual
         if keeps_own_time:
             self._corrected = IdGenerator(bytes(~byte & 0xFF for byte in client_id))
-        self._keeps_own_time, self._reports_ended = keeps_own_time, reports_ended
-        self._wall_ms = 0
+        self._keeps_own_time = keeps_own_time
+        self._reports_ended = reports_ended
+        self._wall_ms = 0  # at the last `on_time`
 
     @property
     def generator(self) -> IdGenerator:
@@ -119,7 +130,7 @@ class ExactClient:
     def request(self, columns: Sequence[Sequence[Any]], again: bool = False) -> ClientExact:
         """Build a write request from the lists (keys, values, kinds, conditions, TTLs, ids).
 
-        `again` marks a retry. It must be True if a replica may already have seen any of the ids.
+        `again` marks a retry. It must be True if an owner may already have seen any of the ids.
         """
         keys, values, kinds, conditions, ttls_ms, ids = columns
         generator = self._generator_of(ids) if self._reports_ended else None
@@ -153,6 +164,7 @@ class ExactClient:
         return self.request((*zip(*writes, strict=True), ids))
 
     def finish(self, ids: Sequence[bytes], reply: ExactDone | Refused, wall_ms: int) -> None:
+        """End the writes that `start` began, and learn the cluster's time from their reply."""
         self.end(ids)
         if isinstance(reply, ExactDone):
             self.on_reply(reply, wall_ms, ids)
@@ -163,4 +175,4 @@ class ExactClient:
         for generator in (self._usual, self._corrected):
             if ids and generator.has_made(ids[0]):
                 return generator
-        return None  # `on_time` has replaced it
+        return None  # `on_time` has replaced the generator of these ids

@@ -1,4 +1,4 @@
-"""The content of a linearizable key, and the pure function that applies an operation to it.
+"""The content of an exact key, and the pure function that applies an operation to it.
 
 Besides the value, the content stores the ids and results of recent writes, so that a retry gets the
 same result and is not applied twice. An id is kept until its client reports the write as finished,
@@ -28,19 +28,20 @@ ID_BYTES = 16
 TIME = struct.Struct(">Q")
 ID_RETENTION_MS = 60_000
 MAX_RECENT_IDS = 1024
-NO_SUM = -(1 << 63)
+NO_SUM = -(1 << 63)  # in the ENTRY of a write that returns no number
 # A content is encoded as a HEAD, one ENTRY per stored id, and the value.
 # HEAD: flags, version, lifetime in ms, id of the write that set the lifetime, greatest id no longer
 # stored, number of entries.
 HEAD = struct.Struct(">BQQ16s16sH")
 LIFETIME = struct.Struct(">9xQ16s")  # of a HEAD
 # The flags are 0 without a value. Earlier releases test only that, and so ignore NO_MARGIN.
-HAS_VALUE, NO_MARGIN = 1, 2
+HAS_VALUE = 1
+NO_MARGIN = 2
 # ENTRY: id, ms by which the client's oldest unfinished write preceded it, outcome, version, result
 # of an add.
 ENTRY = struct.Struct(">16sIBQq")
 ENTRY_TIMES = struct.Struct(">Q5s3xI17x")  # of an ENTRY: the id's time and client, and those ms
-CLIENT = slice(8, 13)
+CLIENT = slice(8, 13)  # the bytes of an id that name its client (core/client/ids.py)
 BEFORE_MS_MAX = (1 << 32) - 1
 NO_ID = bytes(ID_BYTES)
 # The greatest ratio between the rates of two system clocks, each of which may drift by 1 %.
@@ -56,6 +57,7 @@ class ExactOperation(NamedTuple):
     settled_ms: int = 0
     """All operations that the client started before this time have finished."""
     again: bool = False
+    """True if the operation may be a duplicate: another proposer may have it too."""
     floor: int = 0
     """A number that the new version must exceed (version_floors.py). The proposer sets it."""
     date: bytes = b""
@@ -63,7 +65,7 @@ class ExactOperation(NamedTuple):
 
 
 class Result(NamedTuple):
-    """The result of a linearizable operation: its outcome, and the key's version number and value.
+    """The result of an operation: its outcome, and the key's version number and value.
 
     The outcome is None if the operation was refused for its id: one that is too old to be checked
     for duplicates, or too far ahead.
@@ -75,18 +77,38 @@ class Result(NamedTuple):
 
 
 class Content(NamedTuple):
+    """What the owners of an exact key agree on: its value, and a record of its recent writes.
+
+    `done` and `forgotten` make a retry count once. The id of every write that was ever applied is
+    in one of three states, and `apply` runs only a write whose id is in none:
+
+        stored     `done` has its entry                        a retry gets the stored result
+        settled    its client's last entry in `done` says      a retry is refused
+                   that the client has finished it
+        forgotten  the id is at most `forgotten`               a retry is refused
+
+    An id starts as stored, and `pruned` moves it down. Deletion and expiry keep both fields. When
+    the tombstone goes, the partition's GC watermark takes the key's greatest id, and a new key
+    starts with the watermark's id as `forgotten`.
+    """
+
     value: bytes | None = None
+    """None in a tombstone, and in a key that was never written."""
     version: int = 0
+    """A number that grows with every write, deletion and expiry."""
     ttl_ms: int = 0
     since: bytes = NO_ID
     """The unique id of the operation that set the lifetime. A lease's may begin with a date."""
     forgotten: bytes = NO_ID
+    """The id up to which writes may have been dropped from `done`. It never decreases."""
     done: bytes = b""
+    """An ENTRY with the id and result of each recent write, in the order in which they ran."""
     has_no_margin: bool = False
     """True if the value expires on time. Otherwise its lifetime is a lease, which may end late."""
 
     @property
     def shown(self) -> int:
+        """The version that clients see, which is 0 if the key has no value."""
         return self.version if self.value is not None else 0
 
     @property
@@ -109,12 +131,13 @@ class Content(NamedTuple):
 
 
 def decode_content(data: bytes) -> Content:
-    """Decode a linearizable key's content (empty for b""). Raises struct.error if truncated."""
+    """Decode an exact key's content (empty for b""). Raises struct.error if truncated."""
     if not data:
         return Content()
     flags, version, ttl_ms, since, forgotten, count = HEAD.unpack_from(data)
     end = HEAD.size + count * ENTRY.size
-    value, done = data[end:] if flags else None, data[HEAD.size : end]
+    value = data[end:] if flags else None
+    done = data[HEAD.size : end]
     return Content(value, version, ttl_ms, since, forgotten, done, flags > HAS_VALUE)
 
 
@@ -123,12 +146,12 @@ def has_value(content: bytes) -> bool:
 
 
 def shown_version(content: bytes) -> int:
-    """Return the version number in a linearizable key's `content`, or 0 if it has no value."""
+    """Return the version number in an exact key's `content`, or 0 if it has no value."""
     return int(HEAD.unpack_from(content)[1]) if has_value(content) else 0
 
 
 def history_of(content: bytes) -> tuple[bytes, int]:
-    """Return (highest operation id seen, version number) from a linearizable key's `content`."""
+    """Return (highest operation id seen, version number) from an exact key's `content`."""
     if not content:
         return NO_ID, 0
     _, version, _, _, latest, count = HEAD.unpack_from(content)
@@ -138,7 +161,7 @@ def history_of(content: bytes) -> tuple[bytes, int]:
 
 
 def lifetime_of(content: bytes) -> tuple[int, bytes]:
-    """Return a linearizable key's TTL in ms (0 if none), and the id of the write that set it."""
+    """Return an exact key's TTL in ms (0 if none), and the id of the write that set it."""
     if not content or not content[0]:
         return 0, NO_ID
     ttl_ms, since = LIFETIME.unpack_from(content)
@@ -164,7 +187,7 @@ def lifetime_end_ms(ttl_ms: int, has_no_margin: bool) -> int:
 
 
 def last_write_ms(content: bytes) -> int:
-    """Return the time in ms of the last write to a linearizable key, given its encoded content."""
+    """Return the time in ms of the last write to an exact key, given its encoded content."""
     _, _, _, _, forgotten, count = HEAD.unpack_from(content)
     if not count:
         return int(TIME.unpack_from(forgotten)[0])
@@ -181,6 +204,7 @@ def remaining_ms(before: Content, after: Content, age_ms: int) -> int:
 
 
 def expired(content: Content) -> Content:
+    """Return the tombstone that replaces an expired value."""
     return Content(None, content.version + 1, 0, NO_ID, content.forgotten, content.done)
 
 
@@ -207,8 +231,10 @@ def apply(content: Content, operation: ExactOperation) -> tuple[Content, Result]
 
 
 def _apply_write(content: Content, operation: ExactOperation) -> Content | Outcome:
+    """Return the content after a write, without its entry in `done`, or why it is refused."""
     kind, given, condition, ttl_ms, id_, *_ = operation
-    definition, version = OPERATIONS.get(kind), max(content.version, operation.floor) + 1
+    definition = OPERATIONS.get(kind)
+    version = max(content.version, operation.floor) + 1
     if definition is None or definition.new_value is None:
         return Outcome.REFUSED
     if kind == Kind.RESTORE:
@@ -225,9 +251,11 @@ def _apply_write(content: Content, operation: ExactOperation) -> Content | Outco
         return Content(None, version, 0, NO_ID, content.forgotten, content.done)
     keeps_lifetime = content.value is not None if definition.keeps_ttl else ttl_ms == KEEP_TTL
     if keeps_lifetime:
-        return Content(value, version, *content[2:])
-    since, has_no_margin = (id_, definition.for_redis) if ttl_ms else (NO_ID, False)
-    if ttl_ms and not has_no_margin:
+        _, _, ttl_ms, since, forgotten, done, has_no_margin = content
+        return Content(value, version, ttl_ms, since, forgotten, done, has_no_margin)
+    since = id_ if ttl_ms else NO_ID
+    has_no_margin = definition.for_redis if ttl_ms else False
+    if ttl_ms and not has_no_margin:  # a lease
         since = operation.date + since[len(operation.date) :]
     return Content(value, version, ttl_ms, since, content.forgotten, content.done, has_no_margin)
 
@@ -246,8 +274,9 @@ def _is_met(condition: int, content: Content) -> bool:
 
 
 def _stored_result(content: Content, id_: bytes) -> Result | None:
-    done, at = content.done, content.done.find(id_)
-    while at >= 0 and at % ENTRY.size:
+    done = content.done
+    at = content.done.find(id_)
+    while at >= 0 and at % ENTRY.size:  # a match counts only at the start of an entry
         at = done.find(id_, at + 1)
     if at < 0:
         return None
@@ -260,6 +289,7 @@ def _stored_result(content: Content, id_: bytes) -> Result | None:
 
 
 def _may_be_forgotten(content: Content, id_: bytes) -> bool:
+    """Return whether a write that `done` lacks may have been applied all the same."""
     return id_ <= content.forgotten or TIME.unpack_from(id_)[0] < _settled_ms(content.done, id_)
 
 
@@ -272,7 +302,7 @@ def usable_ms(content: Content, id_: bytes, wall_ms: int) -> int:
     """Return the timestamp at which the client that made `id_` should write the key again."""
     # An id that is only just usable would be too old again by the time that it reaches a busy key.
     recent_ms = min(
-        max((row[0] for row in ENTRY_TIMES.iter_unpack(content.done)), default=0),
+        max((began_ms for began_ms, _, _ in ENTRY_TIMES.iter_unpack(content.done)), default=0),
         TIME.unpack_from(content.forgotten)[0] + ID_RETENTION_MS,
     )
     return int(max(wall_ms, oldest_usable_ms(content, id_) + 1, recent_ms))
@@ -291,8 +321,7 @@ def is_ahead_of_key(content: Content, id_: bytes, wall_ms: int) -> bool:
 
 
 def _settled_ms(done: bytes, id_: bytes) -> int:
-    # The client that issued `id_` has finished all operations that it began before the returned
-    # timestamp. `done` holds the key's encoded recent writes.
+    """Return a timestamp such that the client of `id_` has finished all its earlier writes."""
     client = id_[CLIENT]
     at = done.rfind(client)
     while at >= 0 and at % ENTRY.size != CLIENT.start:
@@ -304,8 +333,10 @@ def _settled_ms(done: bytes, id_: bytes) -> int:
 
 
 def _with_result(content: Content, operation: ExactOperation, result: Result) -> Content:
+    """Return `content` with an entry in `done` for the operation's result."""
     is_sum = result.outcome == Outcome.DONE and result.value is not None
-    total, id_ = int(result.value or b"0") if is_sum else NO_SUM, operation.id
+    total = int(result.value or b"0") if is_sum else NO_SUM
+    id_ = operation.id
     assert result.outcome is not None
     (began_ms,) = TIME.unpack_from(id_)
     settled_ms = max(operation.settled_ms, _settled_ms(content.done, id_))
@@ -315,31 +346,30 @@ def _with_result(content: Content, operation: ExactOperation, result: Result) ->
 
 
 def pruned(content: Content) -> Content:
-    """Return a key's record, `content`, with finished and old writes dropped from its history.
-
-    The history lists the ids of recent writes, so that retries can be detected.
-    """
+    """Drop the settled and the old writes from `done`, and raise `forgotten` over the old ones."""
     if len(content.done) <= ENTRY.size:
         return content
     rows = list(ENTRY_TIMES.iter_unpack(content.done))
+    # Each client's last entry says which of its writes are settled, and is never one of them.
     settled = {client: began_ms - before_ms for began_ms, client, before_ms in rows}
-    open_ = [
+    kept = [
         content.done[at * ENTRY.size : (at + 1) * ENTRY.size]
         for at, (began_ms, client, _) in enumerate(rows)
         if began_ms >= settled[client]
     ]
-    by_age = sorted(open_)  # an entry begins with its id, which begins with a timestamp
+    by_age = sorted(kept)  # an entry begins with its id, which begins with a timestamp
     # Measure age against the median timestamp, so that no single wrong system clock decides it.
-    (agreed_ms,) = TIME.unpack_from(by_age[(len(by_age) - 1) // 2])
-    oldest = since = TIME.pack(max(0, agreed_ms - ID_RETENTION_MS)).ljust(ID_BYTES, b"\0")
+    (median_ms,) = TIME.unpack_from(by_age[(len(by_age) - 1) // 2])
+    minute_ago = TIME.pack(max(0, median_ms - ID_RETENTION_MS)).ljust(ID_BYTES, b"\0")
+    oldest_kept = minute_ago
     if len(by_age) > MAX_RECENT_IDS:
-        oldest = max(oldest, by_age[-MAX_RECENT_IDS][:ID_BYTES])
-    # Refuse ids from before `since`: they would be forgotten at once, so a retry would count twice.
-    forgotten = max(content.forgotten, since)
-    if dropped := bisect_left(by_age, oldest):
+        oldest_kept = max(oldest_kept, by_age[-MAX_RECENT_IDS][:ID_BYTES])
+    # Refuse all older ids: they would be forgotten at once, so a retry would count twice.
+    forgotten = max(content.forgotten, minute_ago)
+    if dropped := bisect_left(by_age, oldest_kept):
         forgotten = max(forgotten, by_age[dropped - 1][:ID_BYTES])
-        open_ = [entry for entry in open_ if entry >= oldest]
-    return content.with_ids(forgotten, b"".join(open_))
+        kept = [entry for entry in kept if entry >= oldest_kept]
+    return content.with_ids(forgotten, b"".join(kept))
 
 
 def is_ahead(id_: bytes, wall_ms: int) -> bool:
