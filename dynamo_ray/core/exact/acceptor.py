@@ -1,7 +1,7 @@
-"""The CASPaxos acceptor for linearizable keys.
+"""The CASPaxos acceptor for exact keys.
 
 The acceptor refuses to vote if it may have lost earlier votes on the partition, or if it disagrees
-with the proposer about who the partition's acceptors are. A replica that has lost its state counts
+with the proposer about who the partition's acceptors are. An owner that has lost its state counts
 as a new acceptor.
 
 To avoid an fsync for every Paxos promise, it logs an upper limit for the ballots that it may
@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Iterator, Mapping
 from itertools import chain, compress, groupby, islice
 from operator import itemgetter
+from typing import NamedTuple
 
 from dynamo_ray.core.exact.ballots import (
     NO_BALLOT,
@@ -53,13 +54,38 @@ from dynamo_ray.core.messages.read_replies import encode_read_reply
 
 RESERVED_BALLOTS = 1 << 20
 RESERVED_PARTITIONS = 64  # how many partitions share the log record of a reservation
-LEASES_PER_TICK, CLOCK_WAIT_MS = 2000, 5000
+LEASES_PER_TICK = 2000
+CLOCK_WAIT_MS = 5000
 MAX_NODE_ID = b"\xff" * 8  # above every node's id
+NOT_TIMED: TtlStart = b"", 0, False
+# These two are plain tuples, because they are made in bulk.
 Removed = tuple[int, bytes, bytes, int]  # a partition, and the fields of a Watermark
 BallotRequest = tuple[bytes, bytes | None, bytes, bytes]  # ballot, content, following, accepted
 
 
+class OwnedSlot(NamedTuple):
+    slot: int
+    generation: int
+
+
 class Acceptor:
+    """A node's votes on exact keys. `_vote` is the rule of Paxos, and `age_ms` times the TTLs.
+
+    Each partition in which the node owns a slot is in either `without_votes` or `voting`:
+
+        without_votes ──founded, transferred or recovered──► voting
+              ▲                                                │
+              └───`stop_voting`, or a newer acceptor id────────┘
+
+    `_update_votes` derives that from the partition's metadata, whenever `store` changes it. The
+    node votes only in partitions that are in `voting` and not `closed`. When a slot moves away,
+    its registers are deleted, or with N = 1 `retained` until the new owner confirms its votes.
+
+    A key's promise is the greater of its register's and `least_promised`. For a key without a
+    register, the GC watermark supplies the former. A reply waits for the fsync of the registers
+    that it shows. A caller must pass each returned `Row` to `registers.put`, to have it logged.
+    """
+
     def __init__(self, me: bytes, registers: Registers, copies: int) -> None:
         self.registers = registers
         self.closed: frozenset[int] = frozenset()
@@ -67,10 +93,12 @@ class Acceptor:
         self._me = me
         self._copies = copies
         self.metadata: dict[int, PartitionMeta] = {}
+        """By partition, a cache of the decoded metadata. `meta` fills it."""
         self._invalidated: dict[int, bytes] = {}
+        """Each `voting_as` that `stop_voting` revoked, so that a rollback cannot restore it."""
         self.least_promised: dict[int, bytes] = {}
-        """By partition, the highest ballot that was reserved before a restart or a transfer."""
-        self._slots: dict[int, tuple[int, int]] = {}  # partition -> slot and its generation
+        """By partition, a promise for all keys, made at a restart, transfer or compaction."""
+        self._slots: dict[int, OwnedSlot] = {}  # by partition
         self.voting: dict[int, bytes] = {}
         """The acceptor ids of each owned partition for which this node has all its votes."""
         self.without_votes: set[int] = set()
@@ -79,7 +107,7 @@ class Acceptor:
         """The cutoff of each partition in `voting` that has one (compaction.py)."""
         self.retained: set[int] = set()
         """The partitions of other nodes whose registers this node keeps (retained_votes.py)."""
-        self.founding: dict[int, tuple[int, int]] = {}
+        self.founding: dict[int, OwnedSlot] = {}
         """The slots of a new node that never had votes, kept until that fact is fsynced."""
         self.timers = Timers()
         self.wall_offset_ms: int | None = None
@@ -89,39 +117,58 @@ class Acceptor:
         self.prolonged = 0
         """The number of leases whose age is unknown, since the server last warned of them."""
         self._awaiting_clock: dict[KeyRef, None] = {}
-        self._clock_due_ms: int | None = None
-        self._placed: tuple[Mapping[int, Slot], Ring] | None = None
+        """The leases whose age can be computed once `clock` is set, as an ordered set."""
+        self._clock_due_ms: int | None = None  # when those leases count as `prolonged`
+        self._placed: tuple[Mapping[int, Slot], Ring] | None = None  # as last handled
 
     def on_placement(self, placement: Placement) -> list[PersistVotes]:
-        slots, ring = placement.view.slots, placement.ring
-        if self._placed is not None and self._placed[0] is slots and self._placed[1] is ring:
-            return []
-        self._placed = slots, ring
-        before, self._slots = self._slots, dict(self._owned(placement))
+        """Start and stop voting as this node's slots change. Return the records to log."""
+        if self._placed is not None:
+            slots, ring = self._placed
+            if slots is placement.view.slots and ring is placement.ring:
+                return []
+        self._placed = placement.view.slots, placement.ring
         self.retained.clear()
+        self._update_slots(placement)
+        rows: list[Row] = []
+        for partition, stored in compress(enumerate(self.registers.maps), self.registers.maps):
+            if partition in self.voting or META_KEY not in stored:
+                continue
+            if partition in self._slots:
+                rows += self._adopt_votes(partition, self._slots[partition])
+            else:
+                rows += self._give_up_votes(partition, placement)
+        return [self.registers.put(rows)] if rows else []
+
+    def _update_slots(self, placement: Placement) -> None:
+        before = self._slots
+        self._slots = dict(self._owned(placement))
         for partition in before.keys() - self._slots.keys():
             self.voting.pop(partition, None)
             self.without_votes.discard(partition)
             self.cutoffs.pop(partition, None)
         for partition, _ in self._slots.items() - before.items():
             self._update_votes(partition)
-        kept: list[Row] = []
-        for partition, stored in compress(enumerate(self.registers.maps), self.registers.maps):
-            if partition in self.voting or META_KEY not in stored:
-                continue
-            meta, owned = self.meta(partition), self._slots.get(partition)
-            if owned is not None:
-                now = meta.kept(*owned, owned[0] % self._copies)
-                kept += [] if now is meta else [self.store(partition, now)]
-            elif (now := meta.given(self._me, slots)) is meta:
-                continue
-            elif self._me in placement.view.removals:  # a replaced node deletes nothing
-                kept.append(self.store(partition, now))
-            elif self._copies == 1:
-                self.retained.add(partition)
-            else:  # the new owner has fsynced the registers, or recovers them from the others
-                kept += self._drop(partition)
-        return [self.registers.put(kept)] if kept else []
+
+    def _adopt_votes(self, partition: int, owned: OwnedSlot) -> list[Row]:
+        """Start voting if a transfer, or the slot's previous generation, left all votes here."""
+        meta = self.meta(partition)
+        adopted = meta.kept(*owned, owned.slot % self._copies)
+        return [] if adopted is meta else [self.store(partition, adopted)]
+
+    def _give_up_votes(self, partition: int, placement: Placement) -> list[Row]:
+        """Revoke, retain or delete a partition's votes, if their slot has a new owner."""
+        meta = self.meta(partition)
+        revoked = meta.given(self._me, placement.view.slots)
+        if revoked is meta:
+            return []
+        if self._me in placement.view.removals:  # a replaced node deletes nothing
+            return [self.store(partition, revoked)]
+        if self._copies == 1:
+            self.retained.add(partition)
+            return []
+        # The new owner has fsynced the registers, or recovers them from the others.
+        return self._drop(partition)
 
     def drop_retained(self, partition: int) -> list[Row]:
         """Delete the Paxos state kept for a partition no longer owned. Return changes to log."""
@@ -137,14 +184,14 @@ class Acceptor:
         stored = self.registers.maps[partition]
         return [(partition, key, None) for key in stored if key != META_KEY and key not in keep]
 
-    def _owned(self, placement: Placement) -> Iterator[tuple[int, tuple[int, int]]]:
-        """Yield (partition, (replica id, ownership version)) for each replica on this node."""
+    def _owned(self, placement: Placement) -> Iterator[tuple[int, OwnedSlot]]:
+        """Yield each partition that this node owns, with its slot."""
         for slot in placement.ring.slots_of(self._me):
             published = placement.view.slots.get(slot) or Slot(0, placement.founded.slots[slot])
             # Skip an inherited slot until this node has published it, because until then the view
             # has the previous owner's generation.
             if published.owner == self._me:
-                yield slot // self._copies, (slot, published.generation)
+                yield slot // self._copies, OwnedSlot(slot, published.generation)
 
     def begin_founding(self) -> None:
         """Record that this node is new, and may vote without first recovering any Paxos state."""
@@ -165,10 +212,11 @@ class Acceptor:
         The stored metadata can lag behind: a node that is new, or has just received the partition,
         is allowed to vote even before its status as a voter has been written to disk.
         """
-        meta, owned = self.meta(partition), self._slots.get(partition)
+        meta = self.meta(partition)
+        owned = self._slots.get(partition)
         if owned is None:
             return meta
-        index = owned[0] % self._copies
+        index = owned.slot % self._copies
         if self.founding.get(partition) == owned:
             own_id = acceptor_id_of(meta.acceptor_ids, index)
             return meta._replace(voting_as=encode_voting_as(*owned, own_id))
@@ -194,7 +242,6 @@ class Acceptor:
         That ballot is a durable upper bound on the Paxos promises that were held only in memory,
         so this honours them after a restart or a transfer.
         """
-        # Only an upper bound of the promises was logged, so promise that ballot for all keys.
         self.least_promised[partition] = max(
             meta.reserved, self.least_promised.get(partition, NO_BALLOT)
         )
@@ -233,7 +280,7 @@ class Acceptor:
             return
         meta = self.meta(partition)
         self.cutoffs.pop(partition, None)
-        if meta.holds(*owned, owned[0] % self._copies):
+        if meta.holds(*owned, owned.slot % self._copies):
             self.voting[partition] = meta.acceptor_ids
             if meta.cutoff:
                 self.cutoffs[partition] = meta.cutoff
@@ -242,7 +289,7 @@ class Acceptor:
             self.voting.pop(partition, None)
             self.without_votes.add(partition)
 
-    def slot_of(self, partition: int) -> tuple[int, int] | None:
+    def slot_of(self, partition: int) -> OwnedSlot | None:
         return self._slots.get(partition)
 
     def votes_for(self, partition: int) -> bool:
@@ -261,7 +308,7 @@ class Acceptor:
         places = zip(message.partitions, message.keys, strict=True)
         requests = zip(*columns, strict=True)
         for place, ids, request in zip(places, message.acceptor_ids, requests, strict=True):
-            partition = place[0]
+            partition, _ = place
             meta = self.meta(partition)
             if meta.acceptor_ids != ids:
                 rows += self.merge_acceptor_ids(partition, ids)
@@ -281,9 +328,12 @@ class Acceptor:
 
         When the reply has grown beyond `max_bytes`, the remaining values are omitted.
         """
-        read_replies, ages_ms, size = list[bytes | None](), list[int](), 0
+        read_replies: list[bytes | None] = []
+        ages_ms: list[int] = []
+        size = 0
         for partition, key in zip(message.partitions, message.keys, strict=True):
-            read_reply, age_ms = None, 0
+            read_reply = None
+            age_ms = 0
             if self.votes_for(partition) and size <= max_bytes:
                 _, accepted, content = self.register(partition, key)
                 value, version, ttl_ms, *_ = decode_content(content)
@@ -307,11 +357,14 @@ class Acceptor:
     def register(self, partition: int, key: bytes) -> Register:
         """Return a key's Paxos state. A key that is not stored inherits its partition's promise."""
         encoded = self.registers.maps[partition].get(key)
-        meta, least = self.meta(partition), self.least_promised[partition]
+        meta = self.meta(partition)
+        least = self.least_promised[partition]
         if encoded is None:  # the GC watermark keeps the promises for removed keys in force
             return Register(max(meta.watermark.promised, least))
         register = decode_register(encoded)
-        return register if register.promised >= least else Register(least, *register[1:])
+        if register.promised >= least:
+            return register
+        return Register(least, register.accepted, register.content)
 
     def age_ms(
         self, partition: int, key: bytes, content: bytes, now_ms: int, is_new: bool = False
@@ -324,27 +377,30 @@ class Acceptor:
         After a restart or transfer, a TTL set by a Redis command is estimated from the wall clock.
         Any other TTL may guard a lock, so only the time that has certainly passed counts.
         """
+        place = partition, key
         ttl_ms, since = lifetime_of(content)
         if not ttl_ms:
-            self.timers.stop_ttl((partition, key))
+            self.timers.stop_ttl(place)
             return 0
-        first = self.timers.ttl_start((partition, key))
-        if first is None or first[0] != since:
-            first = since, now_ms, False
-            self._awaiting_clock.pop((partition, key), None)
-            if has_no_margin(content) and not is_new:
-                # After a restart or a transfer, only the wall time tells how much has passed.
-                if self.wall_offset_ms is None:
-                    return 0
-                seen_ms = TIME.unpack_from(since)[0] - self.wall_offset_ms
-                first = since, min(now_ms, seen_ms), True
-            elif not is_new:
-                first = self._resumed((partition, key), since, now_ms, now_ms)
-            self.timers.start_ttl((partition, key), first)
-        elif first[2] and self.clock and (partition, key) in self._awaiting_clock:
-            first = self._resumed((partition, key), since, first[1], now_ms)
-            self.timers.start_ttl((partition, key), first)
-        return max(0, now_ms - first[1])  # this node's own votes can carry an earlier time
+        timed_write, began_ms, is_estimate = self.timers.ttl_start(place) or NOT_TIMED
+        if timed_write != since:
+            self._awaiting_clock.pop(place, None)
+            if is_new:
+                start = since, now_ms, False
+            elif not has_no_margin(content):
+                start = self._resumed(place, since, now_ms, now_ms)
+            elif self.wall_offset_ms is None:
+                return 0
+            else:  # after a restart or a transfer, only the wall time tells how much has passed
+                written_ms = TIME.unpack_from(since)[0] - self.wall_offset_ms
+                start = since, min(now_ms, written_ms), True
+        elif is_estimate and self.clock and place in self._awaiting_clock:
+            start = self._resumed(place, since, began_ms, now_ms)
+        else:
+            return max(0, now_ms - began_ms)  # this node's own votes can carry an earlier time
+        self.timers.start_ttl(place, start)
+        _, began_ms, _ = start
+        return max(0, now_ms - began_ms)
 
     def date(self, now_ms: int) -> bytes:
         return self.clock.date(now_ms) if self.clock else b""
@@ -370,7 +426,8 @@ class Acceptor:
         waiting = self._awaiting_clock
         if self.clock is None:
             if self._clock_due_ms is not None and now_ms >= self._clock_due_ms:
-                self.prolonged, self._clock_due_ms = self.prolonged + len(waiting), None
+                self.prolonged += len(waiting)
+                self._clock_due_ms = None
             return
         for partition, key in list(islice(reversed(waiting), LEASES_PER_TICK)):
             self.age_ms(partition, key, self.register(partition, key).content, now_ms)
@@ -389,9 +446,9 @@ class Acceptor:
         return [self.registers.put(rows)] if rows else []
 
     def is_estimated(self, place: KeyRef) -> bool:
-        """True if a key's TTL start time is a guess, so other replicas must confirm its expiry."""
-        first = self.timers.ttl_start(place)
-        return first is not None and first[2]
+        """True if a key's TTL start time is a guess, so other owners must confirm its expiry."""
+        _, _, is_estimate = self.timers.ttl_start(place) or NOT_TIMED
+        return is_estimate
 
     def correct_estimate(self, place: KeyRef, seen_ms: int) -> None:
         """Move the estimated start of a key's TTL to `seen_ms`, if that is later.
@@ -399,7 +456,7 @@ class Acceptor:
         `seen_ms` is the start according to a quorum read. Does nothing if this node observed the
         start itself, rather than estimating it after a restart or transfer.
         """
-        since, estimated_ms, is_estimate = self.timers.ttl_start(place) or (b"", 0, False)
+        since, estimated_ms, is_estimate = self.timers.ttl_start(place) or NOT_TIMED
         if is_estimate:
             self.timers.start_ttl(place, (since, max(estimated_ms, seen_ms), True))
 
@@ -424,7 +481,13 @@ class Acceptor:
         rows: list[Row],
         now_ms: int,
     ) -> KeyVote:
-        assert place[0] in self.voting and place[0] not in self.closed
+        """Vote on one key, and add the changes to `rows`.
+
+        A read has no ballot, a prepare has only a ballot, and an accept also has a content. An
+        accept promises `following` too, which saves the prepare of the proposer's next write.
+        """
+        partition, _ = place
+        assert partition in self.voting and partition not in self.closed
         ballot, content, following, sender_accepted = request
         promised, accepted, held = self.register(*place)
         if ballot != NO_BALLOT:
@@ -437,27 +500,30 @@ class Acceptor:
             assert ballot >= promised, "a promise never goes back"
             promised = ballot
             if content is not None:
-                accepted, held = ballot, content
+                accepted = ballot
+                held = content
                 rows.append((*place, encode_register(following or ballot, accepted, held)))
             else:
                 self._promise(place, meta, ballot, encode_register(ballot, accepted, held), rows)
         assert content is None or not ballot or accepted <= promised
         age_ms = self.age_ms(*place, held, now_ms, content is not None)
         if self.is_estimated(place):
-            age_ms = ~age_ms
+            age_ms = ~age_ms  # a negative age marks an estimate
         watermark = meta.watermark.to_bytes() if accepted == NO_BALLOT else b""
         if meta.cutoff and accepted == NO_BALLOT:  # the key's tombstone may have been removed
-            accepted, held = meta.cutoff, meta.watermark.content.to_bytes()
+            accepted = meta.cutoff
+            held = meta.watermark.content.to_bytes()
         shown = None if accepted == sender_accepted or content is not None else held
         return KeyVote(True, b"", promised, accepted, shown, age_ms, watermark)
 
     def _promise(
         self, place: KeyRef, meta: PartitionMeta, ballot: bytes, register: bytes, rows: list[Row]
     ) -> None:
+        partition, _ = place
         # A promise up to the reserved ballot normally needs no log record of its own.
         if ballot > meta.reserved:
-            rows += self._reserve(place[0], ballot_counter(ballot) + RESERVED_BALLOTS)
-        assert ballot <= self.metadata[place[0]].reserved, "a restart must keep the promise"
+            rows += self._reserve(partition, ballot_counter(ballot) + RESERVED_BALLOTS)
+        assert ballot <= self.metadata[partition].reserved, "a restart must keep the promise"
         if not self.registers.promise(place, register):
             rows.append((*place, register))
 
@@ -467,12 +533,13 @@ class Acceptor:
         A proposer has one counter for all partitions, so the neighbours will soon need them too.
         Their reads wait for the same fsync, and are refused if it fails.
         """
-        rows, first = list[Row](), partition - partition % RESERVED_PARTITIONS
-        for one in filter(self.votes_for, range(first, first + RESERVED_PARTITIONS)):
-            meta = self.meta(one)
+        rows: list[Row] = []
+        first = partition - partition % RESERVED_PARTITIONS
+        for neighbour in filter(self.votes_for, range(first, first + RESERVED_PARTITIONS)):
+            meta = self.meta(neighbour)
             reserved = make_ballot(meta.acceptor_ids, counter, MAX_NODE_ID)
             if reserved > meta.reserved:
-                rows.append(self.store(one, meta._replace(reserved=reserved)))
+                rows.append(self.store(neighbour, meta._replace(reserved=reserved)))
         return rows
 
     def on_failed(self, partitions: Iterable[int]) -> None:

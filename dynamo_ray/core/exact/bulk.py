@@ -1,15 +1,15 @@
-"""Batched Paxos: commits all writes of a request with one Accept message to each replica.
+"""Batched Paxos: commits all writes of a request with one Accept message to each owner.
 
-The proposer is itself a replica. It skips the prepare phase, and computes each new value from its
+The proposer is itself an owner. It skips the prepare phase, and computes each new value from its
 own copy. That is safe in two cases (bulk_rules.py):
 
 - A majority already promised the ballot during the key's previous write.
-- N <= 3, so the proposer and any other replica form a majority. The proposer picks a new ballot,
-  and the other replica accepts only if it has no newer copy. The proposer must accept last, or a
+- N <= 3, so the proposer and any other owner form a majority. The proposer picks a new ballot,
+  and the other owner accepts only if it has no newer copy. The proposer must accept last, or a
   value computed from a stale copy could replace an acknowledged write.
 
 Other operations get a full Paxos round per key (`Proposer`). A batch (*bulk round*) also falls back
-to full rounds if it is refused or times out, or if the replicas change.
+to full rounds if it is refused or times out, or if the owners change.
 """
 
 from __future__ import annotations
@@ -47,6 +47,18 @@ DONE = int(Outcome.DONE)
 
 @dataclass(slots=True, eq=False, repr=False)
 class BulkRound:
+    """One `Accept` for the writes of a request, and the count of its votes.
+
+        sent to the others ──one accepts──► this node votes ──`needed` is 0──► `done` is the reply
+                └─────────────────┬───────────────┘
+                                  ▼ no majority left, outbid, stuck, timed out, or a new ring
+                  abandoned: a paused `PaxosRound` for each key
+
+    This node votes at once if all ballots were promised in advance, or if N = 1. An owner counts
+    only if it accepts every key. An abandoned write may still take effect, unless all `asked`
+    owners have refused it (rule final-refusals).
+    """
+
     to: ReplyTo
     message: Operate
     accept: Accept
@@ -55,9 +67,10 @@ class BulkRound:
     # These four have an entry for each key of the round.
     rows: Sequence[int]  # in `message`
     places: Sequence[KeyRef]
-    prepared: Sequence[Prepared]
-    done: ExactDone
-    waits_for: set[bytes]
+    prepared: Sequence[Prepared]  # the ballots for the next writes, valid if the round succeeds
+    done: ExactDone  # the results, computed in advance
+    # The count of votes.
+    waits_for: set[bytes]  # the owners that may still vote, this node included
     needed: int  # how many more owners must accept all keys
     asked: int  # how many owners have got the Accept
     has_own_vote: bool = False
@@ -67,7 +80,11 @@ class BulkRound:
 
 
 class BulkProposer(Proposer):
-    """A Paxos proposer that batches a request's writes into one round where possible."""
+    """A Paxos proposer that batches a request's writes into one round where possible.
+
+    `_in_bulk` holds the keys of all rounds in `_bulks`. A key is never both there and in `_rounds`:
+    further operations on it wait in `_queues`.
+    """
 
     def __init__(self, me: bytes, acceptor: Acceptor, ring: Ring, page_bytes: int) -> None:
         super().__init__(me, acceptor, ring, page_bytes)
@@ -90,7 +107,7 @@ class BulkProposer(Proposer):
 
     @property
     def phases_began_ms(self) -> list[int]:
-        return super().phases_began_ms + [one.began_ms for one in self._bulks.values()]
+        return super().phases_began_ms + [bulk.began_ms for bulk in self._bulks.values()]
 
     def is_running(self, place: KeyRef) -> bool:
         return place in self._rounds or place in self._in_bulk
@@ -139,10 +156,7 @@ class BulkProposer(Proposer):
         self.now_ms = max(self.now_ms, now_ms)
         out: list[Effect] = []
         for id_, bulk in list(self._bulks.items()):
-            # An owner that refused, or was left out as unreachable, may be able to vote by now.
-            missing = self._ring.copies - self.quorum + bulk.needed - len(bulk.waits_for)
-            down = unreachable.intersection(self._ring.owners(bulk.places[0][0])) - bulk.waits_for
-            is_stuck = missing > len(down) and now_ms - bulk.began_ms > UNRESPONSIVE_MS
+            is_stuck = self._is_stuck(bulk, now_ms, unreachable)
             is_lost = len(bulk.waits_for - unreachable) < bulk.needed
             if is_stuck or is_lost or bulk.expires_ms <= now_ms:
                 out += self._abandon(id_)
@@ -150,22 +164,42 @@ class BulkProposer(Proposer):
 
     def on_wake(self, now_ms: int) -> list[Effect]:
         self.now_ms = max(self.now_ms, now_ms)
-        due = [id_ for id_, one in self._bulks.items() if (one.retry_ms or inf) <= self.now_ms]
+        due = [id_ for id_, bulk in self._bulks.items() if (bulk.retry_ms or inf) <= self.now_ms]
         return [effect for id_ in due for effect in self._abandon(id_)] + super().on_wake(now_ms)
+
+    def _is_stuck(self, bulk: BulkRound, now_ms: int, unreachable: frozenset[bytes]) -> bool:
+        """Return whether a round is slow, and a new one could ask an owner that this one cannot."""
+        # An owner that refused, or was left out as unreachable, may be able to vote by now.
+        accepted = self.quorum - bulk.needed
+        missing = self._ring.copies - accepted - len(bulk.waits_for)
+        partition, _ = bulk.places[0]
+        down = unreachable.intersection(self._ring.owners(partition)) - bulk.waits_for
+        return missing > len(down) and now_ms - bulk.began_ms > UNRESPONSIVE_MS
 
     def _begin_bulk(self, to: ReplyTo, message: Operate, expires_ms: int) -> list[Effect] | None:
         """Start one Paxos round for all writes that can be batched. Return None if none can."""
-        me, quorum, now_ms = self._me, self.quorum, self.now_ms
+        me = self._me
+        quorum = self.quorum
+        now_ms = self.now_ms
         owners = self._ring.owners(message.partitions[0])
         others = [node for node in owners if node != me and node not in self._unreachable]
         if len(others) + 1 < quorum or me not in owners:
             return None
+
+        # Compute the new contents and the results from this node's own copies.
         conditional = self.next_ballot(b"") if quorum <= 2 else b""
         following = self.next_ballot(b"")
-        keys = self._prepared, self._rounds, self._in_bulk
         date = self._acceptor.date(now_ms) if any(message.ttls_ms) else b""
         state = ProposerState(
-            *keys, conditional, following, now_ms, self.wall_ms, self._page_bytes, date
+            self._prepared,
+            self._rounds,
+            self._in_bulk,
+            conditional,
+            following,
+            now_ms,
+            self.wall_ms,
+            self._page_bytes,
+            date,
         )
         proposals = self.rules.propose(self._acceptor, message, _unique_rows(message.keys), state)
         if not proposals:
@@ -176,7 +210,9 @@ class BulkProposer(Proposer):
         done = ExactDone(
             [DONE] * len(rows), list(versions), list(values), list(left_ms), max(clocks)
         )
-        votes = {me, *others}, quorum, len(others)
+
+        # Ask for the votes.
+        votes = {me, *others}, quorum, len(others)  # waits_for, needed, asked
         bulk = BulkRound(
             to, message, accept, expires_ms, now_ms, rows, places, prepared, done, *votes
         )
@@ -185,6 +221,8 @@ class BulkProposer(Proposer):
         out: list[Effect] = [Send(node, accept) for node in others]
         if self._may_vote_first(accept):
             out += self._vote_too(bulk, accept)
+
+        # Give each remaining operation a full round.
         if len(rows) < len(message.keys):
             bulk.request = PendingRequest(to, message, expires_ms)
             rest = sorted(set(range(len(message.keys))).difference(rows))
@@ -192,16 +230,19 @@ class BulkProposer(Proposer):
         return out
 
     def _may_vote_first(self, accept: Accept) -> bool:
+        """Return whether a majority has already promised all ballots (rule checked-base)."""
         return accept.bases.count(None) == len(accept.bases) or self.quorum == 1
 
     def _vote_too(self, bulk: BulkRound, sent: Accept) -> list[Effect]:
         """Cast this node's own vote on a batch that it proposed, once a majority has promised."""
-        bulk.has_own_vote, bulk.asked = True, bulk.asked + 1
+        bulk.has_own_vote = True
+        bulk.asked += 1
         bases = [None] * len(sent.keys)
         own = Accept(sent.following, sent.keys, sent.partitions, sent.ballots, sent.contents, bases)
         return self.on_accept(LocalCaller(own), own, self.now_ms)
 
     def _on_not_accepted(self, node: bytes, request: Accept, reply: PeerResult) -> list[Effect]:
+        """Handle a refusal or a lost reply, and abandon the round if no majority is left."""
         out: list[Effect] = []
         refused: Sequence[int] = ()
         if isinstance(reply, Accepted):  # also if the round is over, so that the next one succeeds
@@ -221,7 +262,9 @@ class BulkProposer(Proposer):
         return out
 
     def _finish(self, bulk: BulkRound) -> list[Effect]:
-        prepared, done = self._prepared, bulk.done
+        """Answer a round that a majority has accepted, and begin the operations behind it."""
+        prepared = self._prepared
+        done = bulk.done
         self._in_bulk.difference_update(bulk.places)
         prepared.update(zip(bulk.places, bulk.prepared, strict=True))
         for _ in range(len(prepared) - MAX_PREPARED):
@@ -252,7 +295,7 @@ class BulkProposer(Proposer):
             assert place not in self._rounds, "a key is in one round at a time"
             is_proposed = refusals[at] < bulk.asked and bulk.message.kinds[row] != Kind.GET
             write = PendingOperation(request, row, operation_at(bulk.message, row), is_proposed)
-            self._rounds[place] = PaxosRound(place, [write])
+            self._rounds[place] = PaxosRound(place, bulk.message.partitions[row], [write])
             self._pause(self._rounds[place], out)
         return list(dict.fromkeys(out))  # the keys share one timer
 

@@ -1,4 +1,4 @@
-"""The CASPaxos proposer, which runs clients' operations on linearizable keys at a replica.
+"""The CASPaxos proposer, which runs clients' operations on exact keys at one of their owners.
 
 A refused Paxos round is retried with a greater ballot, after exponential backoff. The key stores
 the ids of applied operations, so the retry applies none of them twice.
@@ -10,7 +10,7 @@ from collections import OrderedDict, deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import TypeGuard
+from typing import NamedTuple, TypeGuard
 from zlib import crc32
 
 from dynamo_ray.core.exact.acceptor import Acceptor
@@ -47,11 +47,11 @@ from dynamo_ray.core.messages.paxos import KeyVote, Vote, Voted
 from dynamo_ray.core.messages.unions import AcceptorRequest, PeerResult
 
 MAX_BATCH = 256  # the most operations in one round; the content must remember all of them
-MAX_PREPARED = 4096
+MAX_PREPARED = 4096  # the most keys whose next ballot is remembered
 BACKOFF_MS = 2
 MAX_BACKOFF_MS = 200
-UNRESPONSIVE_MS = 100
-OUTBID_MS = 4
+UNRESPONSIVE_MS = 100  # how long a phase that one owner has refused waits for the others
+OUTBID_MS = 4  # the shortest such wait, if the ballot was too low
 TIMED_OUT = "the key's owners did not complete the operation before its time-out"
 WITHOUT_VOTES = (
     "{} of the key's {} owners have lost their votes and must first recover them from the other"
@@ -71,15 +71,33 @@ class PaxosPhase(Enum):
 
 @dataclass(slots=True, eq=False, repr=False)
 class PaxosRound:
+    """The attempts to commit a batch of operations on one key.
+
+        READING ──► PREPARING ──► ACCEPTING ──► answered
+                       ▲
+                     PAUSED ◄── any phase that gets no majority
+
+    The operations are first tried on this node's own copy. If they change nothing, the round starts
+    at READING, which needs no ballot. Otherwise it starts at PREPARING, or at ACCEPTING if the
+    key's last write left a promised ballot.
+
+    Each phase ends at a majority of `votes`. After a read or a prepare, the operations run again,
+    on the latest content among the votes. If they change nothing, and the majority has accepted
+    the same ballot, they are answered at once (but see `refuses_proposed_write`).
+    """
+
     place: KeyRef
-    waiting: list[PendingOperation]
-    tries: int = 0
+    partition: int  # that of `place`
+    waiting: list[PendingOperation]  # the unanswered operations, in order
+    tries: int = 0  # how often the round has paused
     prepares_ms: tuple[int, int] = (0, 0)  # how long the last two successful prepare phases took
     is_large: bool = False  # a reply with this key's vote was too long, so it ends its request
+    # From the last run of the operations: each with its result and the ms left of the TTL, those
+    # that changed the content, and the content after them.
     results: list[tuple[PendingOperation, Result, int]] = field(default_factory=list)
     applied: list[PendingOperation] = field(default_factory=list)
     content: Content = NO_CONTENT
-    following: bytes = NO_BALLOT
+    following: bytes = NO_BALLOT  # the ballot for the next write, which the accept gets promised
     own_accepted: bytes = NO_BALLOT
     own_content: bytes = b""  # with `own_accepted`, this node's register at the start
     # The current phase, which `begin_step` sets.
@@ -88,7 +106,7 @@ class PaxosRound:
     ballot: bytes = NO_BALLOT
     began_ms: int = 0
     votes: dict[bytes, KeyVote] = field(init=False)  # the successful replies
-    refused: frozenset[bytes] = NOBODY
+    refused: frozenset[bytes] = NOBODY  # owners that voted no
     lost: frozenset[bytes] = NOBODY  # unreachable owners
     without_votes: frozenset[bytes] = NOBODY  # owners that refused because they lack votes
     retry_ms: int | None = None  # set once an owner has refused the ballot as too low
@@ -100,31 +118,56 @@ class PaxosRound:
         An acceptor may still hold the earlier proposal, which could commit later. To supersede it,
         this round must run its accept phase even if the key's value is unchanged.
         """
-        results = self.results
-        return any(one.is_proposed and got.outcome is not Outcome.DONE for one, got, _ in results)
+        return any(
+            pending.is_proposed and result.outcome is not Outcome.DONE
+            for pending, result, _ in self.results
+        )
 
     def begin_step(self, step: PaxosPhase, ids: bytes, ballot: bytes, now_ms: int) -> None:
-        self.step, self.acceptor_ids, self.ballot, self.began_ms = step, ids, ballot, now_ms
-        self.votes, self.retry_ms = {}, None
-        self.refused = self.lost = self.without_votes = NOBODY
+        self.step = step
+        self.acceptor_ids = ids
+        self.ballot = ballot
+        self.began_ms = now_ms
+        self.votes = {}
+        self.retry_ms = None
+        self.refused = NOBODY
+        self.lost = NOBODY
+        self.without_votes = NOBODY
+
+
+class OpenRequest(NamedTuple):
+    """A request for votes that some owners have not answered yet."""
+
+    request: Vote
+    rounds: list[PaxosRound]  # one for each key of the request
+    steps: list[PaxosPhase]  # the rounds' phases when it was sent, to recognise late votes
+    waits_for: set[bytes]
 
 
 class Proposer:
+    """Runs one `PaxosRound` at a time for each key.
+
+    An operation waits in `_queues` until its key's next round begins, or a paused one resumes. It
+    then stays with that round, in `_rounds`, until it is answered or fails. Once it has been sent
+    in an accept (`is_proposed`), it can fail only as UNKNOWN (rule final-refusals).
+
+    A round is in `_backoffs` exactly while it is PAUSED. On entering any other phase it goes into
+    `_outbox`, which is flushed at the end of the event, so that rounds share their messages.
+    """
+
     def __init__(self, me: bytes, acceptor: Acceptor, ring: Ring, page_bytes: int) -> None:
         self._me = me
         self._acceptor = acceptor
         self._ring = ring
         self._page_bytes = page_bytes
-        self._number = 0
+        self._number = 0  # the highest ballot counter that was used or seen
         self._queues: dict[KeyRef, deque[PendingOperation]] = {}
         self._rounds: dict[KeyRef, PaxosRound] = {}
         # The ballots (promised next, accepted) of recently written keys, oldest first.
         self._prepared: OrderedDict[KeyRef, tuple[bytes, bytes]] = OrderedDict()
-        self._backoffs: dict[KeyRef, int] = {}
-        self._outbid: list[PaxosRound] = []
-        self._open_requests: dict[
-            int, tuple[Vote, list[PaxosRound], list[PaxosPhase], set[bytes]]
-        ] = {}
+        self._backoffs: dict[KeyRef, int] = {}  # when each paused round resumes
+        self._outbid: list[PaxosRound] = []  # rounds that give up their phase at `retry_ms`
+        self._open_requests: dict[int, OpenRequest] = {}  # by the id of the request
         self._outbox: list[PaxosRound] = []
         self._unreachable: frozenset[bytes] = frozenset()
         self.now_ms = 0
@@ -147,7 +190,11 @@ class Proposer:
     @property
     def phases_began_ms(self) -> list[int]:
         """The start times of the phases in which owners may still be accepting writes."""
-        return [one.began_ms for one in self._rounds.values() if one.step is PaxosPhase.ACCEPTING]
+        return [
+            round_.began_ms
+            for round_ in self._rounds.values()
+            if round_.step is PaxosPhase.ACCEPTING
+        ]
 
     def on_operate(
         self,
@@ -173,18 +220,18 @@ class Proposer:
         places = [(message.partitions[row], message.keys[row]) for row in rows]
         out: list[Effect] = []
         for row, place in zip(rows, places, strict=True):
-            one = PendingOperation(request, row, operation_at(message, row))
+            pending = PendingOperation(request, row, operation_at(message, row))
             if row in refused:
-                out += one.fail(Code(refused[row].code), 0, 0, refused[row].text)
+                out += pending.fail(Code(refused[row].code), 0, 0, refused[row].text)
             else:
-                self._queues.setdefault(place, deque()).append(one)
+                self._queues.setdefault(place, deque()).append(pending)
         for place in dict.fromkeys(places):
             self._begin_next(place, out)
         return out + self._flush()
 
     def has_sent(self, request: AcceptorRequest) -> TypeGuard[Vote]:
         sent = self._open_requests.get(id(request))
-        return sent is not None and sent[0] is request
+        return sent is not None and sent.request is request
 
     def on_peer(self, node: bytes, request: Vote, reply: PeerResult, now_ms: int) -> list[Effect]:
         self.now_ms = max(self.now_ms, now_ms)
@@ -201,33 +248,37 @@ class Proposer:
         elif isinstance(reply, Refused) and reply.code == Code.TOO_LONG and len(rounds) > 1:
             # The owner is up, and holds larger values than this node. Retry in separate requests.
             votes = [KeyVote(False)] * len(rounds)
-            for one in rounds:
-                one.is_large = True
-        for one, step, ballot, vote in zip(rounds, steps, request.ballots, votes, strict=True):
-            is_current = self._rounds.get(one.place) is one and one.step is step
-            if is_current and one.ballot == ballot:
-                self._on_vote(one, node, vote, out)
+            for round_ in rounds:
+                round_.is_large = True
+        for round_, step, ballot, vote in zip(rounds, steps, request.ballots, votes, strict=True):
+            is_current = self._rounds.get(round_.place) is round_ and round_.step is step
+            if is_current and round_.ballot == ballot:
+                self._on_vote(round_, node, vote, out)
         return out + self._flush()
 
     def on_ring(self, ring: Ring, owned: frozenset[int]) -> list[Effect]:
+        """Fail the operations in partitions that this node no longer owns."""
         self._ring = ring
-        gone = [place for place in {**self._queues, **self._rounds} if place[0] not in owned]
+        places = {**self._queues, **self._rounds}
+        gone = [(partition, key) for partition, key in places if partition not in owned]
         out: list[Effect] = []
         for place in gone:
-            current, queue = self._rounds.pop(place, None), self._queues.pop(place, deque())
+            current = self._rounds.pop(place, None)
+            queue = self._queues.pop(place, deque())
             self._backoffs.pop(place, None)
-            for one in [*(current.waiting if current else ()), *queue]:
-                out += one.fail(Code.OTHER_EPOCH, self.quorum, 0)
+            for pending in [*(current.waiting if current else ()), *queue]:
+                out += pending.fail(Code.OTHER_EPOCH, self.quorum, 0)
         return out
 
     def on_tick(self, now_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
+        """Fail the operations that have timed out, and stop waiting for silent owners."""
         self.now_ms = max(self.now_ms, now_ms)
         self._unreachable = unreachable
         out: list[Effect] = []
         for queue in self._queues.values():
-            self._expire(queue, out)
+            self._fail_timed_out(queue, out)
         for place, current in list(self._rounds.items()):
-            self._expire(current.waiting, out)
+            self._fail_timed_out(current.waiting, out)
             if not current.waiting:
                 del self._rounds[place]
                 self._backoffs.pop(place, None)
@@ -244,16 +295,18 @@ class Proposer:
         self._unreachable &= unreachable
 
     def on_wake(self, now_ms: int) -> list[Effect]:
+        """Give up the outbid phases, and resume the paused rounds, whose time has come."""
         self.now_ms = max(self.now_ms, now_ms)
         out: list[Effect] = []
-        outbid, self._outbid = self._outbid, []
-        for one in outbid:
-            if one.retry_ms is None or self._rounds.get(one.place) is not one:
+        outbid = self._outbid
+        self._outbid = []
+        for round_ in outbid:
+            if round_.retry_ms is None or self._rounds.get(round_.place) is not round_:
                 continue
-            if one.retry_ms <= self.now_ms:
-                self._on_refused(one, out)
+            if round_.retry_ms <= self.now_ms:
+                self._on_refused(round_, out)
             else:
-                self._outbid.append(one)
+                self._outbid.append(round_)
         for place in [place for place, due in self._backoffs.items() if due <= self.now_ms]:
             del self._backoffs[place]
             self._resume(self._rounds[place], out)
@@ -274,6 +327,7 @@ class Proposer:
         return following if after == accepted and has_acceptor_ids(following, ids) else NO_BALLOT
 
     def next_ballot(self, ids: bytes) -> bytes:
+        """Return a new ballot. With empty `ids`, return only its counter and node id."""
         self._number += 1
         return make_ballot(ids, self._number, self._me)
 
@@ -282,27 +336,32 @@ class Proposer:
         self._number = max(self._number, ballot_counter(ballot))
 
     def _begin_next(self, place: KeyRef, out: list[Effect]) -> None:
+        """Begin a round for a key's queued operations, unless the key is in one."""
         queue = self._queues.get(place)
         if not queue or self.is_running(place):
             return
-        self._expire(queue, out)
+        self._fail_timed_out(queue, out)
+        partition, _ = place
         reachable = self._ring.copies
         if self._unreachable:
-            reachable -= len(self._unreachable.intersection(self._ring.owners(place[0])))
+            reachable -= len(self._unreachable.intersection(self._ring.owners(partition)))
         while queue and reachable < self.quorum:
-            one = queue.popleft()
-            out += one.fail(Code.UNAVAILABLE, self.quorum, reachable)
+            pending = queue.popleft()
+            out += pending.fail(Code.UNAVAILABLE, self.quorum, reachable)
         if queue:
             together = [queue.popleft() for _ in range(min(len(queue), MAX_BATCH))]
-            self._rounds[place] = current = PaxosRound(place, together)
+            current = PaxosRound(place, partition, together)
+            self._rounds[place] = current
             self._begin_round(current)
 
     def _begin_round(self, current: PaxosRound) -> None:
         assert 0 < len(current.waiting) <= MAX_BATCH
-        acceptor, place = self._acceptor, current.place
+        acceptor = self._acceptor
+        place = current.place
         register = acceptor.register(*place)
-        ids = acceptor.meta(place[0]).acceptor_ids
-        current.own_accepted, current.own_content = register.accepted, register.content
+        ids = acceptor.meta(current.partition).acceptor_ids
+        current.own_accepted = register.accepted
+        current.own_content = register.content
         held = decode_content(register.content)
         age_ms = acceptor.age_ms(*place, register.content, self.now_ms)
         if self._apply_batch(current, _after_expiry(held, age_ms), age_ms) == held:
@@ -315,28 +374,31 @@ class Proposer:
 
     def _resume(self, current: PaxosRound, out: list[Effect]) -> None:
         assert current.step is PaxosPhase.PAUSED
-        place, queue = current.place, self._queues.get(current.place)
-        self._expire(current.waiting, out)
+        place = current.place
+        queue = self._queues.get(current.place)
+        self._fail_timed_out(current.waiting, out)
         while queue and len(current.waiting) < MAX_BATCH:
             current.waiting.append(queue.popleft())
         if not current.waiting:
             del self._rounds[place]
             return
         register = self._acceptor.register(*place)
-        current.own_accepted, current.own_content = register.accepted, register.content
-        self._prepare(current, self._acceptor.meta(place[0]).acceptor_ids)
+        current.own_accepted = register.accepted
+        current.own_content = register.content
+        self._prepare(current, self._acceptor.meta(current.partition).acceptor_ids)
 
     def _on_vote(
         self, current: PaxosRound, node: bytes, vote: KeyVote | None, out: list[Effect]
     ) -> None:
+        """Count an owner's vote in the current phase. `vote` is None if the request failed."""
         assert len(current.votes) < self.quorum, "a phase ends at its quorum"
         if vote is None:
             current.lost |= {node}
         elif not vote.done:
             if vote.acceptor_ids:
-                out += self._merge_acceptor_ids(current.place[0], vote.acceptor_ids)
+                out += self._merge_acceptor_ids(current.partition, vote.acceptor_ids)
             # An owner that refuses despite equal ids lacks votes, or is giving its slot away.
-            is_moving = current.place[0] in self._acceptor.closed
+            is_moving = current.partition in self._acceptor.closed
             if vote.acceptor_ids == current.acceptor_ids and not is_moving:
                 current.without_votes |= {node}
             self.on_promised(vote.promised)
@@ -367,7 +429,7 @@ class Proposer:
         if current.refused and self.now_ms - current.began_ms > UNRESPONSIVE_MS:
             self._on_refused(current, out)  # the owners that refused may be able to vote by now
         elif self._unreachable:
-            current.lost |= self._unreachable.intersection(self._ring.owners(current.place[0]))
+            current.lost |= self._unreachable.intersection(self._ring.owners(current.partition))
             self._check_refusals(current, out)
 
     def _check_refusals(self, current: PaxosRound, out: list[Effect]) -> None:
@@ -380,11 +442,11 @@ class Proposer:
             self._on_accepted(current, out)
             return
         votes = list(current.votes.values())
-        is_settled = len({vote.accepted for vote in votes}) == 1
+        is_agreed = len({vote.accepted for vote in votes}) == 1
         held, age_ms = latest_content(votes, current.own_content)
-        self._expire(current.waiting, out)
+        self._fail_timed_out(current.waiting, out)
         after = self._apply_batch(current, _after_expiry(held, age_ms), age_ms)
-        is_final = after == held and is_settled and not current.refuses_proposed_write
+        is_final = after == held and is_agreed and not current.refuses_proposed_write
         if is_final or not current.waiting:
             self._end(current, out)
         elif current.step is PaxosPhase.READING:
@@ -394,7 +456,8 @@ class Proposer:
         else:
             assert current.step is PaxosPhase.PREPARING
             current.content = after
-            current.prepares_ms = current.prepares_ms[1], self.now_ms - current.began_ms
+            _, previous_ms = current.prepares_ms
+            current.prepares_ms = previous_ms, self.now_ms - current.began_ms
             self._accept(current, current.acceptor_ids, current.ballot)
 
     def _prepare(self, current: PaxosRound, ids: bytes) -> None:
@@ -406,8 +469,8 @@ class Proposer:
         current.begin_step(PaxosPhase.ACCEPTING, ids, ballot, self.now_ms)
         current.following = self.next_ballot(ids)
         assert ballot < current.following, "acceptors must end with accepted <= promised"
-        for one in current.applied:
-            one.is_proposed = True
+        for pending in current.applied:
+            pending.is_proposed = True
         self._outbox.append(current)
 
     def _on_accepted(self, current: PaxosRound, out: list[Effect]) -> None:
@@ -418,13 +481,15 @@ class Proposer:
         self._end(current, out)
 
     def _on_refused(self, current: PaxosRound, out: list[Effect]) -> None:
+        """Pause a round whose phase failed. If no majority can vote, fail what is unproposed."""
         able = self._ring.copies - len(current.lost | current.without_votes)
         if able < self.quorum:
             count = len(current.without_votes)
             text = WITHOUT_VOTES.format(count, self._ring.copies) if count else ""
-            for one in [one for one in current.waiting if not one.is_proposed]:
-                current.waiting.remove(one)
-                out += one.fail(Code.UNAVAILABLE, self.quorum, able, text)
+            unproposed = [pending for pending in current.waiting if not pending.is_proposed]
+            for pending in unproposed:
+                current.waiting.remove(pending)
+                out += pending.fail(Code.UNAVAILABLE, self.quorum, able, text)
         if current.waiting:
             self._pause(current, out)
         else:  # all operations have failed
@@ -448,25 +513,29 @@ class Proposer:
     def _end(self, current: PaxosRound, out: list[Effect]) -> None:
         assert self._rounds[current.place] is current and len(current.votes) >= self.quorum
         del self._rounds[current.place]
-        for one, answer, left_ms in current.results:
-            out += one.end(answer, left_ms, current.content, self.wall_ms)
+        for pending, answer, left_ms in current.results:
+            out += pending.end(answer, left_ms, current.content, self.wall_ms)
         self._begin_next(current.place, out)
 
     def _apply_batch(self, current: PaxosRound, before: Content, age_ms: int) -> Content:
-        current.results, current.applied, content = [], [], before
-        floor = floor_of(self._acceptor.meta(current.place[0]).watermark.version)
-        for one in current.waiting:
-            operation = one.operation
+        """Run the round's operations on `before`, note their results, and return the content."""
+        current.results = []
+        current.applied = []
+        content = before
+        floor = floor_of(self._acceptor.meta(current.partition).watermark.version)
+        for pending in current.waiting:
+            operation = pending.operation
             if floor or operation.ttl_ms:
                 operation = operation._replace(floor=floor, date=self._acceptor.date(self.now_ms))
             if is_ahead_of_key(content, operation.id, self.wall_ms):
-                after, answer = content, Result(None)
+                after = content
+                answer = Result(None)
             else:
                 after, answer = apply(content, operation)
             if after is not content:
-                current.applied.append(one)
+                current.applied.append(pending)
                 content = after
-            current.results.append((one, answer, remaining_ms(before, content, age_ms)))
+            current.results.append((pending, answer, remaining_ms(before, content, age_ms)))
         assert content.version >= before.version, "version numbers never go back"
         current.content = pruned(content) if current.applied else content
         return current.content
@@ -475,44 +544,52 @@ class Proposer:
         rows = self._acceptor.merge_acceptor_ids(partition, ids)
         return [self._acceptor.registers.put(rows)] if rows else []
 
-    def _expire(
+    def _fail_timed_out(
         self, waiting: deque[PendingOperation] | list[PendingOperation], out: list[Effect]
     ) -> None:
-        for one in tuple(waiting):
-            if one.request.expires_ms <= self.now_ms:
-                waiting.remove(one)
-                out += one.fail(Code.UNAVAILABLE, self.quorum, 0, TIMED_OUT)
+        for pending in tuple(waiting):
+            if pending.request.expires_ms <= self.now_ms:
+                waiting.remove(pending)
+                out += pending.fail(Code.UNAVAILABLE, self.quorum, 0, TIMED_OUT)
 
     def _flush(self) -> list[Effect]:
-        outbox, self._outbox = self._outbox, []
+        """Send the phases in `_outbox`, in one request per set of owners and page of values."""
+        outbox = self._outbox
+        self._outbox = []
         groups: dict[tuple[bytes, ...], list[PaxosRound]] = {}
-        for one in outbox:
-            groups.setdefault(self._ring.owners(one.place[0]), []).append(one)
+        for round_ in outbox:
+            groups.setdefault(self._ring.owners(round_.partition), []).append(round_)
         out: list[Effect] = []
         for owners, rounds in groups.items():
-            start = size = 0
-            for at, one in enumerate(rounds):
+            start = 0
+            size = 0
+            for at, round_ in enumerate(rounds):
                 if size > self._page_bytes:
                     out += self._requests_for_votes(owners, rounds[start:at])
-                    start, size = at, 0
-                size += self._page_bytes + 1 if one.is_large else len(one.content.value or b"")
+                    start = at
+                    size = 0
+                size += (
+                    self._page_bytes + 1 if round_.is_large else len(round_.content.value or b"")
+                )
             out += self._requests_for_votes(owners, rounds[start:])
         return out
 
     def _requests_for_votes(
         self, owners: tuple[bytes, ...], rounds: list[PaxosRound]
     ) -> list[Effect]:
-        accepts = [one.step is PaxosPhase.ACCEPTING for one in rounds]
+        accepting = PaxosPhase.ACCEPTING
+        places = [round_.place for round_ in rounds]
         vote = Vote(
-            [one.place[1] for one in rounds],
-            [one.place[0] for one in rounds],
-            [one.acceptor_ids for one in rounds],
-            [one.ballot for one in rounds],
-            [one.content.to_bytes() if a else None for one, a in zip(rounds, accepts, strict=True)],
-            [one.following if a else b"" for one, a in zip(rounds, accepts, strict=True)],
-            [one.own_accepted for one in rounds],
+            [key for _, key in places],
+            [partition for partition, _ in places],
+            [round_.acceptor_ids for round_ in rounds],
+            [round_.ballot for round_ in rounds],
+            [round_.content.to_bytes() if round_.step is accepting else None for round_ in rounds],
+            [round_.following if round_.step is accepting else b"" for round_ in rounds],
+            [round_.own_accepted for round_ in rounds],
         )
-        self._open_requests[id(vote)] = vote, rounds, [one.step for one in rounds], set(owners)
+        steps = [round_.step for round_ in rounds]
+        self._open_requests[id(vote)] = OpenRequest(vote, rounds, steps, set(owners))
         return [Send(owner, vote) for owner in owners]
 
 
@@ -530,6 +607,7 @@ def latest_content(votes: list[KeyVote], own_content: bytes) -> tuple[Content, i
     is_cutoff = shown[0].watermark or latest.endswith(NO_NODE_ID)  # its watermark may be empty
     if latest != NO_BALLOT and not is_cutoff:
         return decode_content(own_content if shown[0].content is None else shown[0].content), age_ms
+    # The key is new or was removed, so it continues from the GC watermarks.
     watermark = EMPTY_WATERMARK
     for vote in votes:
         if vote.watermark:

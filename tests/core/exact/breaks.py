@@ -492,8 +492,8 @@ bulk_break(
 bulk_break(
     "the proposer's own vote makes a write unknown",
     BulkProposer._vote_too,
-    "bulk.asked + 1",
-    "bulk.asked",
+    "bulk.asked += 1",
+    "pass",
 )
 bulk_break(
     "a write that all have refused is not applied",
@@ -519,7 +519,7 @@ bulk_break(
 )
 bulk_break(
     "a slow round goes on while the missing owner is down",
-    BulkProposer.on_tick,
+    BulkProposer._is_stuck,
     "missing > len(down)",
     "missing",
 )
