@@ -1,28 +1,63 @@
-"""The joint removal of tombstones and idle clock entries, which repair/sweep.py finds.
+"""Removes tombstones, once no older copy of their keys can come back.
 
-The first owner of a partition removes a dead key as follows:
+A key is *dead* if all its values are deleted or expired. What is left of it, the tombstone, keeps
+an older copy from reviving it in a merge. So age alone never removes a tombstone.
 
-    1. It asks all storage nodes to confirm that the owners have fsynced the same state of the key,
-       and that no other node holds the key (`Confirm`).
-    2. It waits until all earlier messages have expired, so that no older copy is still in flight.
-    3. It repeats the confirmation, and then tells the owners to remove the key (`Reap`).
+The partition's first owner leads the removal. Its scan (repair/sweep.py) reports a dead key once
+the key is *due* (`fate_of` in versions/garbage.py). That is `times.grace_s` (by default ten days)
+after it died, or as soon as both of these hold:
 
-Every node must confirm, so nothing is removed while any node is unreachable. The same steps remove
-a writer's entry from a key's clock once none of that writer's versions is left. See the rules
-joint-removal, backup-grace and bounded-clocks in docs/internals/invariants.md.
+    Retries   Its last write can no longer be retried when the removal ends (`times.remember_s`
+              after that write, by default 100 s).
+    Backups   No backup of the last `times.grace_s` may hold a value of it (repair/backed_up.py).
+              A node that is unsure assumes such a backup.
+
+Ages are measured by a time that has certainly passed on most machines, never by one node's clock
+(membership/cluster_time.py). While no such time is known, no key becomes due.
+
+A due key goes in four steps. repair/forget.py answers the requests.
+
+    1. First round: every storage node, owner or not, must confirm the key after an fsync
+       (`Confirm`). An owner does so if it has the leader's state of the key, keeps no hint for it,
+       and does not doubt the partition. Any other node does so if it has no copy, so a stand-in
+       must first deliver its hint.
+    2. The leader waits for a message lifetime (by default 24 s). Any older copy that was in flight
+       has then arrived or expired.
+    3. Second round: all confirm the same state again, which shows that no such copy is left.
+    4. The leader checks the backups again, because the replies tell it what the others know of
+       them. It then sends `Reap`, and each owner removes the key if it would still confirm it.
+
+A key that any node does not confirm stays, and a later scan starts it again at step 1. So do all
+keys under way when the ring changes or the leader restarts. If only some owners remove a tombstone,
+anti-entropy restores it, and it is removed again later.
+
+Two things stop the rounds for all keys, however old:
+
+    A node is down. The others wait until it is back, removed or replaced. A node that has left is
+        not asked, so it must not deliver its hints (repair/contact.py).
+    A node runs a release before Level.EARLY_REMOVAL. Only such nodes then lead removals, and this
+        one confirms their keys only after `times.grace_s`.
+
+The same four steps prune a writer's entry from a live key's vector clock, once none of that
+writer's versions is left. An expired key whose versions are self-contained needs no tombstone and
+no rounds: each node drops it alone (repair/sweep.py).
+
+See the rules joint-removal, backup-grace and bounded-clocks in docs/internals/invariants.md, and
+the model specs/tombstones.pml.
 """
 
-# If only some owners remove a tombstone, anti-entropy restores it and it is removed again later. A
-# clock entry may be removed even if its writer is still running, because a node that finds no entry
-# of its own in a key's clock switches to a new writer id (rule new-dots).
+# A clock entry may be removed even if its writer is still running, because a node that finds no
+# entry of its own in a key's clock switches to a new writer id (rule new-dots).
 
 from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from enum import IntEnum, auto
 from itertools import compress
 from operator import and_
+from typing import NamedTuple
 
 from dynamo_ray.core.membership.cluster_time import TOLERANCE_S
 from dynamo_ray.core.membership.ring import Ring
@@ -31,7 +66,7 @@ from dynamo_ray.core.messages.repair import Confirm, Confirmed, Reap
 from dynamo_ray.core.repair.backed_up import BackedUp
 from dynamo_ray.core.replica.blocks import read_block
 from dynamo_ray.core.replica.replica import Replica
-from dynamo_ray.core.settings import Settings
+from dynamo_ray.core.settings import Settings, Times
 from dynamo_ray.core.versions.garbage import Due, Fate, Pruning, fate_of, pruning_of
 from dynamo_ray.core.versions.pruning import digest_of_writers
 from dynamo_ray.core.versions.self_contained import MARKED_MS
@@ -39,7 +74,8 @@ from dynamo_ray.core.versions.version import SIMPLE_HEAD, SIMPLE_WRITER, decode,
 
 # After a key's expiry, nodes stop copying it, and a little later they drop it. The first wait
 # covers differences between the members' times. The second keeps a node from getting the key back.
-IGNORE_AFTER_S, DROP_AFTER_S = 10.0, 5.0
+IGNORE_AFTER_S = 10.0
+DROP_AFTER_S = 5.0
 BATCH_KEYS = range(1000, 10_001)  # batches grow if they queue up
 BATCH_BYTES = 1024 * 1024  # of keys, and of the states that each owner must hash
 CLOCKS_PER_BATCH = 200
@@ -47,23 +83,64 @@ MAX_WAITING_KEYS = 2_000_000
 FILL_MS = 1000  # each request costs every node an fsync, so a small batch waits for more keys
 
 
+class Waits(NamedTuple):
+    """The durations that the removal of garbage waits for."""
+
+    ignore_ms: int  # from a key's expiry until nodes stop copying it
+    drop_ms: int  # from a key's expiry until nodes free its value
+    grace_ms: int  # from the death of a key that a backup may hold until it is due
+    retry_ms: int  # from a write until it can no longer be retried
+    message_ms: int  # the message lifetime
+    fill_ms: int  # from a batch's first key until it takes no more
+
+    @classmethod
+    def of(cls, times: Times) -> Waits:
+        shortest_s = min(times.purge_s, times.grace_s)
+        ignore_ms = int(max(2 * TOLERANCE_S, min(IGNORE_AFTER_S, shortest_s)) * 1000)
+        # Rule one-event: `update` can make a duplicate five time-outs after its first attempt, and
+        # the marker that hides it must last until it has expired too.
+        ignore_ms += max(0, int(5 * times.timeout_max_s * 1000) - MARKED_MS)
+        grace_ms = int(times.grace_s * 1000)
+        return cls(
+            ignore_ms=ignore_ms,
+            drop_ms=ignore_ms + int(min(DROP_AFTER_S, shortest_s) * 1000),
+            grace_ms=grace_ms,
+            retry_ms=int(times.remember_s * 1000),
+            message_ms=int(times.max_message_lifetime_s * 1000),
+            fill_ms=min(FILL_MS, grace_ms // 100),
+        )
+
+    def between_rounds_ms(self, batch: ReapBatch) -> int:
+        # A busy key's entry may have become idle just now, and is needed to recognise a retry.
+        if any(pruning.is_busy for pruning in batch.prunings):
+            return max(self.message_ms, min(self.retry_ms, self.grace_ms))
+        return self.message_ms
+
+
+class BatchKind(IntEnum):
+    DEAD_KEYS = auto()
+    CLOCKS = auto()  # of live keys
+
+
 @dataclass(slots=True)
 class ReapBatch:
-    """Keys that are confirmed together: either dead ones, or live ones with their `prunings`."""
+    """Keys that are confirmed together. The lists are columns, with one row per key."""
 
+    kind: BatchKind
     backups: bytes  # `Due.backups` when the first key was chosen
-    due_ms: int | None  # when to send the next Confirm; if None, the next tick sets it
+    due_ms: int | None  # when its next round may begin; if None, the next tick sets it
     keys: list[bytes] = field(default_factory=list)
     partitions: list[int] = field(default_factory=list)
-    digests: list[bytes] = field(default_factory=list)
-    prunings: list[Pruning] = field(default_factory=list)
-    claims: set[tuple[int, bool]] = field(default_factory=set)  # (partition, is for clocks)
-    size: int = 0
-    is_confirmed: bool = False
+    digests: list[bytes] = field(default_factory=list)  # of the states that the scan found
+    prunings: list[Pruning] = field(default_factory=list)  # empty for dead keys
+    scanned: set[int] = field(default_factory=set)  # the partitions that it was filled from
+    size: int = 0  # bytes of keys and states
+    is_confirmed: bool = False  # whether it has passed the first round
 
     @property
     def writers(self) -> Sequence[bytes | None]:
-        return [b"".join(one.writers) for one in self.prunings] or [None] * len(self.keys)
+        """For each key, the clock entries to prune, or None to remove the whole key."""
+        return [b"".join(pruning.writers) for pruning in self.prunings] or [None] * len(self.keys)
 
     def keep(self, rows: Sequence[bool]) -> None:
         if not all(rows):
@@ -73,42 +150,52 @@ class ReapBatch:
             self.prunings = list(compress(self.prunings, rows))
 
 
+@dataclass(slots=True)
+class Round:
+    """A `Confirm` of one batch, which was sent to all nodes."""
+
+    batch: ReapBatch
+    request: Confirm
+    awaited: set[bytes]  # the nodes that have yet to reply
+    agreed: list[bool]  # for each key, whether all replies so far have confirmed it
+
+
 class Reaper:
+    """The leader's state machine, for the partitions whose first owner is this node.
+
+    A batch is in one place at a time: a part of `_queue`, or `_round`.
+
+        filling ──► ready ──► first round ──► waiting ──► ready ──► second round ──► Reap
+
+    Each round takes the unconfirmed keys out of the batch, and a failed request ends the whole
+    batch. Many batches may wait, but only one has requests open: `_round` and `_reaping` are never
+    both set. Nothing about a batch is stored on disk.
+    """
+
     def __init__(self, replica: Replica, ring: Ring, settings: Settings) -> None:
-        times = settings.times
         self._replica = replica
+        self._waits = Waits.of(settings.times)
+        self._max_bytes = min(BATCH_BYTES, settings.limits.frame_bytes // 4)
+
+        # What may be removed now
         self.backed_up = BackedUp()
         self.is_enabled = False
-        """Whether all nodes have Level.EARLY_REMOVAL. Until then, this node removes no key."""
+        """Whether all nodes have Level.EARLY_REMOVAL. Until then, this node leads no removal."""
         self.due = Due(0, 0, 0, b"")
+        """The limits by which the scans tell what is due."""
         self.retried_ms = 0
-        """The wall time after which a put may still be retried."""
-        shortest_s = min(times.purge_s, times.grace_s)
-        self._ignore_ms = int(max(2 * TOLERANCE_S, min(IGNORE_AFTER_S, shortest_s)) * 1000)
-        # Rule one-event: `update` can make a duplicate five time-outs after its first attempt, and
-        # the marker that hides it must last until it has expired too.
-        self._ignore_ms += max(0, int(5 * times.timeout_max_s * 1000) - MARKED_MS)
-        self._drop_ms = self._ignore_ms + int(min(DROP_AFTER_S, shortest_s) * 1000)
-        self._grace_ms = int(times.grace_s * 1000)
-        self._message_ms = int(times.max_message_lifetime_s * 1000)
-        self._remember_ms = int(times.remember_s * 1000)
-        self._fill_ms = min(FILL_MS, self._grace_ms // 100)
-        self._max_bytes = min(BATCH_BYTES, settings.limits.frame_bytes // 4)
-        self._now_ms = self._wall_ms = 0
-        self._is_paused = True
-        self._filling: dict[bool, ReapBatch] = {}  # by whether the batch is for clocks
-        self._ready: deque[ReapBatch] = deque()
-        self._waiting: list[ReapBatch] = []  # for their second confirmation
-        self._claims: Counter[tuple[int, bool]] = Counter()
-        self._request: Confirm | None = None
-        self._confirming = ReapBatch(b"", 0)
-        self._is_confirmed: list[bool] = []
-        self._awaited: set[bytes] = set()
-        self._reaping: set[bytes] = set()
-        self._key_count = 0
+        """Puts that were made after this wall time may still be retried."""
+        self._wall_ms = 0
+        self._is_paused = True  # some node is unreachable, or of an earlier release
+
+        # The removals under way
+        self._queue = BatchQueue(self._waits)
+        self._round: Round | None = None
+        self._reaping: set[bytes] = set()  # the owners that have yet to answer a `Reap`
         self.on_ring(ring)
 
     def on_ring(self, ring: Ring) -> None:
+        """Start again, because confirmations hold only for the ring in which they were given."""
         self._ring = ring
         self._members = [member.node for member in ring.members]
         self._abandon()
@@ -119,179 +206,223 @@ class Reaper:
         return bool(self._reaping)
 
     def on_time(self, wall_ms: int, passed_ms: int, unreachable: frozenset[bytes]) -> None:
-        """Work out what is due, from the cluster's time and a time that has certainly passed."""
-        self._wall_ms, self.retried_ms = wall_ms, passed_ms - self._remember_ms
-        self._replica.expired_ms = passed_ms - self._ignore_ms if self.is_enabled else 0
-        grace_ms = passed_ms - self._grace_ms
-        # A key stays while its last put may be retried. The wait between the confirmations counts.
-        quiet_ms = max(grace_ms, min(passed_ms, self.retried_ms + self._message_ms))
+        """Work out what is due at `passed_ms`, a time that has certainly passed (0 if unknown).
+
+        `wall_ms`, the cluster's time, only dates clock entries.
+        """
+        waits = self._waits
+        self._wall_ms = wall_ms
+        self.retried_ms = passed_ms - waits.retry_ms
+        self._replica.expired_ms = passed_ms - waits.ignore_ms if self.is_enabled else 0
+        grace_ms = passed_ms - waits.grace_ms
+        # A key stays while its last put may be retried. The wait between the rounds counts.
+        quiet_ms = max(grace_ms, min(passed_ms, self.retried_ms + waits.message_ms))
         backups = self.backed_up.bounds(grace_ms)
-        self.due = Due(passed_ms - self._drop_ms, quiet_ms, grace_ms, backups)
+        self.due = Due(passed_ms - waits.drop_ms, quiet_ms, grace_ms, backups)
         self._is_paused = not self.is_enabled or not unreachable.isdisjoint(self._members)
         if not self.is_enabled:
             self._abandon()
+
+    def _abandon(self) -> None:
+        self._round = None
+        self._queue.clear()
 
     # ---- the scans' findings
 
     def takes_dead(self, partition: int) -> bool:
         """Return whether a scan that begins this partition now should report its dead keys."""
-        return self._leads(partition) and not self._claims[partition, False]
+        return self._may_lead(partition) and not self._queue.has(BatchKind.DEAD_KEYS, partition)
 
     def takes_clocks(self, partition: int) -> bool:
-        return self._leads(partition) and not self._claims[partition, True]
+        return self._may_lead(partition) and not self._queue.has(BatchKind.CLOCKS, partition)
 
     def add_dead(self, partition: int, keys: Sequence[bytes]) -> None:
-        """Queue keys that were found dead just now."""
-        most = min(BATCH_KEYS[-1], BATCH_KEYS[0] * (1 + len(self._ready) // 8))
-        left = list(keys) if self._leads(partition) else []
+        """Queue keys that were found dead and due just now."""
+        max_keys = min(BATCH_KEYS[-1], BATCH_KEYS[0] * (1 + len(self._queue.ready) // 8))
+        left = list(keys) if self._may_lead(partition) else []
         while left:
-            batch = self._batch_for(partition, False)
+            batch = self._queue.batch_to_fill(BatchKind.DEAD_KEYS, partition, self.due.backups)
             room = self._max_bytes - batch.size
-            some = left[: max(1, most - len(batch.keys))]
-            block = read_block(self._replica.maps, [partition] * len(some), some, room)
+            fitting = left[: max(1, max_keys - len(batch.keys))]
+            block = read_block(self._replica.maps, [partition] * len(fitting), fitting, room)
             del left[: block.consumed]
             batch.keys += block.keys
             batch.partitions += block.partitions
             batch.digests += self._replica.forest.hasher.digests(block.states)
             batch.size += block.size
-            if len(batch.keys) >= most or batch.size >= self._max_bytes:
-                self._ready.append(self._filling.pop(False))
+            if len(batch.keys) >= max_keys or batch.size >= self._max_bytes:
+                self._queue.stop_filling(batch)
 
     def add_clock(self, partition: int, key: bytes) -> None:
         """Queue a key if its clock has entries to prune or to date."""
         state = self._replica.maps[partition].get(key)
-        pruning = pruning_of(decode(state), self.due) if state and self._leads(partition) else None
-        if state is None or pruning is None:
+        if not state or not self._may_lead(partition):
             return
-        batch = self._batch_for(partition, True)
+        pruning = pruning_of(decode(state), self.due)
+        if pruning is None:
+            return
+        batch = self._queue.batch_to_fill(BatchKind.CLOCKS, partition, self.due.backups)
         batch.keys.append(key)
         batch.partitions.append(partition)
-        is_busy = pruning.is_busy
         batch.digests.append(
-            digest_of_writers(state, pruning.writers) if is_busy else digest(state)
+            digest_of_writers(state, pruning.writers) if pruning.is_busy else digest(state)
         )
         batch.prunings.append(pruning)
         batch.size += len(key) + len(state)
         if len(batch.keys) >= CLOCKS_PER_BATCH or batch.size >= self._max_bytes:
-            self._ready.append(self._filling.pop(True))
+            self._queue.stop_filling(batch)
 
-    def _leads(self, partition: int) -> bool:
-        has_room = not self._is_paused and self._key_count < MAX_WAITING_KEYS
-        return has_room and self._ring.owners(partition)[0] == self._replica.node
+    def _may_lead(self, partition: int) -> bool:
+        if self._is_paused or self._queue.key_count >= MAX_WAITING_KEYS:
+            return False
+        return self._ring.owners(partition)[0] == self._replica.node
 
-    def _batch_for(self, partition: int, is_for_clocks: bool) -> ReapBatch:
-        if is_for_clocks not in self._filling:
-            self._filling[is_for_clocks] = ReapBatch(self.due.backups, self._now_ms + self._fill_ms)
-        batch, claim = self._filling[is_for_clocks], (partition, is_for_clocks)
-        if claim not in batch.claims:
-            batch.claims.add(claim)
-            self._claims[claim] += 1
-        return batch
-
-    # ---- the confirmations
+    # ---- steps 1 to 3: the two rounds
 
     def on_tick(self, now_ms: int) -> list[Effect]:
-        self._now_ms = now_ms
-        if not self._claims:
-            self._key_count = 0
+        self._queue.on_tick(now_ms)
+        return self._begin_round()
+
+    def on_wake(self) -> list[Effect]:
+        return self._begin_round()
+
+    def _begin_round(self) -> list[Effect]:
+        is_free = self._round is None and not self._reaping
+        if self._is_paused or not (self.is_enabled and is_free and self._queue.ready):
             return []
-        for kind, batch in list(self._filling.items()):
-            if (batch.due_ms or 0) <= now_ms:
-                self._ready.append(self._filling.pop(kind))
-        waiting, self._waiting = self._waiting, []
-        for batch in waiting:
-            if batch.due_ms is None:
-                batch.due_ms = now_ms + self._pause_ms(batch)
-            if batch.due_ms > now_ms:
-                self._waiting.append(batch)
-            else:  # it goes first, or a long queue would keep any key from leaving
-                self._ready.insert(sum(one.is_confirmed for one in self._ready), batch)
-        self._key_count = sum(len(batch.keys) for batch in (*self._ready, *self._waiting))
-        return self._confirm_next()
+        batch = self._queue.ready.popleft()
+        request = Confirm(batch.keys, batch.partitions, batch.digests, batch.writers)
+        self._round = Round(batch, request, set(self._members), [True] * len(batch.keys))
+        return [Send(node, request) for node in self._members]
 
     def on_confirmed(self, node: bytes, request: Confirm, reply: Confirmed) -> list[Effect]:
-        if request is not self._request:
+        current = self._round
+        if current is None or request is not current.request:
             return []
-        if len(reply.same) != len(self._is_confirmed):
+        if len(reply.same) != len(current.agreed):
             self.on_refused(request)
             return []
         self.backed_up.merge(reply.backups)
-        self._awaited.discard(node)
-        self._is_confirmed = list(map(and_, self._is_confirmed, reply.same))
-        if self._awaited:
-            return []
-        self._request, batch = None, self._confirming
-        batch.keep(self._is_confirmed)
-        if batch.keys and not batch.is_confirmed:
-            batch.is_confirmed, batch.due_ms = True, None
-            self._waiting.append(batch)
-            return self._continue()
-        self._release(batch)
-        return self._reap(batch) or self._continue()
+        current.awaited.discard(node)
+        current.agreed = list(map(and_, current.agreed, reply.same))
+        return [] if current.awaited else self._end_round(current)
 
     def on_refused(self, request: Confirm) -> None:
-        """Postpone garbage collection of the keys in `request`, because the request failed."""
-        if request is self._request:
-            self._request = None
-            self._release(self._confirming)
+        """Leave the keys in `request` to a later scan, because the request failed."""
+        if self._round is not None and request is self._round.request:
+            self._queue.end(self._round.batch)
+            self._round = None
 
-    def on_reaped(self, node: bytes) -> list[Effect]:
-        """Record that the request to `node` to remove tombstones has ended, successfully or not."""
-        self._reaping.discard(node)
-        return self._continue()
+    def _end_round(self, ended: Round) -> list[Effect]:
+        assert not ended.awaited, "every node has replied"
+        self._round = None
+        batch = ended.batch
+        batch.keep(ended.agreed)
+        if batch.keys and not batch.is_confirmed:
+            batch.is_confirmed = True
+            self._queue.wait_for_second_round(batch)
+            return self._wake_for_next_round()
+        self._queue.end(batch)
+        return self._reap(batch) or self._wake_for_next_round()
 
-    def on_wake(self) -> list[Effect]:
-        return self._confirm_next()
-
-    def _continue(self) -> list[Effect]:
+    def _wake_for_next_round(self) -> list[Effect]:
         # Not at once: a lone node answers itself, and would work off the whole queue in one call.
-        return [Wake(0)] if self._ready and not self._reaping else []
+        return [Wake(0)] if self._queue.ready and not self._reaping else []
 
-    def _pause_ms(self, batch: ReapBatch) -> int:
-        # A busy key's entry may have become idle just now, and is needed to recognise a retry.
-        is_busy = any(one.is_busy for one in batch.prunings)
-        return max(self._message_ms, is_busy * min(self._remember_ms, self._grace_ms))
-
-    def _abandon(self) -> None:
-        self._request = None
-        for batches in self._filling, self._ready, self._waiting, self._claims:
-            batches.clear()
-
-    def _release(self, batch: ReapBatch) -> None:
-        self._claims -= Counter(batch.claims)
-
-    def _confirm_next(self) -> list[Effect]:
-        is_free = self._request is None and not self._reaping
-        if self._is_paused or not (self.is_enabled and is_free and self._ready):
-            return []
-        batch = self._confirming = self._ready.popleft()
-        self._is_confirmed = [True] * len(batch.keys)
-        self._request = Confirm(batch.keys, batch.partitions, batch.digests, batch.writers)
-        self._awaited = set(self._members)
-        return [Send(node, self._request) for node in self._members]
+    # ---- step 4: the removal
 
     def _reap(self, batch: ReapBatch) -> list[Effect]:
-        assert not batch.keys or (batch.is_confirmed and not self._awaited), "all confirmed twice"
-        self._spare_backed_up(batch)
-        owners = {partition: self._ring.owners(partition) for partition in set(batch.partitions)}
-        self._reaping = {owner for some in owners.values() for owner in some}
-        dates = [one.only_dates * (self._wall_ms // 1000 + 1) for one in batch.prunings]
+        assert not batch.keys or batch.is_confirmed, "all confirmed twice"
+        self._leave_out_backed_up(batch)
+        partitions = set(batch.partitions)
+        self._reaping = {node for partition in partitions for node in self._ring.owners(partition)}
+        date_s = self._wall_ms // 1000 + 1
+        dates = [date_s if pruning.only_dates else 0 for pruning in batch.prunings]
         # An owner skips the keys of other partitions, and those whose digest has changed.
         message = Reap(batch.keys, batch.partitions, batch.digests, batch.writers, dates)
         return [Send(owner, message) for owner in sorted(self._reaping)]
 
-    def _spare_backed_up(self, batch: ReapBatch) -> None:
+    def _leave_out_backed_up(self, batch: ReapBatch) -> None:
         """Take out the keys that may be in a backup of which this node has learnt meanwhile."""
         due = self.due._replace(backups=self.backed_up.bounds(self.due.grace_ms))
         if due.backups == batch.backups:
             return
-        maps = self._replica.maps
-        states = [maps[p].get(key) for p, key in zip(batch.partitions, batch.keys, strict=True)]
-        if batch.prunings:
-            rows = zip(states, batch.prunings, strict=True)
-            batch.keep([x is not None and pruning_of(decode(x), due) == was for x, was in rows])
+        rows = zip(batch.partitions, batch.keys, strict=True)
+        states = [self._replica.maps[partition].get(key) for partition, key in rows]
+        if batch.kind is BatchKind.CLOCKS:
+            still_due = [
+                state is not None and pruning_of(decode(state), due) == confirmed
+                for state, confirmed in zip(states, batch.prunings, strict=True)
+            ]
         else:
-            batch.keep([x is not None and _is_still_due(x, due) for x in states])
+            still_due = [state is not None and _is_still_due(state, due) for state in states]
+        batch.keep(still_due)
+
+    def on_reaped(self, node: bytes) -> list[Effect]:
+        """Record that the request to `node` to remove tombstones has ended, successfully or not."""
+        self._reaping.discard(node)
+        return self._wake_for_next_round()
+
+
+class BatchQueue:
+    """The batches before and between their rounds. Times are monotonic."""
+
+    def __init__(self, waits: Waits) -> None:
+        self._waits = waits
+        self._now_ms = 0
+        self.filling: dict[BatchKind, ReapBatch] = {}  # these still take keys
+        self.ready: deque[ReapBatch] = deque()  # for a round; second rounds come first
+        self.waiting: list[ReapBatch] = []  # between their two rounds
+        self.key_count = 0  # in `ready` and `waiting`, at the last tick
+        # The batches per kind and partition that have not ended, including the one in a round.
+        self._under_way: Counter[tuple[BatchKind, int]] = Counter()
+
+    def has(self, kind: BatchKind, partition: int) -> bool:
+        """Return whether keys of `partition` are under way, which a new scan would queue twice."""
+        return (kind, partition) in self._under_way
+
+    def batch_to_fill(self, kind: BatchKind, partition: int, backups: bytes) -> ReapBatch:
+        if kind not in self.filling:
+            self.filling[kind] = ReapBatch(kind, backups, self._now_ms + self._waits.fill_ms)
+        batch = self.filling[kind]
+        if partition not in batch.scanned:
+            batch.scanned.add(partition)
+            self._under_way[kind, partition] += 1
+        return batch
+
+    def stop_filling(self, batch: ReapBatch) -> None:
+        self.ready.append(self.filling.pop(batch.kind))
+
+    def wait_for_second_round(self, batch: ReapBatch) -> None:
+        batch.due_ms = None  # counted from the last tick, the wait would be too short
+        self.waiting.append(batch)
+
+    def end(self, batch: ReapBatch) -> None:
+        self._under_way -= Counter((batch.kind, partition) for partition in batch.scanned)
+
+    def clear(self) -> None:
+        for batches in self.filling, self.ready, self.waiting, self._under_way:
+            batches.clear()
+
+    def on_tick(self, now_ms: int) -> None:
+        """Move the batches whose time has come to `ready`."""
+        self._now_ms = now_ms
+        if not self._under_way:
+            self.key_count = 0
+            return
+        for batch in list(self.filling.values()):
+            if (batch.due_ms or 0) <= now_ms:
+                self.stop_filling(batch)
+        still_waiting = []
+        for batch in self.waiting:
+            if batch.due_ms is None:
+                batch.due_ms = now_ms + self._waits.between_rounds_ms(batch)
+            if batch.due_ms > now_ms:
+                still_waiting.append(batch)
+            else:  # ahead of all first rounds, or a long queue would keep any key from leaving
+                self.ready.insert(sum(queued.is_confirmed for queued in self.ready), batch)
+        self.waiting = still_waiting
+        self.key_count = sum(len(batch.keys) for batch in (*self.ready, *self.waiting))
 
 
 def _is_still_due(state: bytes, due: Due) -> bool:

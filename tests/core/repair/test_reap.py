@@ -340,7 +340,7 @@ def test_tombstones_scattered_among_live_keys_are_batched_into_one_removal_reque
     at = node(**held)
     asked = [questions(tick(at, now, LATE, NOBODY)) for now in range(50)]
     (request,) = {id(one) for ask in asked for one in ask.values()}
-    batch = at.reaper._confirming
+    batch = at.reaper._round.batch
     assert request and len(batch.keys) == 8
 
 

@@ -41,7 +41,7 @@ def what_is_left(cluster: Loopback) -> str:
         replica, reaper = server.node.replica, server.node.reaper
         left = sorted(key for found in replica.maps for key in found)
         doubts, suspects = sorted(replica.doubted), len(server.detector.suspected)
-        asking = reaper._request is not None, reaper.is_busy, len(reaper._waiting)
+        asking = reaper._round is not None, reaper.is_busy, len(reaper._queue.waiting)
         lines.append(f"{name}: {left} hints {len(replica.hints)} {doubts=} {suspects=} {asking=}")
     return "\n".join(lines)
 

@@ -194,7 +194,8 @@ def purged_too_soon(patch: Patch) -> None:
 
 def asked_once(patch: Patch) -> None:
     def on_confirmed(self: reap.Reaper, *arguments) -> object:
-        self._confirming.is_confirmed = True
+        if self._round is not None:
+            self._round.batch.is_confirmed = True
         return original(self, *arguments)
 
     original = reap.Reaper.on_confirmed
