@@ -1,9 +1,10 @@
 """The responding side of an anti-entropy comparison. repair/sync.py is the initiating side.
 
 `answer_fingerprints` serves repair/block_comparison.py. `answer_comparison` serves `verify` and
-earlier releases, which walk down a partition's Merkle tree with three read-only requests. `Compare`
-returns the branches' digests if the roots differ. `CompareSubtrees` returns the digests of the
-buckets in given branches. `Enumerate` returns the keys in given buckets, with their digests.
+repair/merkle_comparison.py, which walk down a partition's Merkle tree with three read-only
+requests. `Compare` returns the branches' digests if the roots differ. `CompareSubtrees` returns the
+digests of the buckets in given branches. `Enumerate` returns the keys in given buckets, with their
+digests.
 """
 
 # Replies wait until the data that they reflect is in the log (rule persist-first). Clients may send

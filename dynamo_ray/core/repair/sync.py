@@ -20,7 +20,7 @@ from dynamo_ray.core.repair.comparison import (
     Traffic,
     Wait,
 )
-from dynamo_ray.core.repair.earlier_releases import MerkleComparison, WholeCopy
+from dynamo_ray.core.repair.earlier_releases import comparison_without_fingerprints
 from dynamo_ray.core.repair.pace import NEVER, RateLimiter, work_ms
 from dynamo_ray.core.repair.rounds import ComparisonTask
 from dynamo_ray.core.replica.blocks import BLOCK_BYTES
@@ -28,17 +28,34 @@ from dynamo_ray.core.replica.replica import Replica
 
 
 class Schedule(Protocol):
+    """Chooses the comparisons, and learns how each has ended."""
+
     @property
     def is_urgent(self) -> bool:
         """Whether anti-entropy should run without pauses, e.g. because an operator asked for it."""
 
-    def next(self) -> ComparisonTask | None: ...
+    def next(self) -> ComparisonTask | None:
+        """Return the comparison to begin now, if any."""
 
-    def on_end(self, task: ComparisonTask, began_ms: int, is_done: bool) -> None: ...
+    def on_end(self, task: ComparisonTask, began_ms: int, is_done: bool) -> None:
+        """Record the end of a comparison. Unless `is_done`, a receiver may still lack writes."""
 
 
 class AntiEntropy:
-    """The state machine that runs a node's comparisons, as chosen by `schedule`."""
+    """The state machine that runs a node's comparisons, as chosen by `schedule`.
+
+    A comparison is a generator (repair/comparison.py), which this class resumes:
+
+        idle ──next task──► paused ──`advance`, if the limiter allows──► running ──ends──► idle
+                              ▲                                          │  │  ▲
+                              └──────────────yields a Wait───────────────┘  │  │ `on_end`
+                                                              yields a Send ▼  │
+                                                                        awaiting a reply
+
+    `current` and its generator `_steps` are None exactly while idle. `_request` is set exactly
+    while a reply is awaited. This class sets no timer: its caller calls `advance` at each tick, and
+    after `delay_ms`.
+    """
 
     def __init__(
         self,
@@ -57,8 +74,10 @@ class AntiEntropy:
         self._block_bytes = min(BLOCK_BYTES, block_bytes)
         self._steps: Steps[None] | None = None
         self._request: NodeRequest | None = None
-        self._now_ms = self._sent_ms = NEVER
-        self._comparisons = self._moved_before = 0
+        self._now_ms = NEVER
+        self._sent_ms = NEVER  # when `_request` was sent
+        self._moved_before = 0  # `traffic.bytes_moved` at the end of the last pause
+        self._comparisons = 0  # that have ended, successfully or not
 
     @property
     def delay_ms(self) -> int:
@@ -69,22 +88,26 @@ class AntiEntropy:
 
     def stop(self) -> None:
         """Forget the current comparison. A late reply to its request is ignored."""
-        self.current = self._steps = self._request = None
+        self.current = None
+        self._steps = None
+        self._request = None
 
     def abort(self) -> None:
         """End the current comparison, if any, as failed."""
         if self.current is not None:
-            self._finish(self.current, False)
+            self._finish(self.current, is_done=False)
 
     def has_sent(self, request: NodeRequest) -> bool:
         return self._request is not None and request is self._request
 
     def on_end(self, reply: PeerResult, now_ms: int = NEVER) -> list[Effect]:
+        """Pass the open request's outcome to the comparison, and charge the limiter its time."""
         assert self._request is not None and self.current is not None
         self._request = None
         self._now_ms = max(self._now_ms, now_ms)
         self._limiter.on_tick(self._now_ms)
-        took_ms, is_urgent = self._now_ms - self._sent_ms, self._schedule.is_urgent
+        took_ms = self._now_ms - self._sent_ms
+        is_urgent = self._schedule.is_urgent
         effects = self._resume(self.current, reply)
         if self._direction is not Direction.PUSH:  # a transfer is in no hurry, as all copies exist
             took_ms = work_ms(took_ms, self.traffic.bytes_moved - self._moved_before)
@@ -101,6 +124,7 @@ class AntiEntropy:
         }
 
     def advance(self, now_ms: int = NEVER) -> list[Effect]:
+        """Run comparisons until one sends a request or has to wait, or none is left."""
         self._now_ms = max(self._now_ms, now_ms)
         while self._request is None:
             current = self.current or self._begin()
@@ -109,7 +133,7 @@ class AntiEntropy:
             self._moved_before = self.traffic.bytes_moved
             is_doubted = current.task.partition in self._replica.doubted
             if is_doubted and self._direction is not Direction.PULL:
-                self._finish(current, False)  # repair/rebuild.py must restore it first
+                self._finish(current, is_done=False)  # repair/rebuild.py must restore it first
             elif (effects := self._resume(current, None)) is not None:
                 return effects
         return []
@@ -120,7 +144,7 @@ class AntiEntropy:
             return None
         kind: type[Comparison] = BlockComparison
         if task.node in self._replica.without_blocks:
-            kind = WholeCopy if self._direction is Direction.PULL else MerkleComparison
+            kind = comparison_without_fingerprints(self._direction)
         self.current = kind(
             self._replica, task, self._direction, self._block_bytes, self.traffic, self._now_ms
         )
@@ -133,14 +157,16 @@ class AntiEntropy:
         try:
             step = self._steps.send(reply)
         except StopIteration:
+            # Anti-entropy must be repeated if the peer may lack writes, or a node refused keys.
             is_enough = current.is_peer_complete or self._direction is not Direction.BOTH
-            self._finish(current, is_enough and not current.full)
+            self._finish(current, is_done=is_enough and not current.full)
             return None
         except ComparisonError:
-            self._finish(current, False)
+            self._finish(current, is_done=False)
             return []  # continue at the next tick, so that requests cannot loop
         if isinstance(step, Send):
-            self._request, self._sent_ms = step.message, self._now_ms
+            self._request = step.message
+            self._sent_ms = self._now_ms
             return [step]
         return [] if step is Wait.TICK else None
 

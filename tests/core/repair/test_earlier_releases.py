@@ -23,7 +23,7 @@ from dynamo_ray.core.messages.repair import (
 )
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.node.space import DiskSpace
-from dynamo_ray.core.repair import earlier_releases as syncs
+from dynamo_ray.core.repair import merkle_comparison
 from dynamo_ray.core.replica.blocks import BLOCK_BYTES
 from dynamo_ray.core.replica.merkle import BRANCHES, WIDTH, bucket_of
 from dynamo_ray.core.replica.replica import Replica
@@ -176,7 +176,7 @@ def test_all_owners_hold_the_merged_state_after_their_merkle_comparisons(
 def test_anti_entropy_messages_are_bounded_in_keys_and_bytes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(syncs, "PAGE_KEYS", 3)
+    monkeypatch.setattr(merkle_comparison, "PAGE_KEYS", 3)
     monkeypatch.setattr("dynamo_ray.core.repair.compare.PAGE_KEYS", 5)
     large = state(version(dot("a", 1), bytes(BLOCK_BYTES // 2)))
     a = {b"a%02d" % i: OLD for i in range(8)} | {b"big%d" % i: large for i in range(3)}
@@ -323,14 +323,14 @@ def test_node_at_its_hard_limit_still_takes_tombstones(full: bytes) -> None:
 
 @pytest.mark.parametrize("full", [A, B], ids=["the initiator", "its peer"])
 def test_node_at_its_hard_limit_is_offered_only_one_page_of_new_keys(full: bytes) -> None:
-    held = {b"k": OLD}, {b"%d" % number: OTHER for number in range(3 * syncs.PAGE_KEYS)}
+    held = {b"k": OLD}, {b"%d" % number: OTHER for number in range(3 * merkle_comparison.PAGE_KEYS)}
     world = pair(*(held if full == A else held[::-1]))
     world.nodes[full].admission.memory.on_sample(2_000_000, 0, 1_000_000)
     for _ in range(50):
         world.nodes[B].replica.forest.on_tick()
         world.tick(A, 100)
     offered = [one.keys for _, one in world.sent if isinstance(one, Fetch if full == A else Merge)]
-    assert len({key for keys in offered for key in keys}) == syncs.PAGE_KEYS
+    assert len({key for keys in offered for key in keys}) == merkle_comparison.PAGE_KEYS
 
 
 @pytest.mark.parametrize("full", [A, B], ids=["the initiator", "its peer"])
@@ -345,7 +345,9 @@ def test_node_at_its_hard_limit_is_offered_only_one_page_of_new_keys(full: bytes
     ids=["one writer", "two writers", "concurrent at one node", "concurrent at three nodes"],
 )
 def test_full_node_gets_the_tombstones_of_keys_that_it_lacks(full: bytes, deleted: bytes) -> None:
-    held = {b"%d" % number: OTHER for number in range(syncs.PAGE_KEYS)} | {b"last": deleted}
+    held = {b"%d" % number: OTHER for number in range(merkle_comparison.PAGE_KEYS)} | {
+        b"last": deleted
+    }
     world = pair({}, held) if full == A else pair(held, {})
     world.nodes[full].admission.memory.on_sample(2_000_000, 0, 1_000_000)
     for _ in range(20):
@@ -357,7 +359,9 @@ def test_full_node_gets_the_tombstones_of_keys_that_it_lacks(full: bytes, delete
 @pytest.mark.parametrize("part", [WRITER.size, VERSION.size], ids=["writers", "deletions"])
 def test_full_node_does_not_fetch_a_value_with_the_size_of_a_huge_tombstone(part: int) -> None:
     large = state(version(dot("a", 1), bytes(20 * part)))
-    held = {b"%d" % number: OTHER for number in range(syncs.PAGE_KEYS)} | {b"last": large}
+    held = {b"%d" % number: OTHER for number in range(merkle_comparison.PAGE_KEYS)} | {
+        b"last": large
+    }
     world = pair({}, held)
     world.nodes[A].admission.memory.on_sample(2_000_000, 0, 1_000_000)
     world.tick(A)
@@ -379,10 +383,10 @@ def test_repair_on_demand_waits_longer_for_a_hashing_peer_but_not_for_ever() -> 
     world = pair({b"k": OLD}, {b"other": OLD})
     world.nodes[B].replica.forest._effort = 0
     world.nodes[A].rounds.on_demand([0], NOBODY)
-    for _ in range(syncs.MAX_WAITS + 10):
+    for _ in range(merkle_comparison.MAX_WAITS + 10):
         world.tick(A, 100)
     assert world.nodes[A].repair_status()["failed"] == 0
-    for _ in range(syncs.MAX_DEMANDED_WAITS):
+    for _ in range(merkle_comparison.MAX_DEMANDED_WAITS):
         world.tick(A, 100)
     assert world.nodes[A].repair_status()["failed"] == 1
 
