@@ -18,7 +18,7 @@ See the rule synced-transfer in docs/internals/invariants.md.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from enum import Enum
 from typing import Any
 
@@ -49,16 +49,16 @@ SILENCE_MS = 1000  # a target that replied within this time cannot have restarte
 class Step(Enum):
     """The phases of moving a replica to another node. The values appear in status reports."""
 
-    OFFERING = "offering"
-    SENDING_VOTES = "entrusting"
-    COPYING = "copying"
-    READY = "ready"
-    CLOSING = "closing"
-    FINISHING = "finishing"
-    COMMITTING = "sealing"
-    COMMITTED = "sealed"
-    PUBLISHING = "publishing"
-    FAILED = "failed"
+    OFFERING = "offering"  # asks whether the target takes the slot
+    SENDING_VOTES = "entrusting"  # copies the registers of exact keys, if this node votes
+    COPYING = "copying"  # repeats comparisons until few keys differ, or they get no fewer
+    READY = "ready"  # waits for the rest of its batch
+    CLOSING = "closing"  # refuses writes, and waits until the earlier ones are logged
+    FINISHING = "finishing"  # runs the last comparison
+    COMMITTING = "sealing"  # sends the last registers, and then `CommitTransfer`
+    COMMITTED = "sealed"  # the target has fsynced everything; waits for the rest of its batch
+    PUBLISHING = "publishing"  # the view with the new owner is being saved
+    FAILED = "failed"  # the source remains the owner, and begins again later
 
 
 COPYING_STEPS = Step.OFFERING, Step.SENDING_VOTES, Step.COPYING
@@ -66,7 +66,19 @@ COMMITTED_STEPS = Step.COMMITTED, Step.PUBLISHING
 
 
 class SlotTransfer:
-    """The sending node's state machine for the transfer of one replica of a partition."""
+    """The source's state machine for the transfer of one slot.
+
+        takes writes    OFFERING ──► SENDING_VOTES ──► COPYING ──► READY
+                           ┌────────────────`close`──────────────────┘
+                           ▼
+        closed          CLOSING ──► FINISHING ──► COMMITTING ──► COMMITTED ──► PUBLISHING
+
+    A failed request or save, or `should_abort`, leads to FAILED. No step is ever taken back: the
+    partition reopens only when `TransferSource` discards the transfer. That class also takes the
+    two steps that a batch shares, out of READY and out of COMMITTED.
+
+    `sync` sends the ordinary keys, with this object as its schedule. `votes` chooses the registers.
+    """
 
     def __init__(
         self,
@@ -89,13 +101,17 @@ class SlotTransfer:
         """Whether to skip throttling, because the partition changes faster than it is copied."""
         self.sync = AntiEntropy(replica, self, limiter, page_bytes, Direction.PUSH)
         self.settled_ms = 0
-        self._replica, self._limiter = replica, limiter
-        self._votes_sent_ms = 0
+        """When the step became COMMITTED."""
+        self._replica = replica
+        self._limiter = limiter
+        # The open request, unless `sync` has sent it.
         self._message: Offer | TransferRegisters | CommitTransfer | None = None
-        self._token = b""
-        self._sent_before = 0
-        self._last_sent: int | None = None
-        self._closed_ms = self._replied_ms = 0
+        self._token = b""  # from the target's answer to the offer
+        self._replied_ms = 0  # when the last request ended
+        self._votes_sent_ms = 0
+        self._sent_before = 0  # keys sent before the current comparison
+        self._last_sent: int | None = None  # keys of the previous comparison at the same pace
+        self._closed_ms = 0
         self._closed_at: int | None = None  # the last log position when writes were blocked
 
     @property
@@ -141,20 +157,22 @@ class SlotTransfer:
     def close(self, now_ms: int) -> list[Effect]:
         assert self.step is Step.READY
         self.step = Step.CLOSING
-        self._closed_ms, self._closed_at = now_ms, self._replica.queue.last
+        self._closed_ms = now_ms
+        self._closed_at = self._replica.queue.last
         if now_ms - self._replied_ms <= SILENCE_MS:
             return self.advance(now_ms)
         # The target may have restarted or forgotten the offer, and only a request reveals that.
         return self.offer() if self.votes is None else self._send_votes(self.votes)
 
     def advance(self, now_ms: int) -> list[Effect]:
+        """Send the current step's next request, if it is due."""
         if self.votes is not None and self._has_votes_due:
             # Keys that changed meanwhile follow without pauses, or they might never get fewer.
             if not self._limiter.allows(self.votes.has_sent_all_once):
                 return []
             self._votes_sent_ms = now_ms
             return self._send_votes(self.votes)
-        if self.step is Step.CLOSING and self._message is None and self._is_settled():
+        if self.step is Step.CLOSING and self._message is None and self._may_finish():
             self._begin(Step.FINISHING)
         return [*self.sync.advance(now_ms), *self._commit_if_due()]
 
@@ -169,15 +187,14 @@ class SlotTransfer:
         self._message = None
         if isinstance(request, Offer) and isinstance(reply, Offered):
             self._token = reply.token
-            if self.step is Step.OFFERING and self.votes is not None:
-                self._begin(Step.SENDING_VOTES)
-            if self.step is Step.OFFERING:
-                self._begin(Step.COPYING)
+            if self.step is Step.OFFERING:  # `close` may repeat the offer
+                self._begin(Step.COPYING if self.votes is None else Step.SENDING_VOTES)
             return self.advance(now_ms)
         elif isinstance(request, TransferRegisters) and self.votes is not None:
             return self._on_votes_reply(self.votes, request, reply, now_ms)
         elif isinstance(request, CommitTransfer) and isinstance(reply, TransferCommitted):
-            self.step, self.settled_ms = Step.COMMITTED, now_ms
+            self.step = Step.COMMITTED
+            self.settled_ms = now_ms
         else:
             self.step = Step.FAILED
         return []
@@ -221,7 +238,8 @@ class SlotTransfer:
         self.step = step
         self._sent_before = self.sync.traffic.keys_sent
 
-    def _is_settled(self) -> bool:
+    def _may_finish(self) -> bool:
+        """Return whether a comparison would now see every write from before the closing."""
         if not self._replica.queue.is_persisted(self._closed_at or 0):
             return False
         # Unlike fingerprints, a Merkle tree may lack the latest writes.
@@ -239,20 +257,28 @@ class SlotTransfer:
         return self.is_closed or self.is_unthrottled
 
     def on_end(self, task: ComparisonTask, began_ms: int, is_done: bool) -> None:
-        sent = self.sync.traffic.keys_sent - self._sent_before
         if not is_done:
             self.step = Step.FAILED
         elif self.step is Step.FINISHING:
             assert self._replica.queue.is_persisted(self._closed_at or 0)
             self.step = Step.COMMITTING
         else:
-            shrinks = self._last_sent is None or self._last_sent >= 2 * sent
-            if self._is_caught_up(sent) or (self.is_unthrottled and not shrinks):
-                self.step = Step.READY
-                return
-            self.is_unthrottled = self.is_unthrottled or not shrinks
-            self._last_sent = sent if shrinks else None
-            self._sent_before = self.sync.traffic.keys_sent
+            self._end_or_repeat_copying()
+
+    def _end_or_repeat_copying(self) -> None:
+        """Decide after a comparison whether the slot is READY, or needs another.
+
+        Each comparison should send at most half as many keys as the one before. The first time
+        that fails, the rate limit is lifted. The second time, only closing the partition can help.
+        """
+        sent = self.sync.traffic.keys_sent - self._sent_before
+        shrinks = self._last_sent is None or self._last_sent >= 2 * sent
+        if self._is_caught_up(sent) or (self.is_unthrottled and not shrinks):
+            self.step = Step.READY
+            return
+        self.is_unthrottled = self.is_unthrottled or not shrinks
+        self._last_sent = sent if shrinks else None
+        self._sent_before = self.sync.traffic.keys_sent
 
     def _is_caught_up(self, sent: int) -> bool:
         return sent <= MAX_LAG_KEYS and self.changed <= MAX_LAG_KEYS
@@ -278,6 +304,23 @@ MAX_COMMITTED_MS = 300  # how long a committed slot waits for others
 
 
 class TransferSource:
+    """Runs a node's outgoing transfers, and publishes all its changes of slots' owners.
+
+    A slot that the view asks this node to give away moves through these fields:
+
+        _transfer_requests ──offer──► _transfers ──committed──► _publishing ──saved──► _release
+                 ▲                        │ failed
+                 └───── _retry_at_ms ◄────┘
+
+    It stays in `_transfers` until the view is saved, and in `_transfer_requests` as long as the
+    view has the request. If the request goes, so does its transfer, unless that is PUBLISHING.
+    Of the transfers that are not yet READY, only the oldest copies ordinary keys.
+
+    One `Publish` is open at a time. It also carries the entries that cancel impossible requests,
+    and those of slots that this node inherits from a departed one (repair/replacement.py). `closed`
+    holds the partitions of the closed transfers, and those that are being inherited.
+    """
+
     def __init__(self, replica: Replica, settings: Settings) -> None:
         limits = settings.limits
         self._acceptor: Acceptor | None = None
@@ -287,30 +330,43 @@ class TransferSource:
         has_small_slots = settings.partitions >= MANY_PARTITIONS
         self._batch_slots = MAX_BATCH_SMALL_SLOTS if has_small_slots else MAX_BATCH_SLOTS
         self._begun_slots = MAX_BEGUN_SMALL_SLOTS if has_small_slots else 1
-        self.limiter = RateLimiter(limits.transfer_bytes, TRANSFER_SHARE, burst_ms=0)
-        self._share = TRANSFER_SHARE
-        self._is_paused = False
-        self._transfer_requests: dict[int, TransferRequest] = {}
         self._placement: Placement | None = None
-        self._sources: float | None = None  # None if they must be counted again
-        self._taken_back: dict[int, Slot] = {}
-        self._inheriting = SlotReplacement(replica.node)
-        self._release = Release(replica)
-        self._retry_at_ms: dict[int, int] = {}
-        self._epoch_retry_ms: dict[int, int] = {}
-        self._unthrottled: set[int] = set()
-        self._transfers: dict[int, SlotTransfer] = {}
-        self._publishing: Mapping[int, Slot] = {}
         self._now_ms = 0
         self._unreachable: frozenset[bytes] = frozenset()
-        self._completed = self._keys = self._bytes = 0
+
+        # The pace
+        self.limiter = RateLimiter(limits.transfer_bytes, TRANSFER_SHARE, burst_ms=0)
+        self._share = TRANSFER_SHARE  # of its time that this node may spend on copying
+        self._sources: float | None = None  # that divide TRANSFER_SHARE; None until counted again
+        self._is_paused = False  # whether a timer is set for the limiter
+
+        # What the next attempt of a failed transfer needs, by slot
+        self._retry_at_ms: dict[int, int] = {}
+        self._epoch_retry_ms: dict[int, int] = {}  # the delay after the next refused epoch
+        self._unthrottled: set[int] = set()
+
+        # Totals of the transfers that have ended, for `status`
+        self._completed = 0
+        self._keys = 0
+        self._bytes = 0
+
+        # The slots under way
+        self._transfer_requests: dict[int, TransferRequest] = {}  # in sending order
+        self._transfers: dict[int, SlotTransfer] = {}  # oldest first
+        self._cancellations: dict[int, Slot] = {}
+        self._inheriting = SlotReplacement(replica.node)
+        self._publishing: Mapping[int, Slot] = {}
+        self._release = Release(replica)
         self.closed: frozenset[int] = frozenset()
         """The partitions for which this node currently refuses writes."""
 
     @property
     def is_idle(self) -> bool:
         return self._release.is_idle and not (
-            self._transfers or self._transfer_requests or self._inheriting.slots or self._taken_back
+            self._transfers
+            or self._transfer_requests
+            or self._inheriting.slots
+            or self._cancellations
         )
 
     @property
@@ -318,6 +374,7 @@ class TransferSource:
         return self._inheriting.partitions
 
     def begin_votes(self, acceptor: Acceptor) -> None:
+        """Include exact keys from now on. Transfers that began without them start again."""
         self._acceptor = acceptor
         self.abort(only_closed=False)
 
@@ -331,8 +388,9 @@ class TransferSource:
         me = self._replica.node
         requested = placement.requested(me)
         self._transfer_requests = {slot: requested[slot] for slot in in_sending_order(requested)}
-        self._placement, self._sources = placement, None
-        self._taken_back = placement.cancellations(me)
+        self._placement = placement
+        self._sources = None
+        self._cancellations = placement.cancellations(me)
         self._inheriting.on_placement(placement, self._replica.doubted)
         self._release.on_placement(placement)
         # Inherited partitions came without a transfer, so their data may be incomplete.
@@ -348,13 +406,19 @@ class TransferSource:
         self._update_closed()
 
     def on_tick(
-        self, now_ms: int, unreachable: frozenset[bytes], is_quiet: bool = False, spare: float = 1.0
+        self,
+        now_ms: int,
+        unreachable: frozenset[bytes],
+        is_quiet: bool = False,
+        idle_share: float = 1.0,
     ) -> list[Effect]:
+        """Advance all transfers. `idle_share` is the part of the time that clients leave free."""
         if unreachable != self._unreachable:
             self._sources = None
-        self._now_ms, self._unreachable = now_ms, unreachable
+        self._now_ms = now_ms
+        self._unreachable = unreachable
         self._share = 1.0 if is_quiet else self._duty_cycle()
-        self.limiter.on_tick(now_ms, self._share * spare)
+        self.limiter.on_tick(now_ms, self._share * idle_share)
         if self.is_idle:
             return []
         out: list[Effect] = [*self._inheriting.exchanges_due(unreachable)]
@@ -374,7 +438,8 @@ class TransferSource:
         return TRANSFER_SHARE / (self._sources or 1)
 
     def on_wake(self, now_ms: int) -> list[Effect]:
-        self._is_paused, self._now_ms = False, max(self._now_ms, now_ms)
+        self._is_paused = False
+        self._now_ms = max(self._now_ms, now_ms)
         self.limiter.on_tick(self._now_ms)
         out: list[Effect] = []
         for transfer in self._transfers.values():
@@ -388,7 +453,7 @@ class TransferSource:
     def _sender(self, request: NodeRequest) -> SlotTransfer | None:
         # Most requests are for the slot that is being copied, which is among the latest.
         latest_first = reversed(self._transfers.values())
-        return next((one for one in latest_first if one.has_sent(request)), None)
+        return next((transfer for transfer in latest_first if transfer.has_sent(request)), None)
 
     def on_peer(self, request: NodeRequest, reply: PeerResult, now_ms: int = 0) -> list[Effect]:
         self._now_ms = max(self._now_ms, now_ms)
@@ -415,7 +480,9 @@ class TransferSource:
         return [Wake(delay_ms)] if delay_ms < RETRY_MS else []
 
     def on_published(self, is_durable: bool) -> list[Effect]:
-        published, self._publishing = self._publishing, {}
+        """End the transfers of the open `Publish`. They have failed unless the view was saved."""
+        published = self._publishing
+        self._publishing = {}
         targets: dict[bytes, None] = {}
         for transfer in [self._transfers[slot] for slot in published if slot in self._transfers]:
             if is_durable:
@@ -446,25 +513,29 @@ class TransferSource:
         }
 
     def _advance(self) -> list[Effect]:
+        """Begin further transfers, and close and publish the batches that are due."""
         self._abort_failed()
         out: list[Effect] = []
         while self._may_begin_another() and (offer := self._offer_next()):
             out += offer
-        first = next((one for one in self._transfers.values() if one.is_copying), None)
+        first = next(self._copying(), None)
         if first is not None and first.is_queued:
             first.is_queued = False
             out += first.advance(self._now_ms)
         return [*out, *self._close_ready(), *self._due_to_publish(), *self._schedule_wake()]
 
+    def _copying(self) -> Iterator[SlotTransfer]:
+        return (transfer for transfer in self._transfers.values() if transfer.is_copying)
+
     def _may_begin_another(self) -> bool:
-        copying = [one.partition for one in self._transfers.values() if one.is_copying]
+        copying = [transfer.partition for transfer in self._copying()]
         are_small = all(len(self._replica.maps[partition]) <= SMALL_KEYS for partition in copying)
         # A source that pauses half of the time can begin its next transfer during a pause.
         return are_small and len(copying) < (self._begun_slots if self._share > 0.5 else 1)
 
     def _schedule_wake(self) -> list[Effect]:
         # Wake up when the rate limit allows the next request, so that pages are evenly spaced.
-        pauses_ms = [one.delay_ms for one in self._transfers.values() if one.is_copying]
+        pauses_ms = [transfer.delay_ms for transfer in self._copying()]
         if self._is_paused or not any(pauses_ms):
             return []
         self._is_paused = True
@@ -480,18 +551,22 @@ class TransferSource:
     def _offer_next(self) -> list[Effect]:
         for slot, request in self._transfer_requests.items():
             if slot not in self._transfers and self._may_offer(slot, request):
-                partition, size, votes = slot // self._copies, self._page_bytes, None
-                if self._acceptor is not None:
-                    votes = VoteTransfer(self._acceptor, partition, size)
-                assert partition not in self._replica.doubted
-                assert request.target != self._replica.node
-                transfer = SlotTransfer(
-                    self._replica, self.limiter, size, slot, partition, request, votes
-                )
-                transfer.is_unthrottled = slot in self._unthrottled
-                self._transfers[slot] = transfer
-                return transfer.offer()
+                return self._begin_transfer(slot, request)
         return []
+
+    def _begin_transfer(self, slot: int, request: TransferRequest) -> list[Effect]:
+        partition = slot // self._copies
+        assert partition not in self._replica.doubted
+        assert request.target != self._replica.node
+        votes = None
+        if self._acceptor is not None:
+            votes = VoteTransfer(self._acceptor, partition, self._page_bytes)
+        transfer = SlotTransfer(
+            self._replica, self.limiter, self._page_bytes, slot, partition, request, votes
+        )
+        transfer.is_unthrottled = slot in self._unthrottled
+        self._transfers[slot] = transfer
+        return transfer.offer()
 
     def _may_offer(self, slot: int, request: TransferRequest) -> bool:
         # Never give away a doubted partition: the target would treat it as complete.
@@ -510,9 +585,11 @@ class TransferSource:
 
     def _is_batch_due(self, ready: list[SlotTransfer]) -> bool:
         is_last = not any(transfer.is_copying for transfer in self._transfers.values())
-        if is_last or len(ready) >= self._batch_slots or any(one.is_unthrottled for one in ready):
+        is_urgent = any(transfer.is_unthrottled for transfer in ready)
+        if is_last or is_urgent or len(ready) >= self._batch_slots:
             return True
-        if sum(one.votes.keys for one in ready if one.votes is not None) > MAX_BATCH_EXACT_KEYS:
+        exact_keys = sum(transfer.votes.keys for transfer in ready if transfer.votes is not None)
+        if exact_keys > MAX_BATCH_EXACT_KEYS:
             return True
         return sum(transfer.changed for transfer in ready) > MAX_CHANGED_KEYS
 
@@ -533,24 +610,31 @@ class TransferSource:
             self._unthrottled.add(transfer.slot)
 
     def _due_to_publish(self) -> list[Effect]:
-        inheriting, due = self._inheriting, self._inheriting.to_publish()
-        slots = {s: own for s, own in self._taken_back.items() if s not in inheriting.slots} | due
+        """Publish the cancelled, inherited and committed slots, unless a `Publish` is open."""
+        inherited = self._inheriting.to_publish()
         committed = self._committed()
-        slots |= {
-            one.slot: Slot(one.request.generation + 1, one.request.target) for one in committed
+        slots = {
+            slot: entry
+            for slot, entry in self._cancellations.items()
+            if slot not in self._inheriting.slots
         }
+        slots |= inherited
+        for transfer in committed:
+            slots[transfer.slot] = Slot(transfer.request.generation + 1, transfer.request.target)
         if self._publishing or not slots:
             return []
         for transfer in committed:
             assert transfer.step is Step.COMMITTED and transfer.partition in self.closed
             transfer.step = Step.PUBLISHING
         self._publishing = slots
-        return [Publish(slots, frozenset(slot // self._copies for slot in due))]
+        return [Publish(slots, frozenset(slot // self._copies for slot in inherited))]
 
     def _committed(self) -> list[SlotTransfer]:
-        # Return the committed transfers once their whole batch is, or one has waited too long.
+        """Return the committed transfers once their whole batch is, or one has waited too long."""
         closed = [transfer for transfer in self._transfers.values() if transfer.is_closed]
         committed = [transfer for transfer in closed if transfer.step is Step.COMMITTED]
         waits = any(transfer.step not in COMMITTED_STEPS for transfer in closed)
-        is_late = any(self._now_ms - one.settled_ms > MAX_COMMITTED_MS for one in committed)
+        is_late = any(
+            self._now_ms - transfer.settled_ms > MAX_COMMITTED_MS for transfer in committed
+        )
         return committed if is_late or not waits else []
