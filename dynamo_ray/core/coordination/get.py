@@ -1,7 +1,7 @@
 """The state machine of a get: read from the owners, answer after R replies, then read repair.
 
 An owner counts towards R only if it cannot have lost writes. If fewer than R count, a strict get
-fails. A sloppy get then reads from fallback replicas too, and flags the values as possibly stale
+fails. A sloppy get then reads from stand-ins too, and flags the values as possibly stale
 ("degraded"). In a degraded read, a missing key is an error, because it may exist on another node.
 See Dynamo §4.5 and §5.
 
@@ -24,6 +24,17 @@ States = Sequence[bytes | None]
 
 
 class Get:
+    """The state machine for a batch of gets whose keys have the same preference list.
+
+        fetching ──R owners count, or no reply is awaited──► answered ──none is pending──► closed
+
+    A node that is asked is in `_pending` until it replies or fails. Its reply goes into `_answers`,
+    and an owner that has all its writes also enters `_counted`. The answer does not wait for the
+    suspected nodes in `_not_awaited`, but uses their replies. Closing sends the read repairs.
+
+    Like a put, a healthy get runs in C (native/coordinator/gets.c).
+    """
+
     def __init__(self, fetch: Fetch, route: Route, r: int, strict: bool = False) -> None:
         self._fetch = fetch
         self._route = route
@@ -68,7 +79,8 @@ class Get:
         elif node in self._route.owners:
             self._counted.add(node)
         if self._merged is not None and fetched.states != self._merged:
-            before, self._merged = self._merged, merge_columns([self._merged, fetched.states])
+            before = self._merged
+            self._merged = merge_columns([self._merged, fetched.states])
             pairs = zip(before, self._merged, strict=True)
             self.missed += [state for was, state in pairs if state is not None and state != was]
         return effects + self._check()
@@ -122,7 +134,8 @@ class Get:
 
     def _give_up(self, code: Code) -> list[OperationEffect]:
         assert not self.answered, "a get has one answer"
-        self.answered = self.closed = True
+        self.answered = True
+        self.closed = True
         keys = len(self._fetch.keys)
         failures = tuple(Failure(i, code, self._r, len(self._counted)) for i in range(keys))
         return [Done(GetOutcome([None] * keys, False, failures))]
@@ -193,7 +206,8 @@ class Get:
 
     def _repair(self) -> list[OperationEffect]:
         assert self.answered and not self._pending
-        merged, of_owners = self._merged, self._of_owners()
+        merged = self._merged
+        of_owners = self._of_owners()
         if merged is None or not of_owners:
             return []
         if len(of_owners) < len(self._answers):

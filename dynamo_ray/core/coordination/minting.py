@@ -8,18 +8,26 @@ from dynamo_ray.core.coordination.routing import Route, minters
 
 
 class MintAttempts:
-    __slots__ = ("_candidates", "_dropped", "_late", "_route", "_upcoming", "in_progress")
+    """The nodes that a put asks to mint, in the order of `minters`.
+
+    `next` adds a node to `in_progress`, and `on_end` removes it. A late node stays there, so a
+    hedged put has several. A node may *drop* a mint that it cannot begin before it is late, so that
+    the hedge makes no duplicate.
+    """
+
+    __slots__ = ("_dropped", "_late", "_minters", "_route", "_upcoming", "in_progress")
 
     def __init__(self, route: Route, strict: bool, slow: frozenset[bytes]) -> None:
         self._route = route
-        self._candidates = minters(route, strict, slow)
-        self._upcoming: list[bytes] = []  # nodes that come before the rest of the candidates
+        self._minters = minters(route, strict, slow)
+        self._upcoming: list[bytes] = []  # nodes that come before the rest of `_minters`
         self._late: frozenset[bytes] = frozenset()
         self._dropped: frozenset[bytes] = frozenset()
         self.in_progress: tuple[bytes, ...] = ()
 
     @property
     def is_stuck(self) -> bool:
+        """Whether no timely reply can come: all mints in progress are late, or there is none."""
         return all(node in self._late for node in self.in_progress)
 
     @property
@@ -47,12 +55,13 @@ class MintAttempts:
 
     def _peek(self) -> bytes | None:
         if not self._upcoming:
-            self._upcoming += islice(self._candidates, 1)
+            self._upcoming += islice(self._minters, 1)
         return self._upcoming[0] if self._upcoming else None
 
     def on_end(self, node: bytes) -> bool:
+        """Stop waiting for `node`. Return whether its mint was in progress."""
         was = node in self.in_progress
-        self.in_progress = tuple(one for one in self.in_progress if one != node)
+        self.in_progress = tuple(other for other in self.in_progress if other != node)
         return was
 
     def requeue(self, node: bytes) -> None:

@@ -1,9 +1,31 @@
 """The state machine of a put: one owner mints (assigns) the version, and the others get copies.
 
-A node counts towards W once it has persisted the version. If an owner is unresponsive or
-overloaded, a stand-in (fallback replica) gets its copy (Dynamo §4.5, §4.6); if there is none, the
-owner is retried until the deadline. A *strict* put counts only owners towards W, and tries owners
-that are suspected to be down only if the others are too few.
+A node counts towards W once it has persisted the version. If an owner is down or overloaded, a
+stand-in gets its copy, with a hint (Dynamo §4.5, §4.6). A *strict* put uses stand-ins too, but
+counts only owners. If too few nodes are healthy at the start, the put fails and nothing is sent.
+
+**A healthy put does not run this file** if the C extension is loaded: native/coordinator/replies.c
+counts its quorum. When a node is late, refuses or becomes suspected, `take_over` in owner_calls.py
+replays the put here. tests/native/test_coordinator_fast_path.py keeps C and Python equal.
+Some puts begin here, such as those that are retried, traced or queued.
+
+**An owner that hangs** is first *late*, after 10 ms or more (speculation.py), and then *suspected*,
+after hundreds (core/membership/detector.py). coordinator.py passes in these events and all others.
+
+                it was asked to mint                 it was sent a copy
+    late        The next healthy owner is asked      Nothing happens: the other copies
+                too; never a stand-in.               may make W without it.
+    suspected   The next node of `minters` in        A stand-in gets the copy, even if the
+                routing.py is asked: possibly a      client has its answer. A strict put that
+                stand-in, unless the put is strict.  needs the owner for W waits for it.
+    it answers  The first reply makes the minter.    It counts, but together with its
+    after all   A second version is merged with      stand-in only as one copy.
+                the first, and sent to all again.
+    deadline    With no version: "unknown".          With fewer than W copies: "unknown".
+
+Once another node has minted, the hung owner is due a copy like any other. If it is suspected by
+then, that copy goes straight to a stand-in. Hedging has a budget, and leaves out large batches; a
+mint that is not hedged waits for the suspicion.
 
 A put without a context must also hear from the owners that may hold an older value, so an owner
 that doubts its data does not complete its quorum. See the rule overwrites.
@@ -54,14 +76,36 @@ class Phase(Enum):
 class Put:
     """The state machine for a batch of puts whose keys have the same preference list.
 
-    `maybe_applied` means that an earlier attempt may already have applied them.
+        MINTING ──first Minted──► REPLICATING ──answered, no reply awaited──► CLOSED
+           └──────no node can mint, all keys are refused, or the deadline───────┘
+
+    The client is `answered` exactly once: at W copies, when W is out of reach, or at the deadline.
+    Replication goes on after that, for up to `times.linger_s`.
+
+    While MINTING, `_minting` has the nodes that are being asked (minting.py), `_silent` has those
+    that became suspected meanwhile, and `_acks` is empty. While REPLICATING, the minter begins in
+    `_acks`, and each node that is sent a copy moves like this:
+
+        _pending ─┬─ Merged ─────► _acks
+                  ├─ suspected* ─► _silent ── Merged ──► _acks
+                  ├─ busy* ──────► _deferred, if no stand-in is free ── a tick ──► _pending
+                  └─ failed* ────► forgotten
+
+        * A stand-in enters `_pending` and `_hint_for`. If none is free, the owner is `_uncovered`.
+
+    An owner that was suspected from the start is sent nothing, and gets a stand-in at once. A
+    strict put keeps it in `_skipped`, and tries it if the others are too few, or take over a tick.
+    A node can be in both `_acks` and `_pending`, while it is sent a second state.
+
+    `slow` owners are asked to mint after the other healthy ones. `maybe_applied` means that an
+    earlier attempt may already have applied the puts.
     """
 
     # Class-level defaults save time, because most puts change few of them.
     _phase = Phase.MINTING
     answered = False
-    _reason = ""
-    _failure_code = Code.UNAVAILABLE
+    _reason = ""  # the text of a failure
+    _failure_code = Code.UNAVAILABLE  # the outcome if no node has applied the put
     _uncovered: tuple[bytes, ...] = ()  # owners for which no stand-in was free
     _skipped: tuple[bytes, ...] = ()  # suspected owners, which a strict put may still need
     _was_resent = False  # a late mint or a report has made the nodes get a second state
@@ -84,41 +128,17 @@ class Put:
         self._strict = strict
         self._minting = MintAttempts(route, strict, slow)
         self._stand_ins = StandIns(route)
-        self._hint_for: dict[bytes, bytes] = {}
-        self._pending: set[bytes] = set()
-        self._silent: set[bytes] = set()  # suspected while they had an open call
+        self._hint_for: dict[bytes, bytes] = {}  # each stand-in's owner
+        self._pending: set[bytes] = set()  # nodes to which a copy is on its way
+        self._silent: set[bytes] = set()  # suspected nodes, whose replies would still count
         self._deferred: set[bytes] = set()  # nodes that could not accept a copy yet
         self._retry_ticks = 0
-        self._acks: set[bytes] = set()
-        self._removed: frozenset[bytes] = frozenset()
+        self._acks: set[bytes] = set()  # nodes that have stored the put
+        self._removed: frozenset[bytes] = frozenset()  # owners that have left the cluster
         self._results = MintedKeys(mint)
         self.minter = b""  # the first node that replied to the mint
 
-    @property
-    def closed(self) -> bool:
-        return self._phase is Phase.CLOSED
-
-    @property
-    def maybe_applied(self) -> bool:
-        """True if the put may have been applied although no node confirmed it."""
-        return self._maybe_applied or bool(self._silent and self._phase is Phase.MINTING)
-
-    def may_drop(self, node: bytes) -> bool:
-        """Return whether `node` should drop the mint if it cannot begin it before it is late."""
-        return self._minting.may_drop(node)
-
-    @property
-    def partitions(self) -> Sequence[int]:
-        return self._mint.partitions
-
-    @property
-    def holders(self) -> set[bytes] | None:
-        """The nodes that are known to have stored the put, or None if no version was created."""
-        if not self.minter or not self._results.live:
-            return None
-        if self._was_resent:  # an acknowledgement may be of the first state only
-            return self._acks.difference(self._pending, self._uncovered, self._hint_for.values())
-        return self._acks
+    # ---- events of a healthy put
 
     def start(self) -> list[OperationEffect]:
         assert self._phase is Phase.MINTING and self._w > 0
@@ -133,29 +153,15 @@ class Put:
             return self._first_minted(node, minted)
         return self._late_minted(node, minted)
 
-    def on_late(self, node: bytes) -> list[OperationEffect]:
-        is_due = self._phase is Phase.MINTING and self._minting.on_late(node)
-        return self._mint_at_next() if is_due else []
-
-    def on_split(self, node: bytes) -> bool:
-        """Handle `node`'s reply that the batch's keys no longer have the same preference list.
-
-        Returns whether the batch may be split and resent now. It may not while a hedged attempt is
-        pending at another node, because applying the puts twice would create siblings.
-        """
-        self._minting.requeue(node)
-        return not self._minting.in_progress
-
-    def mints_at(self, node: bytes) -> bool:
-        return self._phase is Phase.MINTING and node in self._minting.in_progress
-
     def on_merged(
         self, node: bytes, merged: Merged = MERGED, request: DataRequest | None = None
     ) -> list[OperationEffect]:
+        """Count the copy that `node` has stored."""
         self._silent.discard(node)
         if merged.now_ms:
             self._results.on_time(merged.now_ms)
         if self._stores_reports and isinstance(request, Merge) and request.overwrites:
+            # This acknowledges the first state, but `_on_quorum` has sent a second.
             has_second = node in self._pending or node in self._acks or self.closed
             return [] if has_second else self._send(node)
         self._pending.discard(node)
@@ -167,44 +173,12 @@ class Put:
             self._acks.add(node)
         return self._check_quorum()
 
-    def on_refused(
-        self, node: bytes, code: int, request: DataRequest | None = None, text: str = ""
-    ) -> list[OperationEffect]:
-        if isinstance(request, Mint | Merge) and is_too_new(code, request):
-            if self.mints_at(node) if isinstance(request, Mint) else node in self._pending:
-                return [Send(node, without_newest_option(request))]
-        if isinstance(request, Mint) and code == Code.EXPIRED and self.mints_at(node):
-            if self._minting.on_dropped(node):
-                return [Send(node, request)]
-        if code in BUSY:
-            # Overload takes precedence over other reasons, because a retry may soon succeed.
-            self._reason = text if code == Code.OVERLOADED and text else OVERLOADED_TEXT
-            self._failure_code = Code.OVERLOADED
-        elif self._failure_code == Code.OVERLOADED:
-            pass
-        elif code == Code.READ_ONLY:
-            self._reason, self._failure_code = READ_ONLY_TEXT, Code.UNAVAILABLE
-        elif code == Code.NO_MEMORY:
-            self._reason, self._failure_code = text or NO_MEMORY, Code.NO_MEMORY
-        if code in BUSY and self._phase is Phase.REPLICATING and not isinstance(request, Mint):
-            return self.on_deferred(node)
-        return self.on_failure(node, False, request)
+    # ---- events of slow, failed and changed nodes
 
-    def on_failure(
-        self, node: bytes, maybe_applied: bool = True, request: DataRequest | None = None
-    ) -> list[OperationEffect]:
-        if self._phase is Phase.MINTING:
-            return self._not_minted(node, maybe_applied)
-        if isinstance(request, Mint) and self._minting.on_end(node):
-            return self._check_quorum()
-        is_over = self._phase is Phase.CLOSED or isinstance(request, Mint)
-        effects = None if is_over else self._replace(node)
-        return [] if effects is None else effects + self._check_quorum()
-
-    def on_unsent(self, send: Send[DataRequest]) -> list[OperationEffect]:
-        if isinstance(send.message, Merge):
-            return self.on_deferred(send.node)
-        return self.on_failure(send.node, False, send.message)
+    def on_late(self, node: bytes) -> list[OperationEffect]:
+        """Hedge a late mint: ask the next healthy owner too, if all that were asked are late."""
+        is_due = self._phase is Phase.MINTING and self._minting.on_late(node)
+        return self._mint_at_next() if is_due else []
 
     def on_suspected(self, node: bytes) -> list[OperationEffect]:
         """Send the put to another node in place of `node`, which is now suspected to be down.
@@ -220,8 +194,42 @@ class Put:
         self._silent.add(node)
         return effects + self._check_quorum()
 
+    def on_failure(
+        self, node: bytes, maybe_applied: bool = True, request: DataRequest | None = None
+    ) -> list[OperationEffect]:
+        """Turn to another node, because the call to `node` has ended without success."""
+        if self._phase is Phase.MINTING:
+            return self._not_minted(node, maybe_applied)
+        if isinstance(request, Mint) and self._minting.on_end(node):
+            return self._check_quorum()
+        is_over = self._phase is Phase.CLOSED or isinstance(request, Mint)
+        effects = None if is_over else self._replace(node)
+        return [] if effects is None else effects + self._check_quorum()
+
+    def on_refused(
+        self, node: bytes, code: int, request: DataRequest | None = None, text: str = ""
+    ) -> list[OperationEffect]:
+        """Handle a request that `node` has not applied: repeat it, or turn to another node."""
+        if isinstance(request, Mint | Merge) and is_too_new(code, request):
+            is_awaited = self.mints_at(node) if isinstance(request, Mint) else node in self._pending
+            if is_awaited:  # the node runs an earlier release
+                return [Send(node, without_newest_option(request))]
+        if isinstance(request, Mint) and code == Code.EXPIRED and self.mints_at(node):
+            if self._minting.on_dropped(node):
+                return [Send(node, request)]
+        self._note_refusal(code, text)
+        if code in BUSY and self._phase is Phase.REPLICATING and not isinstance(request, Mint):
+            return self.on_deferred(node)
+        return self.on_failure(node, False, request)
+
+    def on_unsent(self, send: Send[DataRequest]) -> list[OperationEffect]:
+        """Handle a request that was not sent, as its node has become suspected since the start."""
+        if isinstance(send.message, Merge):
+            return self.on_deferred(send.node)
+        return self.on_failure(send.node, False, send.message)
+
     def on_deferred(self, node: bytes) -> list[OperationEffect]:
-        """Handle a node that cannot store the put now: use a fallback replica, or resend later."""
+        """Handle a node that cannot store the put now: use a stand-in, or resend later."""
         effects = self._replace(node) if self._phase is Phase.REPLICATING else None
         if effects is None:
             return []
@@ -229,20 +237,26 @@ class Put:
             self._deferred.add(node)
         return effects + self._check_quorum()
 
-    @property
-    def has_deferred(self) -> bool:
-        return bool(self._deferred or self._skipped) and not self.answered
-
     def retry_deferred(self) -> list[OperationEffect]:
         """Resend the put to nodes that were busy, and to owners that were skipped as suspected."""
         if self._retry_ticks:  # the other owners have had a whole tick
             self._deferred.update(self._skipped)
             self._skipped = ()
         self._retry_ticks += 1
-        if self._retry_ticks & (self._retry_ticks - 1):
+        if self._retry_ticks.bit_count() != 1:  # back off: resend at ticks 1, 2, 4, 8, …
             return []
-        later, self._deferred = sorted(self._deferred), set()
+        later = sorted(self._deferred)
+        self._deferred = set()
         return [effect for node in later for effect in self._send(node)]
+
+    def on_split(self, node: bytes) -> bool:
+        """Handle `node`'s reply that the batch's keys no longer have the same preference list.
+
+        Returns whether the batch may be split and resent now. It may not while a hedged attempt is
+        pending at another node, because applying the puts twice would create siblings.
+        """
+        self._minting.requeue(node)
+        return not self._minting.in_progress
 
     def on_removed(self, nodes: frozenset[bytes]) -> list[OperationEffect]:
         """Discard acks from owners that left the cluster, and send the put to the new owners."""
@@ -254,6 +268,7 @@ class Put:
         return [effect for node in held for effect in self._send(node)]
 
     def on_deadline(self) -> list[OperationEffect]:
+        """Answer at the client's deadline, or close when the time for late copies is over."""
         if self.answered:
             self._phase = Phase.CLOSED
             return []
@@ -261,21 +276,17 @@ class Put:
             return self._end_without_reports()
         return self._end(Code.UNKNOWN, self._counted(self._acks), self._phase is Phase.MINTING)
 
+    # ---- step 1: mint
+
     def _reachable(self) -> int:
-        """Count the healthy owners. For a sloppy quorum, top up to W with healthy fallbacks."""
+        """Count the healthy owners. For a sloppy quorum, top up to W with healthy stand-ins."""
         owners = len(self._route.healthy_owners)
         if self._strict or owners >= self._w:
             return owners
-        return owners + len(list(islice(self._route.healthy_spares, self._w - owners)))
-
-    def _not_minted(self, node: bytes, maybe_applied: bool) -> list[OperationEffect]:
-        if not self._minting.on_end(node) and node not in self._silent:
-            return []
-        self._silent.discard(node)
-        self._maybe_applied = self._maybe_applied or maybe_applied
-        return self._mint_at_next() if self._minting.is_stuck else []
+        return owners + len(list(islice(self._route.healthy_candidates, self._w - owners)))
 
     def _mint_at_next(self) -> list[OperationEffect]:
+        """Ask the next node to mint. If none is left, wait for open calls, or else give up."""
         assert self._phase is Phase.MINTING
         is_again = self._mint.again or self.maybe_applied or self._minting.in_progress != ()
         minter = self._minting.next()
@@ -290,20 +301,26 @@ class Put:
             message = replace(message, hint_for=owner)
         return [Send(minter, message)]
 
-    def _give_up(self, alive: int) -> list[OperationEffect]:
-        if self._maybe_applied:
-            return self._end(Code.UNKNOWN, 0, close=True)
-        return self._end(self._failure_code, alive)
-
     def _owner_without_copy(self) -> bytes:
-        taken, owners = set(self._hint_for.values()), self._route.owners
+        taken = set(self._hint_for.values())
+        owners = self._route.owners
         return next((owner for owner in owners if owner not in taken), owners[0])
 
+    def _not_minted(self, node: bytes, maybe_applied: bool) -> list[OperationEffect]:
+        if not self._minting.on_end(node) and node not in self._silent:
+            return []
+        self._silent.discard(node)
+        self._maybe_applied = self._maybe_applied or maybe_applied
+        return self._mint_at_next() if self._minting.is_stuck else []
+
     def _first_minted(self, node: bytes, minted: Minted) -> list[OperationEffect]:
+        """Make `node` the minter, and send its version to the other owners."""
         assert not self._acks and not self.answered
         self._silent.discard(node)
         maybe_applied = self.maybe_applied or self._minting.in_progress != ()
-        self._phase, self.minter, self._silent = Phase.REPLICATING, node, set()
+        self._phase = Phase.REPLICATING
+        self.minter = node
+        self._silent = set()
         if minted.doubted:
             self._doubted = frozenset({node})
         lacks_marks = self._results.on_minted(minted, self._w, maybe_applied)
@@ -314,6 +331,16 @@ class Put:
         self._acks.add(node)
         own = self._send(node) if lacks_marks else []
         return own + self._replicate(node) + self._check_quorum()
+
+    def _late_minted(self, node: bytes, minted: Minted) -> list[OperationEffect]:
+        """Merge a second node's version of the put with the first, and send the result to all."""
+        if self._phase is Phase.CLOSED or not self._results.on_late(minted):
+            return []
+        self._was_resent = True
+        behind = sorted(self._acks | self._pending | {node})
+        return [effect for holder in behind for effect in self._send(holder)]
+
+    # ---- step 2: replicate
 
     def _replicate(self, minter: bytes) -> list[OperationEffect]:
         effects: list[OperationEffect] = []
@@ -328,8 +355,13 @@ class Put:
                 effects += self._send(owner)
         return effects
 
+    def _send(self, node: bytes) -> list[OperationEffect]:
+        assert self._phase is not Phase.MINTING
+        self._pending.add(node)
+        return [Send(node, self._results.merge_for(self._hint_for.get(node)))]
+
     def _replace(self, node: bytes) -> list[OperationEffect] | None:
-        """Send the put to a fallback replica, because `node` has not stored it.
+        """Send the put to a stand-in, because `node` has not stored it.
 
         Returns the effects, or None if no request to `node` was outstanding.
         """
@@ -352,9 +384,9 @@ class Put:
         return self._send(node)
 
     def _reassign_stand_ins(self) -> list[OperationEffect]:
-        """Ask idle fallback replicas to store hints for the owners that still lack the put.
+        """Ask idle stand-ins to store hints for the owners that still lack the put.
 
-        A fallback replica is idle once both it and the owner that it covered have acknowledged.
+        A stand-in is idle once both it and the owner that it covered have acknowledged.
         """
         if self._was_resent:  # a reply to the earlier request could pass for the new one
             return []
@@ -368,41 +400,41 @@ class Put:
             effects += self._send(node)
         return effects
 
-    def _send(self, node: bytes) -> list[OperationEffect]:
-        assert self._phase is not Phase.MINTING
-        self._pending.add(node)
-        return [Send(node, self._results.merge_for(self._hint_for.get(node)))]
+    def _send_to_skipped(self) -> list[OperationEffect]:
+        skipped = self._skipped
+        self._skipped = ()
+        return [effect for owner in skipped for effect in self._send(owner)]
 
-    def _late_minted(self, node: bytes, minted: Minted) -> list[OperationEffect]:
-        if self._phase is Phase.CLOSED or not self._results.on_late(minted):
-            return []
-        self._was_resent = True
-        behind = sorted(self._acks | self._pending | {node})
-        return [effect for one in behind for effect in self._send(one)]
+    # ---- step 3: count and answer
 
     def _check_quorum(self) -> list[OperationEffect]:
+        """Act on a change of the copies: send missing ones, answer, and close, as each is due."""
         if self._phase is not Phase.REPLICATING:
             return []
         effects = self._reassign_stand_ins() if self._uncovered else []
         if not self.answered:
             if self._skipped and not self._is_enough(self._acks | self._pending):
-                skipped, self._skipped = self._skipped, ()
-                effects += [effect for owner in skipped for effect in self._send(owner)]
-            received = self._counted(self._acks)
-            outstanding = self._pending | self._silent | self._deferred
-            possible = self._counted(outstanding | self._acks)
-            if outstanding and not self._strict:  # a stand-in may yet be reassigned
-                possible = len(outstanding | self._acks)
-            assert received <= possible
-            if self._is_enough(self._acks):
-                effects += self._on_quorum(received)
-            elif received >= self._w and not (outstanding if self._strict else self._pending):
-                effects += self._end_without_reports()
-            elif possible < self._w:
-                effects += self._end(Code.UNKNOWN, received)
+                effects += self._send_to_skipped()
+            effects += self._answer_if_decided()
         if self.answered and not self._pending and not self._minting.in_progress:
             self._phase = Phase.CLOSED
         return effects
+
+    def _answer_if_decided(self) -> list[OperationEffect]:
+        """Answer the client if there is a quorum, or if there can no longer be one."""
+        received = self._counted(self._acks)
+        if self._is_enough(self._acks):
+            return self._on_quorum(received)
+        outstanding = self._pending | self._silent | self._deferred
+        if received >= self._w:  # only an owner's doubt prevents the quorum
+            awaited = outstanding if self._strict else self._pending
+            return [] if awaited else self._end_without_reports()
+        if outstanding and not self._strict:  # a stand-in may yet be reassigned
+            possible = len(outstanding | self._acks)
+        else:
+            possible = self._counted(outstanding | self._acks)
+        assert received <= possible
+        return self._end(Code.UNKNOWN, received) if possible < self._w else []
 
     def _is_enough(self, nodes: set[bytes]) -> bool:
         """Return whether replies from `nodes` make a quorum."""
@@ -414,11 +446,25 @@ class Put:
             nodes.issuperset(self._route.owners) or self._counted(nodes - self._doubted) >= self._w
         )
 
+    def _counted(self, nodes: set[bytes]) -> int:
+        """Return how many copies `nodes` contribute towards W."""
+        if self._strict:
+            return len(nodes.intersection(self._route.owners))
+        # An owner and its stand-in count as one copy, because the stand-in deletes its own copy
+        # after delivering it to the owner.
+        return len({self._hint_for.get(node, node) for node in nodes})
+
     def _on_quorum(self, received: int) -> list[OperationEffect]:
+        """Answer with success, unless the quorum must first store what its nodes have reported.
+
+        A *report* is a node's state of a key that is put without a context (minted_keys.py).
+        """
         if not self._results.awaits_reports or not self._results.find_survivors():
             return self._end(Code.OK, received)
-        self._stores_reports = self._was_resent = True
-        nodes, self._acks = sorted(self._acks | self._pending), set()
+        self._stores_reports = True
+        self._was_resent = True
+        nodes = sorted(self._acks | self._pending)
+        self._acks = set()
         return [effect for node in nodes for effect in self._send(node)]
 
     def _end_without_reports(self) -> list[OperationEffect]:
@@ -429,12 +475,25 @@ class Put:
         self._results.find_survivors()
         return self._end(Code.OK, self._counted(self._acks))
 
-    def _counted(self, nodes: set[bytes]) -> int:
-        if self._strict:
-            return len(nodes.intersection(self._route.owners))
-        # An owner and its stand-in count as one copy, because the stand-in deletes its own copy
-        # after delivering it to the owner.
-        return len({self._hint_for.get(node, node) for node in nodes})
+    def _note_refusal(self, code: int, text: str) -> None:
+        """Remember what to tell the client if the put fails."""
+        if code in BUSY:
+            # Overload takes precedence over other reasons, because a retry may soon succeed.
+            self._reason = text if code == Code.OVERLOADED and text else OVERLOADED_TEXT
+            self._failure_code = Code.OVERLOADED
+        elif self._failure_code == Code.OVERLOADED:
+            pass
+        elif code == Code.READ_ONLY:
+            self._reason = READ_ONLY_TEXT
+            self._failure_code = Code.UNAVAILABLE
+        elif code == Code.NO_MEMORY:
+            self._reason = text or NO_MEMORY
+            self._failure_code = Code.NO_MEMORY
+
+    def _give_up(self, alive: int) -> list[OperationEffect]:
+        if self._maybe_applied:
+            return self._end(Code.UNKNOWN, 0, close=True)
+        return self._end(self._failure_code, alive)
 
     def _end(self, code: Code, received: int, close: bool = False) -> list[OperationEffect]:
         assert code not in NOT_APPLIED or not (self._acks or self._maybe_applied)
@@ -445,3 +504,38 @@ class Put:
             return []
         self.answered = True
         return [Done(self._results.outcome(code, self._w, received, self._reason))]
+
+    # ---- what the coordinator asks
+
+    @property
+    def closed(self) -> bool:
+        return self._phase is Phase.CLOSED
+
+    @property
+    def maybe_applied(self) -> bool:
+        """True if the put may have been applied although no node confirmed it."""
+        return self._maybe_applied or bool(self._silent and self._phase is Phase.MINTING)
+
+    @property
+    def has_deferred(self) -> bool:
+        return bool(self._deferred or self._skipped) and not self.answered
+
+    @property
+    def partitions(self) -> Sequence[int]:
+        return self._mint.partitions
+
+    @property
+    def holders(self) -> set[bytes] | None:
+        """The nodes that are known to have stored the put, or None if no version was created."""
+        if not self.minter or not self._results.live:
+            return None
+        if self._was_resent:  # an acknowledgement may be of the first state only
+            return self._acks.difference(self._pending, self._uncovered, self._hint_for.values())
+        return self._acks
+
+    def mints_at(self, node: bytes) -> bool:
+        return self._phase is Phase.MINTING and node in self._minting.in_progress
+
+    def may_drop(self, node: bytes) -> bool:
+        """Return whether `node` should drop the mint if it cannot begin it before it is late."""
+        return self._minting.may_drop(node)

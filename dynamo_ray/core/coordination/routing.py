@@ -1,8 +1,8 @@
 """Routes: the nodes that should get a partition's requests now (Dynamo §4.3, §4.6).
 
 A route is an immutable snapshot of one member's view. Its `owners` are the first N nodes of the
-preference list, reachable or not. Its `spares` are the remaining nodes, from which stand-ins
-(fallback replicas) are chosen. `suspected` are the nodes that the member considers unreachable.
+preference list, reachable or not. Its `candidates` are the remaining nodes, from which stand-ins
+are chosen. `suspected` are the nodes that the member considers unreachable; all others are healthy.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from dynamo_ray.core.values import value
 
 @value
 class Route:
-    """A partition's preference list: its owners, then its fallback replicas (`spares`)."""
+    """A partition's preference list: its owners, then the candidates for stand-ins."""
 
     owners: tuple[NodeId, ...]
-    spares: Iterable[NodeId]
+    candidates: Iterable[NodeId]
     suspected: frozenset[NodeId] = frozenset()
     places: Mapping[NodeId, Place] = field(default_factory=dict, compare=False, repr=False)
     live_zones: frozenset[str] | None = field(default=None, compare=False, repr=False)
-    """The zones with a node that is not suspected. If known, they shorten searches of `spares`."""
+    """The zones with a healthy node. If known, they shorten the search for a stand-in."""
 
     @property
     def healthy_owners(self) -> tuple[NodeId, ...]:
@@ -34,14 +34,15 @@ class Route:
         return tuple(filterfalse(self.suspected.__contains__, self.owners))
 
     @property
-    def healthy_spares(self) -> Iterator[NodeId]:
-        return filterfalse(self.suspected.__contains__, self.spares)
+    def healthy_candidates(self) -> Iterator[NodeId]:
+        return filterfalse(self.suspected.__contains__, self.candidates)
 
 
 def routes(ring: Ring, suspected: frozenset[NodeId] = frozenset()) -> tuple[Route, ...]:
-    live_zones = frozenset(one.zone for one in ring.members if one.node not in suspected)
+    """Return all routes of `ring`, indexed by `ring.route_key(partition)`."""
+    live_zones = frozenset(member.zone for member in ring.members if member.node not in suspected)
     return tuple(
-        Route(owners, ring.spares(owners), suspected, ring.places, live_zones)
+        Route(owners, ring.candidates(owners), suspected, ring.places, live_zones)
         for owners in ring.route_owners
     )
 
@@ -51,32 +52,35 @@ def minters(
 ) -> Iterator[NodeId]:
     """Yield the nodes that may assign a put's version, in the order in which to try them.
 
-    A `strict` put uses no fallback replicas. Owners in `slow` come after the other healthy owners.
+    First come the healthy owners, with those in `slow` last; then stand-ins, unless the put is
+    `strict`; then the suspected owners.
     """
     healthy = route.healthy_owners
     yield from sorted(healthy, key=slow.__contains__) if slow else healthy
     if not strict:
-        yield from route.healthy_spares
+        yield from route.healthy_candidates
     yield from (node for node in route.owners if node not in healthy)
 
 
 class StandIns:
+    """Chooses the stand-ins of one request, each at most once."""
+
     __slots__ = ("_replaced", "_route", "_used")
 
     def __init__(self, route: Route) -> None:
         self._route = route
-        self._used: frozenset[NodeId] = frozenset()
-        self._replaced: frozenset[NodeId] = frozenset()
+        self._used: frozenset[NodeId] = frozenset()  # the stand-ins so far
+        self._replaced: frozenset[NodeId] = frozenset()  # the owners that have got one
 
     def use(self, node: NodeId) -> None:
         self._used |= {node}
 
     def next_for(self, owner: NodeId) -> NodeId | None:
-        """Pick an unused fallback replica for `owner`, or return None if there is none.
+        """Pick an unused stand-in for `owner`, or return None if there is none.
 
         Nodes in a zone or on a machine that holds no other copy of the key are preferred.
         """
-        free = filterfalse(self._used.__contains__, self._route.healthy_spares)
+        free = filterfalse(self._used.__contains__, self._route.healthy_candidates)
         found = self._most_isolated(free, owner) if self._route.places else next(free, None)
         if found is not None:
             self._replaced |= {owner}
@@ -84,24 +88,32 @@ class StandIns:
         return found
 
     def _most_isolated(self, free: Iterable[NodeId], owner: NodeId) -> NodeId | None:
-        places, live_zones = self._route.places, self._route.live_zones
+        """Return the first of `free` in a new zone, else on a new machine, else the first."""
+        places = self._route.places
+        live_zones = self._route.live_zones
         others = self._used.union(self._route.healthy_owners) - self._replaced - {owner}
         taken = {places[node] for node in others}
         zones = {zone for zone, _ in taken}
-        ideal = live_zones is not None and live_zones <= zones, False
-        first: dict[tuple[bool, bool], NodeId] = {}
+        must_share_zone = live_zones is not None and live_zones <= zones
+        in_used_zone: NodeId | None = None
+        on_used_machine: NodeId | None = None
         for node in free:
-            shares = places[node][0] in zones, places[node] in taken
-            if shares == ideal:
+            zone, _ = places[node]
+            if places[node] in taken:
+                on_used_machine = on_used_machine or node
+            elif zone in zones and not must_share_zone:
+                in_used_zone = in_used_zone or node
+            else:
                 return node
-            first.setdefault(shares, node)
-        return first[min(first)] if first else None
+        return in_used_zone or on_used_machine
 
 
 def stand_ins_of(route: Route) -> dict[NodeId, NodeId]:
-    """Return {fallback replica: suspected owner that it covers}, as a put would choose them."""
+    """Return {stand-in: suspected owner that it covers}, as a put would choose them."""
     if route.suspected.isdisjoint(route.owners):
         return {}
     stand_ins = StandIns(route)
-    chosen = [(stand_ins.next_for(one), one) for one in route.owners if one in route.suspected]
+    chosen = [
+        (stand_ins.next_for(owner), owner) for owner in route.owners if owner in route.suspected
+    ]
     return {node: owner for node, owner in chosen if node is not None}

@@ -3,6 +3,10 @@
 The circle of 128-bit MD5 values is divided into Q equal partitions (the paper's strategy 3). Each
 partition has N owners, which span as many zones and machines as possible. Within that constraint,
 each node gets partition replicas (*slots*) in proportion to its weight.
+
+    key ──partition_of──► partition ──Ring.preference──► its N owners, then candidates for stand-ins
+
+A ring is immutable. `claim` makes a cluster's first ring, and `reclaim` one for changed members.
 """
 
 # Partitions with the same owners share a preference list, whose index is their *route key*.
@@ -19,10 +23,11 @@ from fractions import Fraction
 from functools import cached_property, lru_cache
 from hashlib import blake2b
 from math import isfinite
+from typing import NamedTuple
 
 from dynamo_ray.core.membership.claim import Path, initial_layout
 from dynamo_ray.core.membership.rebalance import HOLE, rebalance_slots
-from dynamo_ray.core.membership.spares import SpareOrder, Spares
+from dynamo_ray.core.membership.spares import CandidateOrder, Candidates
 
 try:  # Python's built-in MD5 takes half as long as OpenSSL's for a key. Not every build has it.
     from _md5 import md5  # type: ignore[import-not-found]  # private, so without a stub
@@ -116,30 +121,8 @@ class Ring:
             )
         in_order = tuple(sorted(self.members, key=lambda member: member.node))
         object.__setattr__(self, "members", in_order)
-        if len({member.node for member in in_order}) != len(in_order):
-            names = ", ".join(member.name for member in in_order)
-            raise ValueError(
-                f"internal error: two of the ring's nodes ({names}) have the same node id"
-            )
-        if len(self.slots) != self.partitions * self.copies:
-            due = self.partitions * self.copies
-            raise ValueError(
-                f"internal error: a ring of {self.partitions} partitions with {self.copies} copies"
-                f" each has the wrong size: expected {due} slot owners, got {len(self.slots)}"
-            )
-        owning = set[NodeId]().union(*self.route_owners)
-        if strangers := owning.difference(member.node for member in in_order):
-            ids = ", ".join(sorted(node.hex() for node in strangers))
-            raise ValueError(
-                f"internal error: the ring assigns slots to nodes that it does not contain: {ids}"
-            )
-        for owners in self.route_owners:
-            if len(set(owners)) != self.copies:
-                partition = self._owners.index(owners)
-                raise ValueError(
-                    f"internal error: in the ring, partition {partition} has the same owner twice;"
-                    f" its {self.copies} owners must be different nodes"
-                )
+        self._check_members()
+        self._check_slots()
 
     def __hash__(self) -> int:
         return hash(self.epoch)
@@ -149,14 +132,16 @@ class Ring:
         return self._owners[partition]
 
     def preference(self, partition: int) -> tuple[NodeId, ...]:
+        """Return the partition's preference list: all nodes, beginning with its owners."""
         owners = self._owners[partition]
-        return *owners, *self.spares(owners)
+        return *owners, *self.candidates(owners)
 
-    def spares(self, owners: Sequence[NodeId]) -> Spares:
-        """Return the fallback nodes for a partition with these `owners`, in order of preference."""
-        return Spares(self._spare_order, owners)
+    def candidates(self, owners: Sequence[NodeId]) -> Candidates:
+        """Return the nodes that may stand in for these `owners`, in order of preference."""
+        return Candidates(self._candidate_order, owners)
 
     def route_key(self, partition: int) -> int:
+        """Return the number that all partitions with the same list of owners share."""
         return self._route_keys[partition]
 
     def epoch_of(self, partition: int) -> bytes:
@@ -223,8 +208,36 @@ class Ring:
         return tuple(map(keys.__getitem__, self._owners))
 
     @cached_property
-    def _spare_order(self) -> SpareOrder:
-        return SpareOrder({member.node: member.place for member in self.members})
+    def _candidate_order(self) -> CandidateOrder:
+        return CandidateOrder({member.node: member.place for member in self.members})
+
+    def _check_members(self) -> None:
+        if len({member.node for member in self.members}) != len(self.members):
+            names = ", ".join(member.name for member in self.members)
+            raise ValueError(
+                f"internal error: two of the ring's nodes ({names}) have the same node id"
+            )
+
+    def _check_slots(self) -> None:
+        if len(self.slots) != self.partitions * self.copies:
+            due = self.partitions * self.copies
+            raise ValueError(
+                f"internal error: a ring of {self.partitions} partitions with {self.copies} copies"
+                f" each has the wrong size: expected {due} slot owners, got {len(self.slots)}"
+            )
+        owning = set[NodeId]().union(*self.route_owners)
+        if strangers := owning.difference(member.node for member in self.members):
+            ids = ", ".join(sorted(node.hex() for node in strangers))
+            raise ValueError(
+                f"internal error: the ring assigns slots to nodes that it does not contain: {ids}"
+            )
+        for owners in self.route_owners:
+            if len(set(owners)) != self.copies:
+                partition = self._owners.index(owners)
+                raise ValueError(
+                    f"internal error: in the ring, partition {partition} has the same owner twice;"
+                    f" its {self.copies} owners must be different nodes"
+                )
 
 
 def rows_of(slots: Sequence[NodeId], copies: int) -> Iterable[tuple[NodeId, ...]]:
@@ -245,12 +258,19 @@ def _first_ring(members: tuple[Member, ...], partitions: int, copies: int) -> Ri
 
 
 def reclaim(ring: Ring, members: Iterable[Member]) -> Ring:
+    """Return a balanced ring of `members`, in which few slots of `ring` change their owner."""
     all_members = tuple(members)
     nodes, paths, weights = _claimants(all_members, ring.copies)
     index = {node: i for i, node in enumerate(nodes)}
     held = [tuple(index.get(node, HOLE) for node in owners) for owners in ring._owners]
     slots = tuple(nodes[i] for row in rebalance_slots(held, paths, weights) for i in row)
     return Ring(ring.partitions, ring.copies, all_members, slots)
+
+
+class _Claimant(NamedTuple):
+    path: Path
+    weight: Fraction
+    node: NodeId
 
 
 def _claimants(
@@ -274,6 +294,6 @@ def _claimants(
     for member in able:
         angle = zones.index(member.zone) * CIRCLE // len(zones)
         turned = (int.from_bytes(member.node, "big") - angle) % CIRCLE
-        rows.append(((*member.place, turned), Fraction(member.weight), member.node))
+        rows.append(_Claimant((*member.place, turned), Fraction(member.weight), member.node))
     rows.sort()
-    return [node for *_, node in rows], [path for path, *_ in rows], [heavy for _, heavy, _ in rows]
+    return [row.node for row in rows], [row.path for row in rows], [row.weight for row in rows]

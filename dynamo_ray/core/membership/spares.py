@@ -1,7 +1,7 @@
-"""Orders the fallback nodes that follow a partition's owners in its preference list.
+"""Orders the candidates for stand-ins, which follow a partition's owners in its preference list.
 
 Nodes are taken clockwise by id, starting at the first owner. Zones take turns, as do the machines
-within a zone. This order spreads a failed node's partitions over different fallbacks. It does not
+within a zone. This order spreads a failed node's partitions over different stand-ins. It does not
 change when other partitions move. Nodes are yielded lazily, because a request needs only a few.
 """
 
@@ -18,7 +18,7 @@ Place = tuple[str, str]  # zone, machine
 _Ranked = tuple[int, bool, bytes]
 
 
-class SpareOrder:
+class CandidateOrder:
     """The nodes of a ring, indexed for walks along its preference lists."""
 
     def __init__(self, places: Mapping[bytes, Place]) -> None:
@@ -54,10 +54,10 @@ class SpareOrder:
 
 
 @dataclass(slots=True, eq=False)
-class Spares:
-    """The fallback nodes for a partition with these `owners`, lazily listed in preference order."""
+class Candidates:
+    """The nodes that may stand in for these `owners`, lazily listed in order of preference."""
 
-    _order: SpareOrder
+    _order: CandidateOrder
     _owners: Sequence[bytes]
 
     def __iter__(self) -> Iterator[bytes]:

@@ -29,9 +29,9 @@ def new_get(
     *suspected: bytes,
     r: int = 2,
     strict: bool = False,
-    spares: tuple[bytes, ...] = (D, E, F),
+    candidates: tuple[bytes, ...] = (D, E, F),
 ) -> Get:
-    return Get(FETCH, Route((A, B, C), spares, frozenset(suspected)), r, strict)
+    return Get(FETCH, Route((A, B, C), candidates, frozenset(suspected)), r, strict)
 
 
 def found(held: bytes | None, degraded: bool = False) -> Done:
@@ -153,7 +153,7 @@ def test_fallback_replicas_are_asked_once_owners_cannot_reach_the_quorum() -> No
 def test_get_waits_for_suspected_owner_if_the_quorum_needs_it(
     strict: bool,
 ) -> None:
-    get = new_get(strict=strict, spares=())
+    get = new_get(strict=strict, candidates=())
     get.start()
     assert get.on_fetched(A, Fetched([None])) == []
     assert get.on_suspected(B) == [] == get.on_suspected(C)
@@ -229,7 +229,7 @@ def test_get_that_no_owner_answers_by_its_deadline_fails_with_the_error_code_unk
 def test_get_fails_as_overloaded_if_only_overloaded_owners_keep_it_from_a_quorum(
     code: Code, strict: bool
 ) -> None:
-    get = new_get(strict=strict, spares=())
+    get = new_get(strict=strict, candidates=())
     get.start()
     get.on_fetched(A, NOTHING)
     get.on_refused(B, code)

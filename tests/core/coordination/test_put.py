@@ -39,9 +39,9 @@ MARKED_OK = Done(PutOutcome([clock_of(MARKED)]))
 
 
 def new_put(
-    *suspected: bytes, w: int = 2, strict: bool = False, spares: tuple[bytes, ...] = (D, E)
+    *suspected: bytes, w: int = 2, strict: bool = False, candidates: tuple[bytes, ...] = (D, E)
 ) -> Put:
-    return Put(MINT, Route((A, B, C), spares, frozenset(suspected)), w, strict)
+    return Put(MINT, Route((A, B, C), candidates, frozenset(suspected)), w, strict)
 
 
 def hinted(message: Mint | Merge, owner: bytes) -> Mint | Merge:
@@ -159,7 +159,7 @@ def test_put_tries_slow_owners_after_other_owners_and_before_fallback_replicas()
 
 
 def test_put_waits_for_a_slow_owner_if_all_other_nodes_have_refused() -> None:
-    put = new_put(spares=())
+    put = new_put(candidates=())
     put.start()
     put.on_late(A)
     assert put.on_refused(B, Code.NOT_READY, MINT) == [Send(C, AGAIN)]
@@ -240,7 +240,7 @@ def test_put_is_resent_without_the_retry_flag_to_a_node_too_old_to_accept_the_fl
 def test_put_with_fewer_than_w_reachable_nodes_sends_nothing() -> None:
     assert new_put(A, B, C, D).start() == [ended(Code.UNAVAILABLE, 1)]
     assert new_put(A, B, strict=True).start() == [ended(Code.UNAVAILABLE, 1)]
-    assert new_put(A, B, spares=()).start() == [ended(Code.UNAVAILABLE, 1)]
+    assert new_put(A, B, candidates=()).start() == [ended(Code.UNAVAILABLE, 1)]
 
 
 def test_put_that_no_owner_applied_is_unavailable() -> None:
@@ -361,7 +361,7 @@ def test_put_stored_by_one_owner_reports_an_unknown_outcome_once_w_becomes_unrea
 
 
 def test_put_waits_for_a_silent_owner_if_no_fallback_replica_is_left() -> None:
-    put = new_put(spares=())
+    put = new_put(candidates=())
     put.start()
     put.on_minted(A, MINTED)
     assert put.on_suspected(B) == [] == put.on_suspected(C)
@@ -369,7 +369,7 @@ def test_put_waits_for_a_silent_owner_if_no_fallback_replica_is_left() -> None:
 
 
 def test_put_stops_waiting_for_a_suspected_owner_once_the_connection_to_it_is_lost() -> None:
-    put = new_put(spares=())
+    put = new_put(candidates=())
     put.start()
     put.on_minted(A, MINTED)
     put.on_suspected(B)
@@ -386,7 +386,7 @@ def test_owner_that_falls_silent_and_then_fails_gets_one_fallback_replica() -> N
 
 
 def test_put_fails_as_overloaded_if_every_owner_refuses_it_as_expired_or_overloaded() -> None:
-    put = new_put(spares=())
+    put = new_put(candidates=())
     put.start()
     assert put.on_suspected(A) == [Send(B, AGAIN)]
     assert put.maybe_applied
@@ -398,7 +398,7 @@ def test_put_fails_as_overloaded_if_every_owner_refuses_it_as_expired_or_overloa
 
 @pytest.mark.parametrize("code", [Code.OVERLOADED, Code.EXPIRED])
 def test_replication_to_an_overloaded_owner_is_retried_with_exponential_backoff(code: Code) -> None:
-    put = new_put(spares=())
+    put = new_put(candidates=())
     put.start()
     put.on_minted(A, MINTED)
     assert not put.has_deferred
@@ -416,7 +416,7 @@ def test_replication_to_an_overloaded_owner_is_retried_with_exponential_backoff(
 
 
 def test_replication_to_an_overloaded_owner_is_not_retried_once_the_put_has_succeeded() -> None:
-    put = new_put(spares=())
+    put = new_put(candidates=())
     put.start()
     put.on_minted(A, MINTED)
     assert put.on_refused(B, Code.OVERLOADED, MERGE) == []
@@ -467,7 +467,7 @@ def test_owner_and_its_fallback_replica_count_as_one_copy() -> None:
 
 def test_hinted_copy_does_not_count_toward_w_if_the_intended_node_already_stored_the_put() -> None:
     """The minter must be sent the mark of its retried put, but is unreachable by then."""
-    put = new_put(spares=(D,))
+    put = new_put(candidates=(D,))
     put.start()
     put.on_late(A)
     assert Send(A, MARKED_MERGE) in put.on_minted(A, MINTED)
@@ -481,7 +481,7 @@ def test_hinted_copy_does_not_count_toward_w_if_the_intended_node_already_stored
 def test_fallback_replica_is_reused_for_another_owner_once_the_owner_it_stood_in_for_acks(
     event: Any,
 ) -> None:
-    put = new_put(w=3, spares=(D,))
+    put = new_put(w=3, candidates=(D,))
     put.start()
     put.on_minted(A, MINTED)
     put.on_suspected(B)
@@ -492,7 +492,7 @@ def test_fallback_replica_is_reused_for_another_owner_once_the_owner_it_stood_in
 
 def test_fallback_replica_with_a_pending_reply_is_not_reused_for_another_owner() -> None:
     """After a late mint D has two merges open. Its second reply must not count as a copy for C."""
-    put = new_put(w=3, spares=(D,))
+    put = new_put(w=3, candidates=(D,))
     put.start()
     put.on_late(A)
     put.on_minted(B, SECOND_MINTED)
@@ -569,7 +569,7 @@ class Driver:
         self.done: list[PutOutcome] = []
         self.acked: set[bytes] = set()
         self.maybe_applied = False
-        self.spares: dict[bytes, set[bytes]] = {}
+        self.candidates: dict[bytes, set[bytes]] = {}
         self.take(put.start)
 
     def take(self, event: Callable[[], list[Any]]) -> None:
@@ -584,7 +584,7 @@ class Driver:
                 self.open.append((effect.node, effect.message))
                 if effect.node in (D, E):
                     # A late mint may cause a second merge for the same owner.
-                    hints = self.spares.setdefault(effect.node, set())
+                    hints = self.candidates.setdefault(effect.node, set())
                     earlier = hints - {effect.message.hint_for}
                     assert earlier <= self.acked, "a stand-in holds the only copy for two owners"
                     hints.add(effect.message.hint_for)
@@ -594,7 +594,7 @@ class Driver:
         assert len(self.done) == 1
         counted = self.acked & {A, B, C}
         if not self.strict:  # add the owners to which stand-ins will deliver their copies
-            counted = counted.union(*(self.spares[node] for node in self.acked & {D, E}))
+            counted = counted.union(*(self.candidates[node] for node in self.acked & {D, E}))
         codes = {failure.code for failure in outcome.failures}
         if not codes:
             assert len(counted) >= self.w, "acknowledged without W copies"

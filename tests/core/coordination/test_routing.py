@@ -13,11 +13,11 @@ from dynamo_ray.core.coordination.routing import routes as routes_of
 from dynamo_ray.core.membership.ring import Member, claim
 
 A, B, C, D, E, F = (bytes([i]) * 8 for i in b"ABCDEF")
-ROUTE = Route(owners=(A, B, C), spares=(D, E, F))
+ROUTE = Route(owners=(A, B, C), candidates=(D, E, F))
 
 
 def suspecting(*nodes: bytes) -> Route:
-    return Route(ROUTE.owners, ROUTE.spares, frozenset(nodes))
+    return Route(ROUTE.owners, ROUTE.candidates, frozenset(nodes))
 
 
 def pair_stand_ins(route: Route, missing: tuple[bytes, ...] | None = None) -> tuple[Any, ...]:
@@ -32,14 +32,14 @@ def test_preference_list_is_split_into_owners_and_fallback_replicas() -> None:
     for partition in range(ring.partitions):
         found = routes_of(ring, frozenset([A]))[ring.route_key(partition)]
         assert found.owners == ring.owners(partition)
-        assert found.owners + tuple(found.spares) == ring.preference(partition)
+        assert found.owners + tuple(found.candidates) == ring.preference(partition)
         assert found.suspected == {A}
 
 
 def test_routing_keeps_suspected_nodes_as_owners_but_omits_them_from_its_healthy_lists() -> None:
     assert suspecting(A, D).owners == (A, B, C)
     assert suspecting(A, D).healthy_owners == (B, C)
-    assert tuple(suspecting(A, D).healthy_spares) == (E, F)
+    assert tuple(suspecting(A, D).healthy_candidates) == (E, F)
 
 
 def test_put_tries_owners_first_in_preference_list_order() -> None:
@@ -64,7 +64,7 @@ def test_a_sloppy_quorum_asks_the_first_n_healthy_nodes() -> None:
     pairs = pair_stand_ins(down)
     assert pairs == ((B, E),)
     assert tuple(minters(down))[:3] == (A, C, E)
-    assert {A, C} | {spare for _, spare in pairs} == set(tuple(minters(down))[:3])
+    assert {A, C} | {candidate for _, candidate in pairs} == set(tuple(minters(down))[:3])
 
 
 def test_each_unreachable_owner_gets_a_distinct_fallback_replica_until_none_is_left() -> None:
@@ -86,7 +86,7 @@ def test_fallback_replica_in_use_is_not_chosen_for_another_owner() -> None:
 
 def placed(*suspected: bytes, **places: str) -> Route:
     by_node = {letter.encode() * 8: (place[0], place[1:]) for letter, place in places.items()}
-    return Route(ROUTE.owners, ROUTE.spares, frozenset(suspected), by_node)
+    return Route(ROUTE.owners, ROUTE.candidates, frozenset(suspected), by_node)
 
 
 def test_fallback_replica_is_chosen_in_a_zone_without_another_copy() -> None:
@@ -137,10 +137,10 @@ def test_fallback_replicas_are_used_once_and_only_while_healthy(
     stand_ins = StandIns(found)
     owners = data.draw(st.lists(st.sampled_from(found.owners), max_size=10))
     given_out = [stand_ins.next_for(owner) for owner in owners]
-    spares = [spare for spare in given_out if spare is not None]
-    assert len(set(spares)) == len(spares)
-    assert set(spares) <= set(found.spares) - found.suspected
-    assert len(spares) == min(len(owners), len(list(found.healthy_spares)))
+    candidates = [candidate for candidate in given_out if candidate is not None]
+    assert len(set(candidates)) == len(candidates)
+    assert set(candidates) <= set(found.candidates) - found.suspected
+    assert len(candidates) == min(len(owners), len(list(found.healthy_candidates)))
 
 
 @pytest.mark.extended
@@ -150,12 +150,12 @@ def test_fallback_replicas_avoid_zones_that_hold_a_copy_if_they_can(found: Route
         return
     zone = {node: place[0] for node, place in found.places.items()}
     held = [zone[node] for node in found.healthy_owners]
-    free = list(found.healthy_spares)
-    for _, spare in pair_stand_ins(found):
+    free = list(found.healthy_candidates)
+    for _, candidate in pair_stand_ins(found):
         if any(zone[node] not in held for node in free):
-            assert zone[spare] not in held
-        held.append(zone[spare])
-        free.remove(spare)
+            assert zone[candidate] not in held
+        held.append(zone[candidate])
+        free.remove(candidate)
 
 
 @pytest.mark.extended
@@ -164,7 +164,7 @@ def test_put_tries_healthy_owners_then_fallback_replicas_then_suspected_owners(
     found: Route, strict: bool
 ) -> None:
     order = tuple(minters(found, strict))
-    allowed = found.owners if strict else found.owners + tuple(found.healthy_spares)
+    allowed = found.owners if strict else found.owners + tuple(found.healthy_candidates)
     assert sorted(order) == sorted(allowed)
     ranks = [(n in found.suspected, n not in found.owners) for n in order]
     assert ranks == sorted(ranks)

@@ -31,7 +31,7 @@ from tests.core.costly import costly
 
 
 def preference_lists(ring: Ring) -> tuple[tuple[bytes, ...], ...]:
-    return tuple((*owners, *ring.spares(owners)) for owners in ring.route_owners)
+    return tuple((*owners, *ring.candidates(owners)) for owners in ring.route_owners)
 
 
 def member(n: int, zone: str = "", weight: float = 1, machine: str = "") -> Member:

@@ -22,17 +22,17 @@ def random_ring(rng):
     return Ring(4, 3, tuple(members), tuple(slots))
 
 
-def sorted_spares(ring, owners):
+def sorted_candidates(ring, owners):
     """The definition of the order: clockwise, then stably sorted by machine and by zone."""
     members = sorted(ring.members, key=lambda one: (one.node < owners[0], one.node))
-    spares = [one for one in members if one.node not in owners]
+    candidates = [one for one in members if one.node not in owners]
     for depth in (2, 1):
         met, earlier = Counter(one.place[:depth] for one in members if one.node in owners), {}
-        for one in spares:
+        for one in candidates:
             earlier[one] = met[one.place[:depth]]
             met[one.place[:depth]] += 1
-        spares.sort(key=earlier.get)
-    return [one.node for one in spares]
+        candidates.sort(key=earlier.get)
+    return [one.node for one in candidates]
 
 
 def test_lazy_search_for_fallback_nodes_matches_a_full_walk_of_the_ring():
@@ -40,7 +40,7 @@ def test_lazy_search_for_fallback_nodes_matches_a_full_walk_of_the_ring():
         ring, lost_zone = random_ring(rng), f"z{rng.randrange(6)}"
         down = frozenset(m.node for m in ring.members if m.zone == lost_zone or rng.random() < 0.2)
         for route in routes(ring, down):
-            assert list(route.spares) == sorted_spares(ring, route.owners)
+            assert list(route.candidates) == sorted_candidates(ring, route.owners)
             assert stand_ins_of(route) == stand_ins_of(replace(route, live_zones=None))
 
 
@@ -59,7 +59,7 @@ def test_put_examines_few_fallback_nodes_even_if_a_zone_is_lost(lost, most):
     rng = Random(1)
     members = [Member(rng.randbytes(8), f"n{i}", f"z{i // 30}", 1, f"m{i}") for i in range(90)]
     for route in routes(claim(members), frozenset(one.node for one in members[:lost])):
-        counted = replace(route, spares=Counted(route.spares))
+        counted = replace(route, candidates=Counted(route.candidates))
         Put(MINT, counted, 2).start()
         assert len(stand_ins_of(counted)) == 3 - len(route.healthy_owners)
-        assert counted.spares.count <= most
+        assert counted.candidates.count <= most
