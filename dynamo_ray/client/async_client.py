@@ -1,5 +1,8 @@
 """AsyncClient, the asyncio client for reading and writing keys. It does not need Ray."""
 
+# A call checks its arguments here, and joins a batch (transport/batching.py), which goes to a
+# coordinator (transport/failover.py). An idle client sends at once (transport/single_requests.py).
+
 from __future__ import annotations
 
 import asyncio
@@ -126,7 +129,8 @@ class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
         Raises UnavailableError, OperationTimeoutError, OverloadedError, KeyTooLargeError.
         """
         options = self._options(self._get_options, "r", r, strict, timeout_s)
-        row, gets = (key_bytes(key),), self._shared.gets
+        row = (key_bytes(key),)
+        gets = self._shared.gets
         sender = self._shared.single_requests.sender
         future = None if sender is None else sender.submit(row, options)
         in_flight = self._in_flight
@@ -407,21 +411,21 @@ class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
 
     async def _write_many(
         self,
-        good: Mapping[Key, bytes | None],
-        wrong: dict[Any, DynamoError],
+        valid: Mapping[Key, bytes | None],
+        invalid: dict[Any, DynamoError],
         contexts: Mapping[Key, bytes] | None,
         ttl_s: float | None,
         options: BatchOptions,
     ) -> dict[Key, Written]:
-        if self._opened and (refused := await self._refused(good, options)):
-            good = {key: value for key, value in good.items() if key not in refused}
-            wrong = wrong | refused
-        if wrong and isinstance(contexts, Mapping):
-            contexts = {key: one for key, one in contexts.items() if key not in wrong}
-        columns = put_columns(list(good), list(good.values()), contexts, ttl_s)
+        if self._opened and (refused := await self._refused(valid, options)):
+            valid = {key: value for key, value in valid.items() if key not in refused}
+            invalid = invalid | refused
+        if invalid and isinstance(contexts, Mapping):
+            contexts = {key: context for key, context in contexts.items() if key not in invalid}
+        columns = put_columns(list(valid), list(valid.values()), contexts, ttl_s)
         with self._in_flight:
             results = await self._shared.puts.many(columns, options)
-        return outcomes_of(good, results, written_of, wrong)
+        return outcomes_of(valid, results, written_of, invalid)
 
 
 def described(kind: str, client: AsyncClient[Any] | None, coding: Coding, is_closed: bool) -> str:

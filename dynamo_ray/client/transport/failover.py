@@ -43,6 +43,8 @@ LOCAL_REFUSALS = {
 
 
 class Pool(Protocol):
+    """The client's coordinators, as a request sees them."""
+
     @property
     def channels(self) -> Channels: ...
 
@@ -65,6 +67,7 @@ def ask_local(
     on_answer: Callable[[Any], None],
     awaits: IsAwaited,
 ) -> None:
+    """Ask the coordinator in this process, and fail over unless its reply is final."""
     ends_at = asyncio.get_running_loop().time() + timeout_s
 
     def answered(reply: Any) -> None:
@@ -101,7 +104,8 @@ async def ask_channel(pool: Pool, channel: Channel, request: Any, left_s: float)
     pool.channels.begun(channel, 1)  # keeps it open
     try:
         while not ended.done():
-            is_alive, wait_s = channel.listen(), min(SILENCE_S, until - loop.time())
+            is_alive = channel.listen()
+            wait_s = min(SILENCE_S, until - loop.time())
             await asyncio.wait({ended}, timeout=max(0.0, wait_s))
             if not ended.done() and (loop.time() >= until or not is_alive()):
                 pool.mark_silent(channel, is_alive)
@@ -126,7 +130,7 @@ async def ask_preferred(
     def rank(name: str) -> tuple[bool, bool, bytes]:
         return *channels.faults_of(name), blake2b(subject + name.encode(), digest_size=8).digest()
 
-    names = [one for one in channels.all_names() if channels.named().get(one) not in too_old]
+    names = [name for name in channels.all_names() if channels.named().get(name) not in too_old]
     if not names or (channel := await channels.reach(min(names, key=rank))) is None:
         return None, False
     reply = await ask_channel(pool, channel, request, left_s)
@@ -141,7 +145,21 @@ async def ask_preferred(
 class Request:
     """A client request in flight, with failover between coordinators.
 
-    `on_answer` is called exactly once, with the reply or a Refused message.
+    `on_answer` is called exactly once, with the reply or a Refused message. `Attempts`
+    (core/client/attempts.py) decides where to send and what to answer. This class sends, and finds
+    out with one timer whether the coordinator that it asked last (`_current`) is silent:
+
+        sent ──no reply yet──► _ping ──after `_patience_s`──► _after_ping ──silent──► next attempt
+                                 ▲                                 │ alive
+                                 └────────after `_patience_s`──────┘
+
+    The request waits for a coordinator that answers pings, because the delay may be the nodes'.
+
+    `_patience_s` never exceeds `_max_patience_s`. It starts lower for the first attempt of a small
+    request, and doubles with each ping. So short a silence counts only if `_try_hedge` agrees.
+
+    Most requests end before they need a timer. So `_timer` is None until the channels' shared timer
+    calls `start_timer`. `_ends_at` is the caller's deadline, plus `GRACE_S` for the reply's way.
     """
 
     __slots__ = (
@@ -150,13 +168,13 @@ class Request:
         "_current",
         "_ends_at",
         "_first",
+        "_key_count",
         "_max_patience_s",
         "_on_answer",
         "_original",
         "_patience_s",
         "_pool",
         "_timer",
-        "_work",
         "sent_at",
     )
 
@@ -185,14 +203,15 @@ class Request:
         self._original = message
         ordered = pool.ordered(message.keys)
         if sent_to is not None:
-            ordered = [sent_to, *[one for one in ordered if one is not sent_to]]
+            ordered = [sent_to, *[other for other in ordered if other is not sent_to]]
         self._attempts = Attempts(message, ordered)
-        self._work = len(message.keys)
+        self._key_count = len(message.keys)
         self._current: Channel | None = None
         now = asyncio.get_running_loop().time()
         self._ends_at = now + timeout_s + GRACE_S
         self._max_patience_s = min(HEDGE_S, max(MIN_HEDGE_S, timeout_s / 4))
-        self._patience_s, self.sent_at = self._max_patience_s, now - waited_s
+        self._patience_s = self._max_patience_s
+        self.sent_at = now - waited_s
         self._first = ordered[0] if ordered and first is None else None  # until it has replied
         self._timer: asyncio.TimerHandle | None = None
         if sent_to is None:
@@ -206,18 +225,11 @@ class Request:
             effects = self._on_message(self._current, first)
         if sent_to is not None:
             self._current = sent_to
-            pool.channels.begun(sent_to, self._work)
+            pool.channels.begun(sent_to, self._key_count)
         else:
             self._perform(effects)
 
-    def start_timer(self) -> None:
-        """Schedule the first check of whether the coordinator is alive."""
-        loop, wait_s = asyncio.get_running_loop(), self._max_patience_s
-        if self._first is not None and (size := small_size(self._original)):
-            self._patience_s = 0.0  # until the first ping
-            wait_s = min(wait_s, self._pool.channels.ping_after_s(self._first, size))
-        wait_s = max(0.0, self.sent_at + wait_s - loop.time())
-        self._timer = loop.call_later(wait_s, self._check_alive, context=Context())
+    # ---- attempts and their replies
 
     def _perform(self, effects: Effects[Channel]) -> None:
         for effect in effects:
@@ -236,52 +248,6 @@ class Request:
             else:
                 self._send(effect)
 
-    def _check_alive(self) -> None:
-        if self._current is None:
-            self._patience_s = self._max_patience_s
-            self._set_timer(self._check_alive)
-            return
-        if not self._attempts.is_first:
-            self._patience_s = self._max_patience_s
-        elif self._patience_s < self._max_patience_s:
-            wait_s = max(self._patience_s, self._pool.channels.hedge_after_s(self._current))
-            self._patience_s = min(self._max_patience_s, wait_s)
-        due = asyncio.get_running_loop().time() + self._patience_s
-        is_alive, is_other_alive = self._current.listen(), None
-        if self._patience_s < self._max_patience_s:
-            is_other_alive = self._pool.channels.listen_to_others(self._current)
-        self._set_timer(self._on_silence, self._current, is_alive, is_other_alive, due)
-
-    def _on_silence(
-        self, channel: Channel, is_alive: IsAlive, is_other_alive: IsAlive | None, due: float
-    ) -> None:
-        channels, waited_s = self._pool.channels, self._patience_s
-        # If the event loop was blocked, replies may be unread, so do not suspect the coordinator.
-        is_silent = asyncio.get_running_loop().time() <= due + waited_s and not is_alive()
-        self._patience_s = min(self._max_patience_s, 2 * waited_s)
-        if is_silent and is_other_alive is not None:
-            is_late = self._attempts.is_first and channels.hedge_after_s(channel) <= 2 * waited_s
-            if not (is_late and is_other_alive() and channels.try_hedge(channel, self._work)):
-                self._check_alive()  # at once, or pauses would double the time until failover
-                return
-        if is_silent and is_other_alive is None and small_size(self._original):
-            # Several coordinators may hang, so the next one is pinged as soon as it is asked.
-            self._timer = asyncio.get_running_loop().call_later(0, self._check_alive)
-        else:
-            self._set_timer(self._check_alive)
-        if is_silent:
-            self._pool.mark_silent(channel, is_alive)
-            reached = [one for one in self._pool.ordered() if one.connected]
-            self._perform(self._attempts.on_silence(channel, reached))
-
-    def _set_timer(self, act: Callable[..., None], *args: Any) -> None:
-        loop = asyncio.get_running_loop()
-        left_s = self._ends_at - loop.time()
-        if left_s > self._patience_s:
-            self._timer = loop.call_later(self._patience_s, act, *args)
-        else:
-            self._timer = loop.call_later(left_s, self._on_deadline)
-
     def _send(self, effect: Attempt[Channel]) -> None:
         if self._attempts.answered:
             return
@@ -289,22 +255,18 @@ class Request:
         if left_s <= 0:
             self._perform(self._attempts.on_reply(TOO_LATE))
             return
-        message, rows = effect.message, None
+        message = effect.message
+        rows = None
         if self._current is not None:
-            # A cancelled put must not be resent, because it could overwrite a later write. One that
-            # is stored already cannot, and still needs its flag (rule one-event).
-            awaited = [
-                at
-                for at, row in enumerate(self._attempts.rows)
-                if self._awaits(row) or self._attempts.is_stored_already(row)
-            ]
+            awaited = self._rows_to_resend()
             if not awaited:
                 self._perform(self._attempts.on_deadline())
                 return
             if len(awaited) < len(message.keys):
-                message, rows = select_rows(message, awaited), awaited
+                message = select_rows(message, awaited)
+                rows = awaited
         channel = self._current = effect.coordinator
-        self._pool.channels.begun(channel, self._work)
+        self._pool.channels.begun(channel, self._key_count)
         channel.call(
             message.KIND,
             (channel.remote_expiry(int(left_s * 1000)), *to_fields(message)),
@@ -312,6 +274,15 @@ class Request:
             partial(self.on_failure, channel),
             left_s + LATE_REPLY_S,
         )
+
+    def _rows_to_resend(self) -> list[int]:
+        # A cancelled put must not be resent, because it could overwrite a later write. One that
+        # is stored already cannot, and still needs its flag (rule one-event).
+        return [
+            at
+            for at, row in enumerate(self._attempts.rows)
+            if self._awaits(row) or self._attempts.is_stored_already(row)
+        ]
 
     def on_reply(
         self,
@@ -322,9 +293,10 @@ class Request:
         rows: Sequence[int] | None = None,
     ) -> None:
         """Handle the reply to `request`, of which only `rows` were sent, if those are given."""
-        self._pool.channels.ended(channel, self._work)
+        self._pool.channels.ended(channel, self._key_count)
         if channel is self._first:
-            self._first, took_s = None, asyncio.get_running_loop().time() - self.sent_at
+            self._first = None
+            took_s = asyncio.get_running_loop().time() - self.sent_at
             self._pool.channels.on_latency(channel, self._original, took_s)
         try:
             message = from_fields(kind, fields)
@@ -346,17 +318,88 @@ class Request:
         return self._attempts.on_reply(message, request)
 
     def on_failure(self, channel: Channel, failure: Failure) -> None:
-        self._pool.channels.ended(channel, self._work)
+        self._pool.channels.ended(channel, self._key_count)
         if failure is Failure.LOST:
             self._pool.mark_failed(channel)
         if failure in LOCAL_REFUSALS:
             self._perform(self._attempts.on_reply(LOCAL_REFUSALS[failure]))
         else:
             if failure is Failure.UNSENT:  # the client may have exchanged its coordinators
-                self._attempts.add([one for one in self._pool.ordered() if one.connected])
+                self._attempts.add(self._connected())
             self._perform(self._attempts.on_failure(failure.maybe_received))
 
+    def _connected(self) -> list[Channel]:
+        return [channel for channel in self._pool.ordered() if channel.connected]
+
+    # ---- the timer
+
+    def start_timer(self) -> None:
+        """Schedule the first check of whether the coordinator is alive."""
+        loop = asyncio.get_running_loop()
+        wait_s = self._max_patience_s
+        if self._first is not None and (size := small_size(self._original)):
+            self._patience_s = 0.0  # until the first ping
+            wait_s = min(wait_s, self._pool.channels.ping_after_s(self._first, size))
+        wait_s = max(0.0, self.sent_at + wait_s - loop.time())
+        self._timer = loop.call_later(wait_s, self._ping, context=Context())
+
+    def _ping(self) -> None:
+        """Ping the current coordinator. If the wait is short, ping others too, for comparison."""
+        if self._current is None:
+            self._patience_s = self._max_patience_s
+            self._set_timer(self._ping)
+            return
+        if not self._attempts.is_first:
+            self._patience_s = self._max_patience_s
+        elif self._patience_s < self._max_patience_s:
+            wait_s = max(self._patience_s, self._pool.channels.hedge_after_s(self._current))
+            self._patience_s = min(self._max_patience_s, wait_s)
+        due = asyncio.get_running_loop().time() + self._patience_s
+        is_alive = self._current.listen()
+        is_other_alive = None
+        if self._patience_s < self._max_patience_s:
+            is_other_alive = self._pool.channels.listen_to_others(self._current)
+        self._set_timer(self._after_ping, self._current, is_alive, is_other_alive, due)
+
+    def _after_ping(
+        self, channel: Channel, is_alive: IsAlive, is_other_alive: IsAlive | None, due: float
+    ) -> None:
+        """Ask the next coordinator too if `channel` has stayed silent, and plan the next ping."""
+        loop = asyncio.get_running_loop()
+        waited_s = self._patience_s
+        self._patience_s = min(self._max_patience_s, 2 * waited_s)
+        was_blocked = loop.time() > due + waited_s  # the event loop may then have unread replies
+        if was_blocked or is_alive():
+            self._set_timer(self._ping)
+            return
+        if is_other_alive is not None and not self._try_hedge(channel, is_other_alive, waited_s):
+            self._ping()  # at once, or pauses would double the time until failover
+            return
+        if is_other_alive is None and small_size(self._original):
+            # Several coordinators may hang, so the next one is pinged as soon as it is asked.
+            self._timer = loop.call_later(0, self._ping)
+        else:
+            self._set_timer(self._ping)
+        self._pool.mark_silent(channel, is_alive)
+        self._perform(self._attempts.on_silence(channel, self._connected()))
+
+    def _try_hedge(self, channel: Channel, is_other_alive: IsAlive, waited_s: float) -> bool:
+        """Return whether only `channel` is late, and the budget allows a hedge. If so, spend it."""
+        channels = self._pool.channels
+        is_late = self._attempts.is_first and channels.hedge_after_s(channel) <= 2 * waited_s
+        return is_late and is_other_alive() and channels.try_hedge(channel, self._key_count)
+
+    def _set_timer(self, act: Callable[..., None], *args: Any) -> None:
+        """Call `act` after `_patience_s`, unless the deadline comes first."""
+        loop = asyncio.get_running_loop()
+        left_s = self._ends_at - loop.time()
+        if left_s > self._patience_s:
+            self._timer = loop.call_later(self._patience_s, act, *args)
+        else:
+            self._timer = loop.call_later(left_s, self._on_deadline)
+
     def _on_deadline(self, due: float | None = None, stall_s: float = STALL_S) -> None:
+        """Time out, unless the event loop was blocked, so that a reply may be waiting unread."""
         loop = asyncio.get_running_loop()
         now = loop.time()
         if now > (due or self._ends_at) + stall_s:

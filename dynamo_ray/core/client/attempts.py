@@ -83,21 +83,34 @@ Effects = list[Attempt[C] | Answered]
 
 
 class Attempts(Generic[C]):
+    """The attempts of one request. It is `answered` exactly once, and then ignores all events.
+
+        trying ─┬─ a final reply, no coordinator left, or the deadline ────────────► answered
+                ├─ some keys are unavailable ─► retrying those (`_retried_rows`) ──► answered
+                └─ a hedged put's original succeeds ─► flagging it (`_unflagged`) ─► answered
+
+    While trying, a refusal, a failure or silence starts the next attempt in `_left`, which goes
+    through the coordinators `ROUNDS` times. Only silence leaves the earlier attempt pending.
+
+    Once `_maybe_applied` is set, it stays set. Writes are then flagged as retries (`again`), and
+    their failures become "unknown", except those that every attempt would have had.
+    """
+
     def __init__(self, message: ClientRequest, coordinators: Sequence[C]) -> None:
         self._message = message
         self._planned: list[Attempt[C]] | None = None
         self._coordinators = list(coordinators)
-        self._tried: list[C] = []
-        self._silent: list[C] = []
-        self._has_other = False
-        self._retried_rows: list[int] | None = None
-        self._pending = 0
-        self._maybe_applied = False
+        self._tried: list[C] = []  # the coordinators that were asked, in order
+        self._silent: list[C] = []  # the coordinators that were found unresponsive
+        self._has_retried_keys = False  # unavailable keys have had their only retry
+        self._retried_rows: list[int] | None = None  # the keys of that retry, if it runs alone
+        self._pending = 0  # attempts that have neither a reply nor a failure
+        self._maybe_applied = False  # an attempt without a reply may have taken effect
         self._known_options = len(RequestOptions._fields)  # how many options are safe to send
-        self._busy = 0
-        self._refusal: Refused | None = None
-        self._partial: ClientReply | None = None
-        self._unmarked: PutDone | None = None  # the first attempt's success, kept as a fallback
+        self._busy = 0  # refusals because of overload
+        self._refusal: Refused | None = None  # the answer if no coordinator starts the request
+        self._partial: ClientReply | None = None  # the merged replies that were not final
+        self._unflagged: PutDone | None = None  # the first attempt's success, kept as a fallback
         self.answered = False
 
     @property
@@ -112,73 +125,63 @@ class Attempts(Generic[C]):
 
     def is_stored_already(self, row: int) -> bool:
         """Return whether the put in `row` has succeeded, and is resent only to flag its id."""
-        return self._unmarked is not None and row not in failed_rows(self._unmarked)
+        return self._unflagged is not None and row not in failed_rows(self._unflagged)
 
     @property
     def _left(self) -> list[Attempt[C]]:
         """The attempts to come. They are planned late, because few requests need a second."""
         if self._planned is None:
             self._planned = [
-                Attempt(one, self._message, PAUSE_S * turn)
+                Attempt(coordinator, self._message, PAUSE_S * turn)
                 for turn in range(ROUNDS)
-                for one in self._coordinators
+                for coordinator in self._coordinators
             ][1:]
         return self._planned
 
     def start(self) -> Effects[C]:
         if not self._coordinators:
             return self._give_up()
-        self._pending, self._tried = 1, self._coordinators[:1]
+        self._pending = 1
+        self._tried = self._coordinators[:1]
         return [Attempt(self._tried[0], self._message)]
 
     def add(self, reachable: Sequence[C]) -> None:
         """Put newly discovered coordinators at the front of this request's failover order."""
-        new = [one for one in reachable if one not in self._coordinators]
-        self._left[:0] = [Attempt(one, self._message) for one in new]
+        new = [coordinator for coordinator in reachable if coordinator not in self._coordinators]
+        self._left[:0] = [Attempt(coordinator, self._message) for coordinator in new]
         self._coordinators += new
 
     def on_reply(self, reply: ClientReply, request: ClientRequest | None = None) -> Effects[C]:
         if self.answered:
             return []
         self._pending -= 1
-        if self._unmarked is not None:
-            is_as_good = is_stored(reply) and failed_rows(reply) <= failed_rows(self._unmarked)
-            return self._answer(reply if is_as_good else self._unmarked)
-        if is_stored(reply) and self._lacks_mark(request):
-            self._unmarked = reply
+        if self._unflagged is not None:
+            is_as_good = is_stored(reply) and failed_rows(reply) <= failed_rows(self._unflagged)
+            return self._answer(reply if is_as_good else self._unflagged)
+        if is_stored(reply) and self._lacks_flag(request):
+            self._unflagged = reply
             self._pending += 1
             return [Attempt(self._silent[0], self._message)]
         if isinstance(self._message, ClientExact):
-            if is_unsupported(self._message, reply):
-                reply = too_old_for(self._message.kinds)
-            elif isinstance(reply, ExactDone) and isinstance(request, ClientExact):
-                # A failed condition is final if the owners stored it, which they do for a retry
-                # (`again`), or if no other attempt can still take effect.
-                is_alone = len(self._tried) == 1 or not self._maybe_applied
-                reply = reply if request.again or is_alone else mask_rejections(reply)
+            reply = self._exact_reply(self._message, reply, request)
         if isinstance(reply, Refused) and isinstance(request, ClientGet | ClientPut):
             if is_too_new(reply.code, request):
                 return self._on_too_new(request.options)
         if self._retried_rows is not None:
             return self._on_retry_reply(reply, self._retried_rows)
         if isinstance(reply, Refused) and reply.code in NOT_STARTED:
-            if not (self._busy and reply.code == Code.EXPIRED):  # overload explains the time-out
-                self._refusal = reply
-            self._busy += reply.code == Code.OVERLOADED
-            if self._busy < MAX_OVERLOADED or self._maybe_applied:
-                return self._try_next()
-            return self._answer(reply)  # trying more coordinators would only add load
+            return self._on_not_started(reply)
         if is_final(reply):
             return self._answer(reply)
         self._partial = reply if self._partial is None else merge_replies(self._partial, reply)
-        return self._answer(self._partial) if is_final(self._partial) else self._try_other()
+        return self._answer(self._partial) if is_final(self._partial) else self._retry_unavailable()
 
     def on_failure(self, maybe_applied: bool) -> Effects[C]:
         if self.answered:
             return []
         self._pending -= 1
-        if self._unmarked is not None:
-            return self._answer(self._unmarked)
+        if self._unflagged is not None:
+            return self._answer(self._unflagged)
         if self._retried_rows is not None:
             return self._end_retry(maybe_applied)
         if maybe_applied:
@@ -190,7 +193,7 @@ class Attempts(Generic[C]):
 
         `reachable` lists the coordinators that the client can reach now, including new ones.
         """
-        if self.answered or self._unmarked is not None or self._retried_rows is not None:
+        if self.answered or self._unflagged is not None or self._retried_rows is not None:
             return self.on_deadline()  # there is a reply already, so do not wait for a better one
         self._silent.append(silent)
         self._left.sort(key=lambda attempt: attempt.coordinator in self._silent)
@@ -205,15 +208,36 @@ class Attempts(Generic[C]):
         """
         if self.answered:
             return []
-        if self._unmarked is not None:
-            return self._answer(self._unmarked)
+        if self._unflagged is not None:
+            return self._answer(self._unflagged)
         if self._retried_rows is not None:
             return self._end_retry(maybe_applied=True)
         if self._partial is not None:
             return self._answer(self._partial)
         return self._answer(Refused(Code.UNKNOWN, "no coordinator answered before the time-out"))
 
-    def _lacks_mark(self, request: ClientRequest | None) -> bool:
+    def _on_not_started(self, reply: Refused) -> Effects[C]:
+        if not (self._busy and reply.code == Code.EXPIRED):  # overload explains the time-out
+            self._refusal = reply
+        self._busy += reply.code == Code.OVERLOADED
+        if self._busy < MAX_OVERLOADED or self._maybe_applied:
+            return self._try_next()
+        return self._answer(reply)  # trying more coordinators would only add load
+
+    def _exact_reply(
+        self, message: ClientExact, reply: ClientReply, request: ClientRequest | None
+    ) -> ClientReply:
+        """Return what `reply` proves about the exact keys of `message`, sent as `request`."""
+        if is_unsupported(message, reply):
+            return too_old_for(message.kinds)
+        if isinstance(reply, ExactDone) and isinstance(request, ClientExact):
+            # A failed condition is final if the owners stored it, which they do for a retry
+            # (`again`), or if no other attempt can still take effect.
+            is_alone = len(self._tried) == 1 or not self._maybe_applied
+            return reply if request.again or is_alone else mask_rejections(reply)
+        return reply
+
+    def _lacks_flag(self, request: ClientRequest | None) -> bool:
         """Return whether `request` is an original put that was also retried at another coordinator.
 
         The replicas must then be told to remember the put's id. Otherwise they could mistake a
@@ -241,7 +265,8 @@ class Attempts(Generic[C]):
         self._known_options = len(refused.fields) - 1
         self._set_options()
         self._pending += 1
-        message, rows = self._message, self._retried_rows
+        message = self._message
+        rows = self._retried_rows
         return [Attempt(self._tried[-1], message if rows is None else select_rows(message, rows))]
 
     def _try_next(self) -> Effects[C]:
@@ -249,7 +274,7 @@ class Attempts(Generic[C]):
         if self._pending and (not self._left or self._left[0].coordinator in self._silent):
             return []
         if self._partial is not None and not self._pending:
-            return self._try_other()
+            return self._retry_unavailable()
         if not self._left:
             return self._give_up()
         self._pending += 1
@@ -259,12 +284,14 @@ class Attempts(Generic[C]):
             attempt = replace(attempt, message=self._message)
         return [attempt]
 
-    def _try_other(self) -> Effects[C]:
+    def _retry_unavailable(self) -> Effects[C]:
+        """Retry the unavailable keys of `_partial` at an untried coordinator, or answer with it."""
         assert self._partial is not None
-        rows, fresh = unavailable_rows(self._partial), self._untried()
-        if self._has_other or not rows or not fresh:
+        rows = unavailable_rows(self._partial)
+        fresh = self._untried()
+        if self._has_retried_keys or not rows or not fresh:
             return [] if self._pending else self._answer(self._partial)
-        self._has_other = True
+        self._has_retried_keys = True
         self._tried.append(fresh[0])
         self._pending += 1
         if self._pending > 1:
@@ -288,10 +315,11 @@ class Attempts(Generic[C]):
     def _end_retry(self, maybe_applied: bool) -> Effects[C]:
         # The retry of unavailable keys got no result from the second coordinator.
         assert self._partial is not None
-        rows, self._retried_rows = self._retried_rows or (), None
+        rows = self._retried_rows or ()
+        self._retried_rows = None
         if not maybe_applied:
-            self._has_other = False
-            return self._try_other()
+            self._has_retried_keys = False
+            return self._retry_unavailable()
         if has_writes(self._message):
             return self._answer(mark_unknown(self._partial, rows))
         return self._answer(self._partial)
