@@ -7,6 +7,7 @@ machine. These keep running after the client has its answer, to finish replicati
 from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
+from dataclasses import replace
 from math import inf
 
 from dynamo_ray.core.coordination.combined_reply import CallResult
@@ -116,6 +117,14 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         ring = self.routing.ring
         for node in sorted(self.routing.suspected) if total != before else ():
             self.skipped.add(node, (slot // ring.copies for slot in ring.slots_of(node)))
+
+    def on_levels(self, has_reports: bool) -> None:
+        """Note whether the nodes have the feature level for reporting survivors."""
+        self.routing = replace(self.routing, has_reports=has_reports)
+
+    def on_secrets(self, secrets: list[bytes]) -> None:
+        """Sign contexts with the first of `secrets` from now on."""
+        self.routing.contexts.set_secrets(secrets)
 
     def on_ring(self, ring: Ring, now: float, wall_ms: int) -> list[CoordinatorEffect]:
         """Switch to a new ring, and stop counting replies from nodes that it no longer contains."""

@@ -98,6 +98,10 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
         is_full = self._fairness.waiting or self._unanswered >= self._limits.in_flight
         return 0 if is_full else self._limit.light_room
 
+    def on_levels(self, has_quorum_reads: bool) -> None:
+        """Note whether all nodes have the feature level for quorum reads."""
+        self.has_quorum_reads = has_quorum_reads
+
     def can_replay(self, routed_by: RoutingContext) -> bool:
         """Return whether a past routing is still valid: ring and suspected nodes are unchanged."""
         return routed_by.ring is self.routing.ring and routed_by.suspected == self.routing.suspected

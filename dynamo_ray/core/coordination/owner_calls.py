@@ -230,6 +230,12 @@ class BaseCoordinator(ABC, Generic[G, S]):
     def on_begun(self, request: FastPathRequest) -> None:
         self._count_begun(request.client, request.weight)
 
+    def on_submitted(self, request: FastPathRequest, weight: int, reads: int) -> None:
+        """Count a request that Python has passed to the C code, which has measured its `weight`."""
+        # The C code already holds `request`, so a copy with the weight would not do.
+        request.weight = self._fairness.weight(request.client, weight, reads)  # type: ignore[misc]
+        self.on_begun(request)
+
     def on_room(self, now: float, wall_ms: int) -> list[CoordinatorEffect]:
         """Start queued client requests, now that a request handled in C has freed capacity."""
         if not self._fairness.waiting:

@@ -71,6 +71,11 @@ class Speculation:
     def on_end(self, call: int) -> None:
         self._open.pop(call, None)
 
+    def on_heard(self, node: bytes, at: float, round_trip_s: float | None) -> bool:
+        """Note a sign of life from `node`. Return whether its ping has changed its distance."""
+        self.lateness.on_heard(node, at)
+        return round_trip_s is not None and self.lateness.on_round_trip(node, round_trip_s)
+
     def on_tick(self, now: float) -> None:
         self.lateness.on_tick(now)
         self.budget.on_tick(now)
@@ -124,3 +129,26 @@ class Speculation:
         while self._timers and self._timers[0][1] not in self._open:
             heappop(self._timers)
         return self._timers[0][0] if self._timers else None
+
+    # ---- requests on the fast path
+
+    def on_fast_writes(
+        self, requests: int, latencies: Iterable[tuple[bytes, float]], now: float
+    ) -> None:
+        """Count the C code's `requests`, and learn from its `latencies`: (node, seconds)."""
+        self.budget.requests += requests
+        for node, took_s in latencies:
+            self.lateness.on_answer(node, took_s, now)
+
+    def is_punctual(self, lag_s: float) -> bool:
+        """Return whether a timer that has fired `lag_s` late may blame the nodes for a delay."""
+        return lag_s <= self.max_lag_s
+
+    @property
+    def max_fallbacks(self) -> int:
+        """How many late requests the C code may pass to Python now, to be hedged."""
+        # A fallback is costly even if the answer arrives before the hedge, so both count.
+        return int(self.budget.left / 2)
+
+    def on_fallbacks(self, count: int) -> None:
+        self.budget.spend(count)

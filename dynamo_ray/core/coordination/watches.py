@@ -44,6 +44,10 @@ class CoordinatorWatches:
     def count(self) -> int:
         return self._clients.count
 
+    def on_ring(self, ring: Ring) -> None:
+        """Use `ring` for the watches that begin from now on."""
+        self.ring = ring
+
     def on_poll(
         self, to: ReplyTo, poll: ClientPoll, now: float, may_hold: bool
     ) -> list[WatchEffect]:

@@ -172,9 +172,7 @@ class CoordinatorFastPath:
             columns = (tuple(message.keys),)
         weight = compiled.submit(begun, columns, kind, options.strict, options.quorum)
         if weight:
-            weight = machine.weight_of(client, weight, reads)
-            begun.weight = weight  # type: ignore[misc]  # no other code has a reference yet
-            machine.on_begun(begun)
+            machine.on_submitted(begun, weight, reads)
         self.end()
         return bool(weight)
 

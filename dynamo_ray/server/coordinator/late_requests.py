@@ -38,23 +38,27 @@ class LateRequests:
 
     def update(self) -> None:
         """Tell the C code what is late, and which nodes are slow."""
-        for is_exact, one in self._kinds:
-            told = one.lateness.usual_s, one.has_budget, one.slow, len(self._nodes)
+        for is_exact, speculation in self._kinds:
+            told = (
+                speculation.lateness.usual_s,
+                speculation.has_budget,
+                speculation.slow,
+                len(self._nodes),
+            )
             if told != self._told[is_exact]:
                 self._told[is_exact] = told
                 if runtime.monotonic() + 2 * told[0] < self._due:  # the estimate has fallen
                     self._compiled.has_timer &= ~(1 << is_exact)
-                nodes = enumerate(self._nodes if one.slow else ())
-                indexes = tuple(index for index, node in nodes if node in one.slow)
+                nodes = enumerate(self._nodes if speculation.slow else ())
+                indexes = tuple(index for index, node in nodes if node in speculation.slow)
                 self._compiled.set_hedging(is_exact, *told[:3], indexes)
 
     def collect(self, now: float) -> None:
         """Pass the latencies that the C code has measured to the estimates."""
-        for is_exact, one in self._kinds:
+        for is_exact, speculation in self._kinds:
             requests, latencies = self._compiled.write_latencies(is_exact)
-            one.budget.requests += requests
-            for index, took_s in latencies:
-                one.lateness.on_answer(self._nodes[index], took_s, now)
+            by_node = [(self._nodes[index], took_s) for index, took_s in latencies]
+            speculation.on_fast_writes(requests, by_node, now)
 
     def start_timer(self) -> None:
         """Start the timer, or bring it forward, if a request could be late before it fires."""
@@ -67,9 +71,9 @@ class LateRequests:
         compiled = self._compiled
         # Under steady load the timer keeps running, because each start ends inline serving.
         compiled.has_timer, compiled.needs_timer = compiled.has_timer | compiled.needs_timer, 0
-        for is_exact, one in self._kinds:
+        for is_exact, speculation in self._kinds:
             if compiled.has_timer & 1 << is_exact:
-                due = min(due, now + one.lateness.usual_s)
+                due = min(due, now + speculation.lateness.usual_s)
         return max(due, now)
 
     def _set_timer(self, due: float) -> None:
@@ -105,7 +109,7 @@ class LateRequests:
                 self._fall_back(now, now - due)
                 late_at = self._compiled.late_at()
             if late_at <= now:  # the budget or this process's own stall has held some back
-                late_at = now + min(one.max_lag_s for _, one in self._kinds)
+                late_at = now + min(speculation.max_lag_s for _, speculation in self._kinds)
         finally:
             if self._timer is not None:  # a request that began meanwhile may have set another
                 self._timer.cancel()
@@ -114,14 +118,13 @@ class LateRequests:
 
     def _fall_back(self, now: float, lag_s: float) -> None:
         self.collect(now)  # if all nodes have become slower, nothing is late
-        for is_exact, one in self._kinds:
-            if one.has_budget and lag_s <= one.max_lag_s:
+        for is_exact, speculation in self._kinds:
+            if speculation.has_budget and speculation.is_punctual(lag_s):
                 waits = self._compiled.write_waits(is_exact, now)
-                one.compare_waits(now, ((self._nodes[at], wait_s) for at, wait_s in waits))
+                speculation.compare_waits(now, ((self._nodes[at], wait_s) for at, wait_s in waits))
         self.update()
-        for is_exact, one in self._kinds:
-            if lag_s <= one.max_lag_s:
-                # A fallback is costly even if the answer arrives before the hedge, so both count.
-                most = int(one.budget.left / 2)
-                one.budget.spend(self._compiled.fall_back_to_hedge(is_exact, now, most))
+        for is_exact, speculation in self._kinds:
+            if speculation.is_punctual(lag_s):
+                most = speculation.max_fallbacks
+                speculation.on_fallbacks(self._compiled.fall_back_to_hedge(is_exact, now, most))
         self._end()

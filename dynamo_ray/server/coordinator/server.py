@@ -83,7 +83,7 @@ class CoordinatorServer(SlowPath):
             self, self.coordinator, settings.limits.queued_bytes // settings.n
         )
         self.exact = EffectRunner(self, self.exact_requests)
-        self.add_ons = add_ons_of(self, self._secrets)
+        self.add_ons = add_ons_of(self, secrets)
         self._handlers = dict(pair for one in self.add_ons for pair in one.handlers().items())
         self._features = FeatureNegotiation(self)
         self._ranges = RangeRequests(self, self.start)
@@ -109,10 +109,9 @@ class CoordinatorServer(SlowPath):
 
     def set_secrets(self, secrets: list[bytes]) -> None:
         self._reset_fast_path()  # first, because a fallback verifies a request's contexts again
-        contexts = self.coordinator.routing.contexts
-        contexts.set_secrets(secrets)
+        self.coordinator.on_secrets(secrets)
         if self._fast_path is not None:
-            self._fast_path.sign_with(*contexts.signing_params)
+            self._fast_path.sign_with(*self.coordinator.routing.contexts.signing_params)
         super().set_secrets(secrets)
         for service in self.add_ons:
             service.set_secrets(secrets)
@@ -216,8 +215,7 @@ class CoordinatorServer(SlowPath):
         super()._on_heard(node, at)
         took_s = self.peers[node].round_trip_s if node in self.peers else None
         for speculation in self._speculations:
-            speculation.lateness.on_heard(node, at)
-            is_nearer = took_s is not None and speculation.lateness.on_round_trip(node, took_s)
+            is_nearer = speculation.on_heard(node, at, took_s)
             if is_nearer and self._fast_path is not None:
                 self._fast_path.update_distance(node)
 
@@ -349,11 +347,12 @@ class CoordinatorServer(SlowPath):
         )
         if levels != (exact.has_quorum_reads, self.has_more_exact, self.allows_absolute_ttl):
             self._reset_fast_path()
-            exact.has_quorum_reads, self.has_more_exact, self.allows_absolute_ttl = levels
+            has_quorum_reads, self.has_more_exact, self.allows_absolute_ttl = levels
+            exact.on_levels(has_quorum_reads)
         has_reports = features.announced_by_nodes(Level.SURVIVORS)
         if has_reports != self.coordinator.routing.has_reports:
             self._reset_fast_path()
-            self.coordinator.routing = replace(self.coordinator.routing, has_reports=has_reports)
+            self.coordinator.on_levels(has_reports)
 
     def _reset_fast_path(self) -> None:
         if self._fast_path is not None:

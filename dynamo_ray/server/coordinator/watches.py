@@ -25,7 +25,7 @@ class WatchRunner:
         self.machine = CoordinatorWatches(server.me.ljust(SUBSCRIBER_BYTES, b"\0"), server.ring)
 
     def ask(self, poll: ClientPoll, answer: Callable[[Any], None], may_hold: bool) -> None:
-        self.machine.ring = self._server.ring
+        self.machine.on_ring(self._server.ring)
         self.perform(self.machine.on_poll(answer, poll, runtime.monotonic(), may_hold))
 
     def on_suspicion(self) -> None:
