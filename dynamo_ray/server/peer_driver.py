@@ -1,0 +1,63 @@
+"""Keeps a member connected to every other storage node in its view."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from dynamo_ray.core.membership.detector import FailureDetector
+from dynamo_ray.core.membership.membership import MemberRecord, View
+from dynamo_ray.process import runtime
+from dynamo_ray.wire.keys import Credentials
+from dynamo_ray.wire.peers import Peer
+
+CONNECT_POLL_S = 0.005
+
+
+class PeerDriver:
+    """Opens, redirects and closes `peers` as the view changes, and has `detector` watch them."""
+
+    def __init__(
+        self, me: bytes, detector: FailureDetector, new_peer: Callable[[bytes, MemberRecord], Peer]
+    ) -> None:
+        self.peers: dict[bytes, Peer] = {}
+        self._me = me
+        self._detector = detector
+        self._new_peer = new_peer
+        self._followed: object = None  # the membership records from which `peers` was made
+
+    def on_view(self, view: View) -> None:
+        if view.records is self._followed:
+            return
+        self._followed = view.records
+        for node in self.peers.keys() & view.removals.keys():
+            self.peers.pop(node).close()
+        for node, record in view.nodes().items():
+            if node == self._me:
+                continue
+            if node in self.peers:
+                self.peers[node].set_address((record.host, record.port))
+            else:
+                self.peers[node] = self._new_peer(node, record)
+                self.peers[node].start()
+        self._detector.watch(self.peers, runtime.monotonic())
+        for peer in self.peers.values():
+            peer.ping_every(self._detector.beat_s)
+
+    def set_credentials(self, credentials: Credentials) -> None:
+        for peer in self.peers.values():
+            peer.credentials = credentials
+
+    async def wait(self, timeout_s: float, at_least: int | None) -> None:
+        """Wait until `at_least` nodes are connected, or all if it is None, or for `timeout_s`."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout_s
+        while loop.time() < deadline:
+            wanted = len(self.peers) if at_least is None else at_least
+            if sum(peer.connected for peer in self.peers.values()) >= wanted:
+                break
+            await asyncio.sleep(CONNECT_POLL_S)
+
+    def close(self) -> None:
+        for peer in self.peers.values():
+            peer.close()
