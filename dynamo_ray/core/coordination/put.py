@@ -80,7 +80,7 @@ class Put:
            └──────no node can mint, all keys are refused, or the deadline───────┘
 
     The client is `answered` exactly once: at W copies, when W is out of reach, or at the deadline.
-    Replication goes on after that, for up to `times.linger_s`.
+    Replication goes on after that, for up to `times.linger_s`. A CLOSED put ignores replies.
 
     While MINTING, `_minting` has the nodes that are being asked (minting.py), `_silent` has those
     that became suspected meanwhile, and `_acks` is empty. While REPLICATING, the minter begins in
