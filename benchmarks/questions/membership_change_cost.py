@@ -33,6 +33,7 @@ from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.plan import rebalance_moves
 from dynamo_ray.core.membership.ring import Member
+from dynamo_ray.core.node.status import repair_status
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.server.coordinator.server import CoordinatorServer, open_coordinator
 from dynamo_ray.server.node.server import NodeServer, open_node
@@ -96,7 +97,7 @@ class Served:
         await session.open(5.0)
         self.client = AsyncClient(session)
         await load(self.client, keys, value)
-        await until(lambda: all(is_quiet(one.node.repair_status()) for one in self.nodes))
+        await until(lambda: all(is_quiet(repair_status(one.node)) for one in self.nodes))
         before = time.process_time()
         await asyncio.sleep(IDLE_S)
         self._idle = (time.process_time() - before) / IDLE_S
@@ -139,7 +140,9 @@ class Served:
         return len(known) == 1 and not any(member.placement.under_way for member in members)
 
     def _sent(self) -> int:
-        statuses: list[dict[str, Any]] = [one.node.source.status(bytes.hex) for one in self.nodes]
+        statuses: list[dict[str, Any]] = [
+            one.node.background.source.status(bytes.hex) for one in self.nodes
+        ]
         return sum(int(one["bytes"]) for one in statuses)
 
 

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 from dynamo_ray.core.coordination.requests import RoutingContext
 from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.membership.ring import Ring
+from dynamo_ray.core.node.fast_path import FastPathHooks
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.replica.fast_path import FastResults
 from dynamo_ray.core.replica.forest import DirtyKeys, Hasher
@@ -110,6 +111,8 @@ class CompiledNode:
 
     def __init__(self, node: Node, settings: Settings, compiled: Library) -> None:
         self._node = node
+        self._hooks = FastPathHooks(node)
+        self._source = node.background.source
         limits, mint_ms = settings.limits, int(settings.times.max_message_lifetime_s / 2 * 1000)
         new_path = partial(
             compiled.Node,
@@ -142,17 +145,24 @@ class CompiledNode:
         # Return the latencies of each kind of request, as the data of a Histogram.
         self.latencies = self._compiled.latencies
 
+    def speed_up_repair(self) -> None:
+        """Let the node hash, compare and merge blocks of keys in C."""
+        replica = self._node.replica
+        replica.forest.hasher = self.hasher
+        replica.fingerprints = self.fingerprints
+        replica.importer = self.importer
+
     def begin(self, ring: Ring, now_ms: int, wall_ms: int) -> bool:
         """Start a batch of fast-path requests, which the caller must finish by calling `end`.
 
         Returns False, and starts no batch, if the node currently needs the slow path for all
         requests. `now_ms` is the monotonic time, and `wall_ms` the Unix time.
         """
-        if not self._node.allows_fast_path:
+        if not self._hooks.is_allowed:
             return False
         if self._node.exact is not self._exact:
             self._begin_exact()
-        epochs = self._epochs(ring) if self._node.source.closed else ring.epochs
+        epochs = self._epochs(ring) if self._source.closed else ring.epochs
         self._open(self._compiled, epochs, now_ms, wall_ms)
         return True
 
@@ -194,7 +204,7 @@ class CompiledNode:
     def _epochs(self, ring: Ring) -> tuple[bytes | None, ...]:
         """Return each partition's ring version, or None if it is write-locked for a transfer."""
         # The C code leaves requests for a partition without an epoch to the slow path.
-        closed = self._node.source.closed
+        closed = self._source.closed
         if self._epochs_key != (ring.epochs, closed):
             epochs = [None if p in closed else one for p, one in enumerate(ring.epochs)]
             self._epochs_key, self._open_epochs = (ring.epochs, closed), tuple(epochs)

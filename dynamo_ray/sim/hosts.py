@@ -13,6 +13,7 @@ from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.node.disk_check import Verdict
 from dynamo_ray.core.node.node import Node
+from dynamo_ray.core.node.status import strays
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Durability, Settings
 from dynamo_ray.server.coordinator.server import CoordinatorServer, open_coordinator
@@ -434,15 +435,17 @@ class NodeHost(Host):
         if server is None or server.record is None or not server.disk_check.may_serve:
             return True
         node = server.node
-        is_working = server.log.is_busy or bool(server.log.waiting) or node.reaper.is_busy
-        return is_working or node.replica.has_corrections or not node.source.is_idle
+        is_working = (
+            server.log.is_busy or bool(server.log.waiting) or node.background.reaper.is_busy
+        )
+        return is_working or node.replica.has_corrections or not node.background.source.is_idle
 
     @property
     def is_drained(self) -> bool:
         """True if a leaving node has transferred all its data and hints, so it can be removed."""
         if not self.has_record or self.is_busy or self.weight:
             return False
-        return not (self.replica.owned or self.replica.hints or self.node.strays)
+        return not (self.replica.owned or self.replica.hints or strays(self.node))
 
 
 class Hosts:

@@ -28,7 +28,7 @@ def actor(monkeypatch, tmp_path):
     monkeypatch.setattr("gc.set_threshold", lambda *given: None)
     node = members.NodeActor(founding, fleet.row_of(NODE), str(tmp_path), "127.0.0.1")
     assert node.describe(30)["state"] == "up"
-    node.hosted.call(setattr, node.hosted.server, "_next_save_at", math.inf)
+    node.hosted.call(setattr, node.hosted.server._views, "_next_save_s", math.inf)
     monkeypatch.setattr(fleet, "find", lambda *name: Mock(weigh=Mock(remote=node.weigh)))
     monkeypatch.setattr(fleet.ray, "get", lambda result, timeout: result)
     yield node

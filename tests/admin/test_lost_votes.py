@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import shutil
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -14,7 +13,7 @@ from dynamo_ray.admin.votes import Losses, accept_losses, losses
 from dynamo_ray.core.exact.version_floors import TIMED_VERSIONS
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import BadRequestError, UnavailableError
-from dynamo_ray.server.node.server import NodeServer
+from dynamo_ray.server.node.health_driver import HealthDriver
 from tests.support.loopback import Loopback, run, until
 
 SETTINGS = Settings(partitions=8)
@@ -23,10 +22,10 @@ SETTINGS = Settings(partitions=8)
 def test_accept_loss_command_names_nodes_too_old_to_support_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    as_now = NodeServer._repair
+    as_now = HealthDriver.on_repair
 
-    def as_before(self: NodeServer, connection: Any, call: int, fields: list[Any]) -> None:
-        as_now(self, connection, call, fields if len(fields) == 1 else [])
+    def as_before(self, connection, call, fields, unreachable):
+        as_now(self, connection, call, fields if len(fields) == 1 else [], unreachable)
 
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1, settings=SETTINGS) as cluster:
@@ -37,7 +36,7 @@ def test_accept_loss_command_names_nodes_too_old_to_support_it(
                 shutil.rmtree(tmp_path / name / "exact")
                 await cluster.start_node(name, first_start=False)
             await cluster.settled()
-            monkeypatch.setattr(NodeServer, "_repair", as_before)
+            monkeypatch.setattr(HealthDriver, "on_repair", as_before)
             inside = ClusterInternals(cluster.config, cluster.view(), cluster.secrets)
             with pytest.raises(BadRequestError, match="n1, n2, n3 refused `repair accept-loss`"):
                 await accept_losses(inside)

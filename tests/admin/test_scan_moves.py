@@ -47,7 +47,7 @@ def forget(server: NodeServer) -> None:
 
 def compare_only_on_demand(server: NodeServer) -> None:
     """Keep a missing copy missing, which the owners would repair right after a move."""
-    server.node.rounds._due = lambda node: None
+    server.node.background.rounds._due = lambda node: None
 
 
 async def with_two_copies(cluster: Loopback) -> tuple[Session, list[NodeServer]]:
@@ -316,7 +316,7 @@ def test_repair_compares_the_new_owners_after_a_partition_transfer(tmp_path: Pat
             session, (first, second, third) = await with_two_copies(cluster)
             forget(second)
             new = await newcomer(cluster, "n5")
-            first.node.rounds.next = lambda: None  # never starts a comparison
+            first.node.background.rounds.next = lambda: None  # never starts a comparison
             found = await repaired(cluster, session, lambda: move(cluster, first, new))
             assert found.is_whole and [node.name for node in found.nodes][-1] == "n5"
             assert len({len(one.node.replica.maps[0]) for one in (new, second, third)}) == 1
@@ -337,7 +337,7 @@ def test_verify_gives_replicas_longer_to_converge_during_a_partition_transfer(
                 [spare] = cluster.nodes.keys() - set(cluster.owners_of(b"k"))
                 target = cluster.nodes[spare].me
                 for one in cluster.nodes.values():
-                    one.node.source.on_tick = lambda *_: []  # stall the transfer
+                    one.node.background.source.on_tick = lambda *_: []  # stall the transfer
                 view = first.placement.with_transfer_requests([(0, target)], os.urandom(8))
                 first.learn(view)
 

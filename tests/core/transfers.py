@@ -218,7 +218,7 @@ class World:
             return self._send(at, effect)
         if isinstance(effect, ExchangeViews):
             self.tell(at, effect.node)
-            self.nodes[at].contact.on_exchanged(effect.node)
+            self.nodes[at].background.contact.on_exchanged(effect.node)
         elif isinstance(effect, Wake):
             self._wakes.append((self.now_ms + effect.after_ms, at))
         elif isinstance(effect, Publish):
@@ -231,7 +231,7 @@ class World:
         elif isinstance(effect, RecordComplete):
             if at not in self.full:
                 node.replica.doubted -= effect.partitions
-            node.rebuild.on_recorded()
+            node.background.rebuild.on_recorded()
         elif isinstance(effect, SendReply):
             return self._answer(at, effect)
         return []

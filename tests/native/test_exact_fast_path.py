@@ -125,7 +125,9 @@ def test_replica_refuses_a_read_with_a_different_ring_epoch() -> None:
 def test_owner_answers_no_quorum_read_while_it_transfers_its_replica() -> None:
     owner = Owner(random.Random(0))
     owner.exact.on_synced(owner.exact.registers._position)
-    owner.node.source.closed = owner.exact.acceptor.closed = frozenset(range(RING.partitions))
+    owner.node.background.source.closed = owner.exact.acceptor.closed = frozenset(
+        range(RING.partitions)
+    )
     assert owner.read() == (None, pack((1, FetchedExact.KIND, [None], [0])))
 
 

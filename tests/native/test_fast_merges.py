@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from dynamo_ray.core.messages.messages import Code, Merge, Mint, Minted, Refused
+from dynamo_ray.core.node.fast_path import FastPathHooks
 from dynamo_ray.core.replica.hints import Hints
 from dynamo_ray.core.replica.unpersisted import COMBINE_BYTES
 from dynamo_ray.core.versions.clock import Clock, Dot, clock
@@ -229,7 +230,7 @@ def test_limit_on_hints_holds_within_one_batch_of_the_fast_path() -> None:
     frames = [frame_of(1, Merge([key], [at], [state], NODES[0])) for key, at, state in rows]
     node.fast_path.begin(RING, NOW_MS, WALL_MS)
     assert node.fast_path.take_frames(b"".join(frames)) == len(b"".join(frames[:3]))
-    node._perform(node.node.on_fast_path((None, 0), node.fast_path.end()))
+    node._perform(FastPathHooks(node.node).on_batch((None, 0), node.fast_path.end()))
     assert FrameReader().feed(node.ask(frames[3]))[-1][1:3] == [Refused.KIND, Code.HINTS_FULL]
 
 
@@ -244,7 +245,7 @@ def test_hints_added_in_c_are_rolled_back_if_their_batch_fails(fault: str) -> No
     node.fast_path.begin(RING, NOW_MS, WALL_MS)
     payload = frame_of(1, replace(copies, states=[newer, copies.states[1], last]))[HEADER_BYTES:]
     assert node.fast_path.take(payload) == (fault == "failed append")
-    node.node.on_fast_path((None, 0), node.fast_path.end())
+    FastPathHooks(node.node).on_batch((None, 0), node.fast_path.end())
     node.node.on_append_failed()
     assert node.maps == earlier.maps
     for hints in (node.replica.hints, earlier.replica.hints):

@@ -23,6 +23,7 @@ from dynamo_ray.core.messages.exact import Kind, Operate
 from dynamo_ray.core.messages.messages import Code, Mint
 from dynamo_ray.core.messages.paxos import ALL_ACCEPTED, Accept, Accepted
 from dynamo_ray.core.messages.watches import Poll
+from dynamo_ray.core.node.fast_path import FastPathHooks
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.native import has_poller, module
 from dynamo_ray.process import runtime
@@ -316,7 +317,7 @@ def test_misrouted_expired_or_invalid_paxos_request_is_refused_and_stores_nothin
                 header["epoch"] = bytes(len(one.server.ring.epochs[0]))
             elif code == Code.NOT_READY:
                 one.server.on_tick = lambda: None
-                one.server.node.source.closed = frozenset({0})
+                one.server.node.background.source.closed = frozenset({0})
             elif code == Code.EXPIRED:
                 header["within_ms"] = -10
             else:
@@ -357,7 +358,9 @@ def test_paxos_accept_sent_from_c_has_an_unknown_outcome_if_no_valid_reply_arriv
                     connection.abort()
                 else:
                     reply = Reply(asked[0], Accepted([0], [], []))
-                    silent.server.perform(silent.server.node.on_exact_effects([reply]))
+                    silent.server.perform(
+                        FastPathHooks(silent.server.node).on_exact_effects([reply])
+                    )
                 await asyncio.sleep(0.1)
             assert [(node, reply) for node, _, reply, _ in answers] == [(silent.server.me, None)]
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from pathlib import Path
 
+from dynamo_ray.core.node.fast_path import FastPathHooks
 from dynamo_ray.core.versions.deltas import DELTA, STATE
 from dynamo_ray.native import module
 from dynamo_ray.storage.codec import Columns
@@ -66,5 +67,5 @@ def test_batch_too_large_for_the_c_encoder_is_logged_by_python(tmp_path: Path) -
     assert node.fast_path.take(frame_of(1, mint)[HEADER_BYTES:])
     disk, owner = RealDisk(tmp_path), StoreId(bytes(16), NODES[0])
     log = Log(disk, owner, 0, 0, segments=[], on_segment=lambda number: None)
-    assert log.append(node.node.fast_log_record(node.fast_path.end())) == 1
+    assert log.append(FastPathHooks(node.node).log_record(node.fast_path.end())) == 1
     assert log.held > PACKED_BYTES_MAX

@@ -16,6 +16,7 @@ from dynamo_ray.core.membership.ring import Member, Ring, claim, partitions_of
 from dynamo_ray.core.messages.effects import Fsync, Persist, SendReply
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
 from dynamo_ray.core.messages.messages import Fetch, Frames, Merge, Mint, Minted
+from dynamo_ray.core.node.fast_path import FastPathHooks
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.replica.fast_path import FastResults
 from dynamo_ray.core.replica.replica import Replica
@@ -86,19 +87,19 @@ class Served:
         done = self.fast_path.end()
         assert is_taken or done == (b"", [], b"", [], None), "a rejected request had effects"
         self.taken += is_taken
-        record = self.node.fast_log_record(done) if self.logs_first else None
-        shown = self.node.ready_replies(done) if self.logs_first else b""
+        record = FastPathHooks(self.node).log_record(done) if self.logs_first else None
+        shown = FastPathHooks(self.node).ready_replies(done) if self.logs_first else b""
         if shown:
             self._out.append(shown)
         elif record is None:
-            self._perform(self.node.on_fast_path((None, 0), done))
+            self._perform(FastPathHooks(self.node).on_batch((None, 0), done))
         else:
             self._log(record)
             assert done[-1] is not None and done[-1].size == size_of(record)
             assert done[-1].growth == Changes.of(done[-1]).growth
             columns = record_columns(record)
             assert log_frame(*columns) == python_frame(Columns(*map(list, columns)))
-            self._out.append(self.node.on_logged(done, record))
+            self._out.append(FastPathHooks(self.node).on_logged(done, record))
             self.logged_first += 1
         return bool(is_taken)
 
@@ -209,7 +210,7 @@ def test_node_gives_same_bytes_with_and_without_fast_path() -> None:
         plain = Served()
         fast, ahead = Served(with_fast_path=True), Served(with_fast_path=True, logs_first=True)
         for one in (plain, fast, ahead) if seed % 6 == 0 else ():
-            one.node.source.closed = frozenset(range(seed % 4, 16, 4))
+            one.node.background.source.closed = frozenset(range(seed % 4, 16, 4))
         for frame in history(seed, Served(NODES[1]), plain, 200):
             assert plain.ask(frame) == fast.ask(frame) == ahead.ask(frame), seed
             assert plain.records() == fast.records() == ahead.records(), seed
@@ -229,12 +230,12 @@ def test_only_partitions_in_transfer_fall_back_to_python() -> None:
         Served(with_fast_path=True),
         of_one_route_and_two_partitions(),
     )
-    node.node.source.closed = frozenset({partition})
+    node.node.background.source.closed = frozenset({partition})
     for at, is_taken in ((partition, False), (other, True)):
         key, before = keys[at == other], node.taken
         (answer,) = FrameReader().feed(node.ask(frame_of(1, mint_of([key], [at], b"v"))))
         assert (answer[1] == Minted.KIND, node.taken > before) == (is_taken, is_taken)
-    node.node.source.closed = frozenset()
+    node.node.background.source.closed = frozenset()
     node.ask(frame_of(1, mint_of(keys[:1], [partition], b"v")))
     assert node.taken == 2 and keys[0] in node.maps[partition]
 
@@ -271,7 +272,7 @@ def test_fast_path_gives_the_same_results_for_frames_received_together_or_one_by
             done, same = one_by_one.fast_path.end(), at_once.fast_path.end()
             assert (*done[:4], rows_of(done)) == (*same[:4], rows_of(same))
             for served in (one_by_one, at_once):
-                served._perform(served.node.on_fast_path((None, 0), done))
+                served._perform(FastPathHooks(served.node).on_batch((None, 0), done))
         assert one_by_one.records() == at_once.records()
     assert all_taken > 10_000
 
@@ -458,7 +459,7 @@ def test_reply_is_delayed_until_the_values_in_it_are_logged() -> None:
     node.fast_path.begin(RING, NOW_MS, WALL_MS)
     for call, message in ((1, mint), (3, new), (5, other)):
         assert node.fast_path.take(frame_of(call, message)[HEADER_BYTES:])
-    _, answer = node.node.on_fast_path(None, node.fast_path.end())
+    _, answer = FastPathHooks(node.node).on_batch(None, node.fast_path.end())
     assert [call for call, *_ in FrameReader().feed(answer.message.frames)] == [5]
     refused = [out.message for out in node.node.on_append_failed() if isinstance(out, SendReply)]
     assert sorted(call for one in refused for call in one.calls) == [1, 3]

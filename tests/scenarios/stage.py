@@ -62,7 +62,9 @@ class Actor:
         replica = Replica(self.node, self.settings, [held], owned)
         replica.load_hints({key: hints for key, (_, hints) in self.disk.items() if hints})
         self.machine = Node(replica, self.settings, placement(self.ring, self.settings))
-        self.machine.rounds.next = lambda: None  # the scenarios are not about anti-entropy
+        self.machine.background.rounds.next = lambda: (
+            None
+        )  # the scenarios are not about anti-entropy
         self.machine.on_incarnation(incarnation(self.runs))
 
     def log(self, record: Persist) -> list[Any]:
@@ -160,8 +162,8 @@ class Stage:
         for name, actor in self.actors.items():
             if actor.machine is not None:
                 # A server exchanges views when it reconnects. Here, all views are always equal.
-                for node in actor.machine.contact.interrupted - down:
-                    actor.machine.contact.on_exchanged(node)
+                for node in actor.machine.background.contact.interrupted - down:
+                    actor.machine.background.contact.on_exchanged(node)
                 self._node_out(name, actor.machine.on_tick(self._ms(), self._ms(), down))
             self._play()
 

@@ -172,7 +172,7 @@ def test_a_dead_node_is_replaced_under_load(tmp_path: Path) -> None:
                 )
                 await until(lambda: len(server.node.replica.owned) in (19, 20), 10)
                 await until(lambda: not server.node.replica.in_doubt, 20)
-                await until(lambda: not server.node.source.closed, 10)
+                await until(lambda: not server.node.background.source.closed, 10)
                 await load.more(50)
             assert load.errors == []
             await load.check(client, siblings=True)
@@ -243,7 +243,11 @@ def test_replacement_node_restarted_before_copying_its_data_still_counts_as_inco
             replacement.learn(View(removals={old: replacement.me}))
             await until(lambda: replacement.node.replica.in_doubt, 10)
             await until(
-                lambda: replacement.node.source.is_idle and not replacement.node.source.closed, 10
+                lambda: (
+                    replacement.node.background.source.is_idle
+                    and not replacement.node.background.source.closed
+                ),
+                10,
             )
             doubted = replacement.node.replica.in_doubt
             await cluster.kill_node("n4")
@@ -302,19 +306,23 @@ def test_late_commit_of_a_partition_transfer_does_not_mark_a_rebuilding_replica_
                 return await run_prepared(*acts)
 
             monkeypatch.setattr(replacement.log, "run_prepared", late)
-            (offered,) = replacement.node.target.on_offer(
+            (offered,) = replacement.node.background.target.on_offer(
                 "", Offer(slot // 3, slot, 1), monotonic_ms()
             )
             commit = CommitTransfer(slot // 3, slot, 1, offered.message.token)
             replacement.perform(
-                replacement.node.target.on_commit(
+                replacement.node.background.target.on_commit(
                     replacement.request_metrics.asked(source, 1, commit), commit
                 )
             )
             await until(lambda: waiting)
             replacement.learn(View(removals={old: replacement.me}))
             await until(
-                lambda: replacement.node.source.is_idle and not replacement.node.source.closed, 10
+                lambda: (
+                    replacement.node.background.source.is_idle
+                    and not replacement.node.background.source.closed
+                ),
+                10,
             )
             await until(lambda: source.answers, 10)
             assert slot // 3 in replacement.node.replica.in_doubt
@@ -333,7 +341,7 @@ def test_partition_transfer_is_not_committed_unless_the_target_saved_the_commit_
     async def main() -> None:
         async with Loopback(tmp_path, nodes=1, settings=Settings(n=1, r=1, w=1)) as cluster:
             target, source = await join(cluster, "n2"), Source()
-            machine, original = target.node.target, target.storage.grant
+            machine, original = target.node.background.target, target.storage.grant
             persisted: list[int] = []
 
             def grant(promises: Sequence[Grant]) -> bool:

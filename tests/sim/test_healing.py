@@ -16,6 +16,7 @@ from dynamo_ray.core.healing import missed
 from dynamo_ray.core.healing.healer import Healer
 from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.membership.ring import partition_of
+from dynamo_ray.core.node.status import repair_status
 from dynamo_ray.errors import DynamoError
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run
@@ -164,7 +165,7 @@ def test_unreported_loss_is_found_by_a_repair_or_the_next_period(monkeypatch, is
             run_repair(run)
         else:
             run.world.run(15)
-        assert values(third) == {b"new"} and not third.node.repair_status()["failed"]
+        assert values(third) == {b"new"} and not repair_status(third.node)["failed"]
 
 
 def test_owner_is_healed_although_the_proposers_restart_before_they_report():

@@ -23,7 +23,7 @@ from tests.sim.old_disks import Story, story
 def s(request: pytest.FixtureRequest) -> Iterator[Story]:
     with story(native=request.param, inline_serving=request.param, repair_s=600.0) as told:
         assert is_healthy(told)
-        assert not any(node.node.sync.status()["comparisons"] for node in told.nodes)
+        assert not any(node.node.background.sync.status()["comparisons"] for node in told.nodes)
         told.put(b"earlier")
         told.wait(2)  # for the first periodic comparisons
         yield told

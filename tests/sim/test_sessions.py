@@ -231,7 +231,7 @@ def test_renewed_sessions_leave_while_their_first_owner_is_down(native, nodes):
 
 def test_owners_do_not_differ_because_one_has_dropped_an_expired_key_first():
     with simulated() as store:
-        store.nodes[1].node.sweeper.on_tick = lambda *_: []
+        store.nodes[1].node.background.sweeper.on_tick = lambda *_: []
         store.put(b"k", b"v", ttl_s=1)
         store.wait(25)
         assert not store.get(b"k", r=3)

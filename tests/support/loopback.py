@@ -259,7 +259,7 @@ class Loopback:
 
     def _is_compared(self) -> bool:
         """Return whether all anti-entropy is done, including that due after a peer's downtime."""
-        rounds = [server.node.rounds for server in self.nodes.values()]
+        rounds = [server.node.background.rounds for server in self.nodes.values()]
         others = [other for one in rounds for other in one._others.values()]
         return not any(one._running for one in rounds) and all(
             not other.queue and NEVER not in other.led.values() for other in others

@@ -75,7 +75,7 @@ def moves(trial: Trial) -> None:
                 latencies, began = load.record(), model.now
                 cluster.rebalance()
                 seconds, nodes = model.now - began, cluster.nodes.values()
-                mb = sum(one.node.source.status(repr)["bytes"] for one in nodes) / 1e6
+                mb = sum(one.node.background.source.status(repr)["bytes"] for one in nodes) / 1e6
                 load.stop()
             rates.append(mb / seconds)
             tail = latencies.percentile_ms(99.9), latencies.failed

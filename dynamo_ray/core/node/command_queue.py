@@ -10,7 +10,8 @@ from __future__ import annotations
 from collections import deque
 from typing import Generic, TypeVar
 
-from dynamo_ray.core.repair.pace import SpareCapacity, pause_after
+from dynamo_ray.core.node.node import Node
+from dynamo_ray.core.repair.pace import IdleTime, pause_after
 from dynamo_ray.core.replica.key_index import KeyIndex
 
 MAX_WAITING = 64
@@ -21,9 +22,13 @@ T = TypeVar("T")
 
 
 class CommandQueue(Generic[T]):
-    def __init__(self, index: KeyIndex, spare: SpareCapacity) -> None:
-        self._index, self._spare = index, spare
+    def __init__(self, index: KeyIndex, idle_time: IdleTime) -> None:
+        self._index, self._idle_time = index, idle_time
         self._waiting: deque[tuple[T, int | None, float]] = deque()
+
+    @classmethod
+    def of(cls, node: Node) -> CommandQueue[T]:
+        return cls(node.replica.key_index, node.background.idle_time)
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -44,5 +49,5 @@ class CommandQueue(Generic[T]):
     def pause_s(self, began_s: float, now_s: float) -> float:
         """Return how long to pause after a step that began at `began_s`."""
         waited_s = now_s - self._waiting[0][2] if self._waiting else 0.0
-        wanted_s = pause_after(now_s - began_s, self._spare.lesser_share)
+        wanted_s = pause_after(now_s - began_s, self._idle_time.lesser_share)
         return max(0.0, min(wanted_s, MAX_DELAY_S - waited_s))

@@ -110,6 +110,9 @@ class DiskCheck:
             return frozenset()
         return self._others - self._reports.keys() - self._earlier_releases
 
+    def on_saved(self, state: Bookmarks) -> None:
+        self.saved = state
+
     def on_members(self, ring: Ring, nodes: Iterable[bytes], removed: Iterable[bytes]) -> None:
         self._ring, state, gone = ring, self.state, frozenset(removed)
         self._gone = gone

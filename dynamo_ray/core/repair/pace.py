@@ -13,7 +13,7 @@ from math import ceil
 
 MAX_PAUSE_S = 1.0
 MIN_SHARE = 0.2  # so that a recovery ends under any load
-SATURATED = 0.8  # the load that leaves nothing to spare
+SATURATED = 0.8  # the load that leaves no idle time
 SMOOTHING_S = 0.3
 TRANSFER_SHARE = 1.0  # divided among the sources that use the same machine (contention.py)
 BUSY_BLOCK_KEYS = 300  # with clients, whose requests wait for the block in hand
@@ -37,7 +37,7 @@ def block_keys(most: int, share: float) -> int:
     return most if share >= 1 else min(most, BUSY_BLOCK_KEYS)
 
 
-class SpareCapacity:
+class IdleTime:
     """An estimate of the `share` of a node's time that its clients leave to background work."""
 
     def __init__(self) -> None:

@@ -373,6 +373,14 @@ class Replica:
 
     # Hinted handoff (Dynamo §4.6)
 
+    def on_recovered(
+        self, puts: RecentPuts, doubted: frozenset[int], hints: dict[bytes, bytes]
+    ) -> None:
+        """Take what the node has read from its disk beside the states."""
+        self.puts = puts
+        self.doubted = doubted
+        self.load_hints(hints)
+
     def load_hints(self, hints: dict[bytes, bytes]) -> None:
         self.hints.load(hints, self.maps)
 

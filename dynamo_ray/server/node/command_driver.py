@@ -18,7 +18,7 @@ Request = tuple[Any, int, int, list[Any]]  # the connection, call, kind and fiel
 class CommandDriver:
     def __init__(self, member: Member, node: Node, serve: Callable[[*Request], None]) -> None:
         self._member, self._serve = member, serve
-        self._queue = CommandQueue[Request](node.replica.key_index, node.spare)
+        self._queue = CommandQueue[Request].of(node)
         self._is_busy = False  # in a step or a pause
 
     def on_message(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:

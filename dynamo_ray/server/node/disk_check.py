@@ -31,6 +31,7 @@ from dynamo_ray.core.node.disk_history import (
     DiskHistory,
     decode_bookmark,
 )
+from dynamo_ray.core.node.status import is_rebuilt, partitions_of
 from dynamo_ray.process import runtime
 from dynamo_ray.server.member import Member, monotonic_ms, reply_to, wall_ms
 from dynamo_ray.server.node.log_driver import LogDriver
@@ -148,21 +149,21 @@ class DiskCheckDriver:
             self._round()
             self._save_soon()
         if now_ms - self._swept_ms >= SWEEP_MS:
-            self._swept_ms, is_rebuilt = now_ms, check.may_serve and not self._node.replica.in_doubt
+            self._swept_ms, is_whole = now_ms, check.may_serve and is_rebuilt(self._node)
             for log in self._storage, self._registers.log:
                 if log is not None and log.disk.exists(quarantine.FOLDER):
-                    sweep = partial(log.sweep_quarantine, wall_ms(), is_rebuilt)
+                    sweep = partial(log.sweep_quarantine, wall_ms(), is_whole)
                     self._member.spawn(asyncio.to_thread(sweep))
 
     def _advance(self) -> None:
-        check, replica = self.check, self._node.replica
+        check = self.check
         if self._is_closed:
             return
         history = check.state.history
         if not check.has_passed:
             down = frozenset(filter(self._is_down, check.unheard))
-            check.decide(monotonic_ms(), down, compress(count(), replica.maps), self._random)
-        check.on_partitions(replica.owned, replica.doubted, self._node.rounds.missed)
+            check.decide(monotonic_ms(), down, compress(count(), self._storage.maps), self._random)
+        check.on_partitions(*partitions_of(self._node))
         if check.state.history is not history:
             self._save_soon()
         unheard = frozenset() if self._is_blank else check.unheard
@@ -306,7 +307,7 @@ class DiskCheckDriver:
         if state != self.check.saved:
             if not await asyncio.to_thread(self._storage.persist_bookmarks, state):
                 return False
-            self.check.saved = state
+            self.check.on_saved(state)
         return True
 
     async def _save_and_continue(self) -> None:

@@ -14,11 +14,10 @@ import logging
 from typing import Any
 
 from dynamo_ray.core.exact.metadata import META_KEY
-from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.messages.effects import PersistVotes, Reply
-from dynamo_ray.core.messages.repair import Copied, Copy
+from dynamo_ray.core.messages.repair import Copy
 from dynamo_ray.core.node.census import Census, scan_registers
-from dynamo_ray.core.node.exact_pages import PAGE_KEYS, page, peeked_page
+from dynamo_ray.core.node.voting import Voting
 from dynamo_ray.server.member import Member, monotonic_ms
 from dynamo_ray.server.node.log_driver import LogDriver
 from dynamo_ray.server.node.register_store import RegisterStore
@@ -45,8 +44,7 @@ class ExactKeyDriver:
         """Log records with Paxos votes, held back until the marker file VOTED has been written."""
         self._synced = self._next_warning_ms = 0
         self._has_lost_view = not registers.is_new and not log.storage.had_view
-        self.owner: ExactOwner | None = None
-        """The Paxos state machine for linearizable keys, or None until this node starts voting."""
+        self._voting = Voting(log.node)
         self.blocks_view_save = False
         """True if the membership view may not be saved until a loss of Paxos votes is on disk."""
 
@@ -55,22 +53,20 @@ class ExactKeyDriver:
         placement, doubted_partitions = member.placement, registers.doubted
         if self._has_lost_view:
             doubted_partitions = frozenset(range(placement.ring.partitions))
-        self.owner = ExactOwner(member.me, member.settings, placement, registers.maps)
-        begun = self.owner.begin(placement, doubted_partitions, registers.is_new)
+        begun = self._voting.begin(
+            member.settings, placement, registers.maps, doubted_partitions, registers.is_new
+        )
         self.blocks_view_save = self._has_lost_view and bool(begun)
-        self._log.node.begin_exact(self.owner)
         member.time.on_update()
         if incarnation:
-            self.owner.on_incarnation(incarnation)
+            self._voting.on_incarnation(incarnation)
         self._log.perform(begun)
 
     @property
     def may_log_directly(self) -> bool:
         """Whether the node is initialised and running, so that C code may log its Paxos votes."""
-        is_founded = self.owner is not None and not self.owner.acceptor.founding
         is_open = self._has_marker and not self._registers.is_closed
-        is_open = is_open and not self._log.node.admission.has_lost_vote_log
-        return is_founded and is_open and not self.blocks_view_save
+        return is_open and self._voting.can_log and not self.blocks_view_save
 
     def persist(self, record: PersistVotes) -> None:
         # Per-partition records hold no votes, so they can be logged before the marker exists.
@@ -89,38 +85,27 @@ class ExactKeyDriver:
         Returns the reply, addressed to `requester`, for the caller to send. With `keys`, the page
         has the values of those.
         """
-        if self.owner is None:  # the empty page is complete only if the node has never voted
-            return [Reply(requester, Copied([], [], PAGE_KEYS, self._registers.is_new))]
-        if keys is not None:
-            return peeked_page(self.owner, requester, request.partition, keys, monotonic_ms())
-        return page(self.owner, requester, request)
+        return self._voting.page(requester, request, keys, self._registers.is_new, monotonic_ms())
 
     def on_tick(self) -> None:
         if self._has_marker:
             self._registers.on_tick()
-        acceptor = self.owner.acceptor if self.owner is not None else None
-        if acceptor and acceptor.prolonged and monotonic_ms() >= self._next_warning_ms:
+        if monotonic_ms() >= self._next_warning_ms and (prolonged := self._voting.take_prolonged()):
             _log.warning(
                 "%d exact keys may expire late, by up to their whole lifetime, because no two"
                 " clocks confirm their age after a restart or transfer; delete any that must end"
                 " sooner",
-                acceptor.prolonged,
+                prolonged,
             )
-            acceptor.prolonged, self._next_warning_ms = 0, monotonic_ms() + WARN_EVERY_MS
+            self._next_warning_ms = monotonic_ms() + WARN_EVERY_MS
 
     def advice(self) -> list[str]:
-        ahead_ms = self.owner.ids_ahead_ms() if self.owner is not None else 0
+        ahead_ms = self._voting.ids_ahead_ms()
         return [IDS_AHEAD.format(days=round(ahead_ms / DAY_MS))] if ahead_ms > DAY_MS else []
 
     def status(self) -> dict[str, Any]:
-        without = len(self.owner.acceptor.without_votes) if self.owner is not None else 0
         live = self._census.count(self._member.time.wall_ms()).status()
-        healer = self._log.node.healer
-        healing = healer.status() if healer is not None else {"unhealed": 0, "healed": 0}
-        metadata = self.owner.acceptor.metadata.values() if self.owner is not None else ()
-        watermark = max((meta.watermark.version for meta in metadata), default=0)
-        votes = {"without_votes": without, "watermark": watermark}
-        return {"exact": {**self._registers.status(), **live, **healing, **votes}}
+        return {"exact": {**self._registers.status(), **live, **self._voting.status()}}
 
     def _on_synced(self, position: int) -> None:
         self.blocks_view_save, self._synced = False, position

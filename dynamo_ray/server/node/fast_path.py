@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from dynamo_ray.core.messages.effects import NodeEffect
+from dynamo_ray.core.node.fast_path import FastPathHooks
 from dynamo_ray.core.replica.fast_path import FastChanges, FastResults, Serving
 from dynamo_ray.native import CompiledNode
 from dynamo_ray.process import runtime
@@ -37,7 +38,8 @@ class NodeFastPath:
     ) -> None:
         self.take = compiled.take
         self.take_frames = compiled.take_frames
-        self._member, self._node, self._log = member, log.node, log
+        self._member, self._log = member, log
+        self._hooks = FastPathHooks(log.node)
         self._housekeeping, self._dispatch = housekeeping, dispatch
         self._compiled = compiled
         self._began = 0.0
@@ -66,19 +68,19 @@ class NodeFastPath:
 
         Returns the encoded replies if they were sent at once, or b"" if they will be sent later.
         """
-        if reads := self._node.ready_replies(done):
+        if reads := self._hooks.ready_replies(done):
             connection.reply_now(reads)
             return reads
-        record, problem = self._node.fast_log_record(done), None
+        record, problem = self._hooks.log_record(done), None
         size = done.changes.size if done.changes is not None else 0
         if record is not None and self._log.may_append_now(size):
             problem = self._log.storage.append([record])
             if problem is None:
-                answers = self._node.on_logged(done, record)
+                answers = self._hooks.on_logged(done, record)
                 connection.reply_now(answers)
                 self._housekeeping.on_logged(size)
                 return answers
-        self._dispatch(self._node.on_fast_path(NodeMetrics.asked(connection, 0, None), done))
+        self._dispatch(self._hooks.on_batch(NodeMetrics.asked(connection, 0, None), done))
         if problem is not None:
             self._log.drop()
             self._log.on_append([], 0, problem)
@@ -100,14 +102,14 @@ class NodeFastPath:
         self._compiled.path.set_time_offset(self._member.time.offset_s)
         if not self._compiled.begin(self._member.placement.ring, 0, 0):
             return Serving.REFUSED
-        may_read = self._node.may_reply_at_once
+        may_read = self._hooks.may_reply_at_once
         return Serving.READS_AND_WRITES if may_read else Serving.WRITES_ONLY
 
     def lend_log(self) -> BorrowedLog | None:
         """Hand the log to the C code for appending. Return None if only Python may append now."""
-        if not self._node.may_log_at_once or not self._log.may_append_now(1):
+        if not self._hooks.may_log_at_once or not self._log.may_append_now(1):
             return None
-        changes = max(0, min(MAX_INLINE_CHANGES, self._node.replica.puts.room))
+        changes = max(0, min(MAX_INLINE_CHANGES, self._hooks.room_for_puts))
         return self._log.storage.store.lend_log(self._housekeeping.trusted_bytes, changes)
 
     def take_back_log(
@@ -121,7 +123,7 @@ class NodeFastPath:
         """
         self._log.storage.take_back_log(size, position, is_torn)
         if changes is not None:
-            self._log.storage.appended = self._node.on_inline_logged(changes)
+            self._log.storage.appended = self._hooks.on_inline_logged(changes)
             self._housekeeping.on_logged(logged)
 
     def take_back(self, longest_s: float, deferred: Connection | None, began: float) -> None:
@@ -132,7 +134,7 @@ class NodeFastPath:
         the monotonic time at which C started on them.
         """
         if longest_s:
-            self._node.on_inline_served()
+            self._hooks.on_inline_served()
         self._member.longest_stall_s = max(self._member.longest_stall_s, longest_s)
         if deferred is None:
             self._compiled.end()

@@ -11,6 +11,7 @@ import os
 from pathlib import Path
 from typing import Any
 
+from dynamo_ray.core.node.voting import Voting
 from dynamo_ray.process import runtime
 from dynamo_ray.server.member import Member
 from dynamo_ray.server.node.durable_log import DurableLog
@@ -24,6 +25,7 @@ _log = logging.getLogger("dynamo_ray.server")
 class FileWatch:
     def __init__(self, member: Member, log: LogDriver, registers: RegisterStore) -> None:
         self._member, self._driver, self._registers = member, log, registers
+        self._voting = Voting(log.node)
         self._next_check_s = 0.0
         self._logged_loss = ""
         self._is_rewriting = False
@@ -57,7 +59,7 @@ class FileWatch:
 
     def _check(self) -> str:
         losses, votes = [log.check_files() for log in self._logs().values()], self._registers.log
-        self._driver.node.admission.has_lost_vote_log = bool(votes and votes.store.loss)
+        self._voting.on_log_checked(is_lost=bool(votes and votes.store.loss))
         if self._config_file and not _has_content(self._config_file):
             losses.append(f"{self._config_file} was deleted, moved or emptied")
         return next(filter(None, losses), "")

@@ -6,10 +6,9 @@ import asyncio
 import logging
 from typing import Any
 
-from dynamo_ray.core.node.dead_data import how_to_make_room, split_of
-from dynamo_ray.core.node.memory import estimate_memory
-from dynamo_ray.core.node.space import for_admission, snapshot_bytes
-from dynamo_ray.core.node.trend import Trend
+from dynamo_ray.core.node.capacity import Capacity
+from dynamo_ray.core.node.contents import Contents
+from dynamo_ray.core.node.space import for_admission
 from dynamo_ray.native import module
 from dynamo_ray.server.host import MemoryBudget, resident
 from dynamo_ray.server.member import Member
@@ -27,18 +26,21 @@ class Housekeeping:
     def __init__(
         self, member: Member, log: LogDriver, registers: RegisterStore, budget: MemoryBudget
     ) -> None:
-        self._member, self._node, self._storage, self._writer = member, log.node, log.storage, log
+        self._member, self._storage, self._writer = member, log.storage, log
         self._registers, self._budget = registers, budget
-        self._trend = Trend()
-        self._defragmenter = Defragmenter(library, self._holders) if (library := module()) else None
+        self._capacity = Capacity(log.node)
+        self._contents = Contents(log.node)
+        library = module()
+        self._defragmenter = Defragmenter(library, self._contents.tables) if library else None
         self._trimmer = HeapTrimmer()
-        self._now_s = self._next_check_s = self._next_advice_s = 0.0
+        self._next_check_s = 0.0
         self._trusted_bytes = 0
         self._logged_shortage = ""
-        self._snapshots = SnapshotScheduler(log.node.replica, log, self.truncate_log)
+        self._snapshots = SnapshotScheduler(self._contents, log, self.truncate_log)
         self._schedulers = self._snapshots, registers.snapshots
         for one in self._schedulers:
-            one.spawn, one.on_end, one.spare = member.spawn, self._on_snapshot_end, log.node.spare
+            one.spawn, one.on_end = member.spawn, self._on_snapshot_end
+            one.idle_time = self._contents.idle_time
 
     @property
     def trusted_bytes(self) -> int:
@@ -55,44 +57,29 @@ class Housekeeping:
         if self._defragmenter is not None:
             self._defragmenter.on_tick(now_s)
         self._check_if_due(now_s)
-        self._update_advice(now_s)
-
-    def _update_advice(self, now_s: float) -> None:
-        memory, config = self._node.admission.memory, self._member.config
-        if not memory.is_full:
-            memory.advice = ""
-        elif now_s >= self._next_advice_s:
-            self._next_advice_s, status = now_s + CHECK_EVERY_S, self._member.summary()
-            down, grace_s = sorted(status["suspected"]), config.settings.times.grace_s
-            memory.advice = how_to_make_room(split_of(status), down, config.name, grace_s)
+        self._capacity.update_advice(now_s, self._member.config, self._member.summary)
 
     def _check_if_due(self, now_s: float) -> None:
-        if now_s >= self._next_check_s or not self._node.admission.has_capacity:
+        if now_s >= self._next_check_s or not self._capacity.has_room:
             self.check_usage(now_s)
         self._snapshots.start_if_due(self._storage, self._storage.needs_truncation)
 
     def check_usage(self, now_s: float) -> None:
         self._next_check_s = now_s + CHECK_EVERY_S
-        admission = self._node.admission
-        replica, nodes = self._node.replica, self._nodes_on_host()
-        count = estimate_memory(replica, self._node.exact) + self._budget.own
+        nodes = self._nodes_on_host()
         taken = resident()
-        admission.memory.on_sample(count, taken, self._budget.bound(nodes))
+        count = self._capacity.on_memory(now_s, self._budget.own, taken, self._budget.bound(nodes))
         self._trimmer.on_sample(now_s, count, taken)
-        replica.puts.limit(admission.memory.max_put_ids)
-        held = snapshot_bytes(replica.maps, replica.queue.held)
+        held = self._contents.snapshot_bytes()
         exact = self._registers.measure(nodes, held)
         is_running = self._snapshots.running is not None
         space = self._storage.space(held, nodes, is_running, exact.held if exact else 0)
         self._snapshots.space = space
         unfinished = sum(one.running.written_bytes for one in self._schedulers if one.running)
-        admission.disk.on_sample(for_admission((space, exact), unfinished))
-        self._trusted_bytes = admission.recheck_bytes
-        self._now_s = now_s
-        self._trend.on_sample(now_s, admission.memory.used)
-        if admission.shortage != self._logged_shortage:
-            self._logged_shortage = admission.shortage
-            _log.warning("%s", self._shortage_message(admission.shortage))
+        self._trusted_bytes = self._capacity.on_disk(for_admission((space, exact), unfinished))
+        if (shortage := self._capacity.shortage) != self._logged_shortage:
+            self._logged_shortage = shortage
+            _log.warning("%s", self._shortage_message(shortage))
 
     def snapshot(self) -> asyncio.Future[dict[str, Any]]:
         self._registers.snapshots.retry_now()
@@ -101,7 +88,7 @@ class Housekeeping:
     async def truncate_log(self) -> None:
         """Delete the log segments whose data is already in the last snapshot."""
         if self._snapshots.is_tight():
-            await self._writer.run(self._storage.release_log, self._node.replica.puts.all())
+            await self._writer.run(self._storage.release_log, self._storage.puts.all())
         else:
             await self._writer.run(self._storage.cut_log)
 
@@ -109,29 +96,7 @@ class Housekeeping:
         await self._snapshots.close()
 
     def status(self) -> dict[str, Any]:
-        admission, space = self._node.admission, self._node.admission.disk.space
-        memory = admission.memory
-        time_left_s = self._trend.time_left_s(self._now_s, memory.used, memory.bound)
-        report: dict[str, Any] = {
-            "lacks": admission.shortage,
-            "memory": {
-                "used": memory.used,
-                "bound": memory.bound,
-                "is_nearly_full": memory.is_nearly_full,
-                "lasts_s": None if time_left_s is None or not memory.bound else round(time_left_s),
-            },
-            "disk": {},
-            "snapshot": self._snapshots.last,
-        }
-        if space is not None:
-            report["disk"] = {"free": space.free, "total": space.total, "reserve": space.reserve}
-            report["disk"]["missing"] = space.missing
-        return report
-
-    def _holders(self) -> list[Any]:
-        replica, exact = self._node.replica, self._node.exact
-        of_exact = [] if exact is None else [*exact.registers.maps, exact.acceptor.timers]
-        return [*replica.maps, *replica.puts.generations, *of_exact]
+        return {**self._capacity.status(), "snapshot": self._snapshots.last}
 
     def _shortage_message(self, resource: str) -> str:
         if not resource:

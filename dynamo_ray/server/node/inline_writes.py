@@ -5,7 +5,7 @@ The C code drives the state machine between `lend` and `take_back` (native/exact
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -14,6 +14,7 @@ from dynamo_ray.core.messages.effects import Effect, LocalCaller, PersistVotes, 
 from dynamo_ray.core.messages.encoding import to_fields
 from dynamo_ray.core.messages.exact import ExactDone, Operate
 from dynamo_ray.core.messages.paxos import ALL_ACCEPTED, Accept, Accepted
+from dynamo_ray.core.node.fast_path import FastPathHooks, Handler
 from dynamo_ray.server.member import Member
 from dynamo_ray.server.member_requests import decoding
 from dynamo_ray.server.node.exact_keys import ExactKeyDriver
@@ -22,8 +23,6 @@ from dynamo_ray.server.node.log_driver import LogDriver
 from dynamo_ray.server.node.register_store import RegisterStore
 from dynamo_ray.server.node.synced_appends import Bind, BorrowedVoteLog
 from dynamo_ray.wire.connections import Connection
-
-Handler = Callable[..., Sequence[Effect]]
 
 
 class BorrowedPeers(dict[bytes, Connection | None]):
@@ -96,19 +95,19 @@ class InlineWrites:
     ) -> None:
         self._me, self._log, self._keys, self._registers = member.me, log, keys, registers
         self._housekeeping, self._bind = housekeeping, bind
+        self._hooks = FastPathHooks(log.node)
         self._peers = BorrowedPeers(member, bind)
         self._timeout_ms = int(member.settings.times.peer_s * 1000)
         self._on_answer = partial(_on_answer, on_peer)
 
     def lend(self) -> BorrowedOwner | None:
         """Return the state that C code needs to run Paxos writes, or None if it cannot run now."""
-        owner = self._keys.owner
-        if owner is None or not self._keys.may_log_directly or self._log.node.has_exact_effects:
+        handlers = self._hooks.paxos_handlers() if self._keys.may_log_directly else None
+        if handlers is None:
             return None
-        proposer, registers = owner.proposer, owner.registers
-        events = owner.on_operate, proposer.on_accept, owner.on_accepted, registers.on_synced
+        events = handlers.on_operate, handlers.on_accept, handlers.on_accepted, handlers.on_synced
         outputs = self._on_answer, self._peers, self._registers.unwritten, list[Effect]()
-        return BorrowedOwner(self, self._me, *events, *outputs, registers.touched, self._timeout_ms)
+        return BorrowedOwner(self, self._me, *events, *outputs, handlers.touched, self._timeout_ms)
 
     def lend_log(self) -> BorrowedVoteLog | None:
         return self._registers.lend_log(self._housekeeping.trusted_bytes, self._bind)
@@ -121,8 +120,8 @@ class InlineWrites:
         """
         self._registers.take_back_log(log, *end)  # first, because no error may skip it
         self._peers.take_back()
-        self._log.node.on_inline_served()
-        self._log.perform(self._log.node.on_exact_effects(deferred))
+        self._hooks.on_inline_served()
+        self._log.perform(self._hooks.on_exact_effects(deferred))
 
 
 def _on_answer(on_peer: Callable[..., None], sent: tuple[bytes, Accept], *answer: Any) -> None:

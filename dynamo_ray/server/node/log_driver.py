@@ -106,7 +106,7 @@ class LogDriver(Writer[Persist]):
         def still_valid() -> list[Grant]:
             nonlocal grants
             grants, self._grants = self._grants, []
-            return [one for one in grants if self.node.target.is_current(one)]
+            return [one for one in grants if self.node.is_current(one)]
 
         def save(standing: list[Grant]) -> bool:
             return bool(standing) and self.storage.grant(standing)

@@ -14,9 +14,10 @@ async def record_complete(log: LogDriver, effect: RecordComplete) -> None:
         # Exclude partitions that this node has inherited in the meantime.
         return effect.partitions & node.to_rebuild
 
+    saved = frozenset[int]()
     try:
         sure, is_durable = await log.run_prepared(still_to_prove, log.storage.proved)
         if is_durable:
-            node.replica.doubted -= sure & node.to_rebuild
+            saved = sure
     finally:
-        node.rebuild.on_recorded()
+        node.on_recorded_complete(saved)

@@ -1,10 +1,17 @@
-"""The storage node's server, which connects core/node/node.py to the network and the disk."""
+"""The storage node's server, which connects core/node/node.py to the network and the disk.
+
+    a message ─► on_message ─► Node.on_request ─► effects ─► perform ─► a reply, or a request
+                                                     ▲          │
+                         Node.on_appended, on_synced ┴── log_driver.py ◄─ Persist, Fsync
+
+The server and its drivers pass events into the core, and perform its effects. Most requests skip
+`on_message`, because fast_path.py takes their bytes from the connection.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -38,7 +45,6 @@ from dynamo_ray.core.messages.kinds import (
     MISSED,
     PEEK,
     REPAIR,
-    REPAIRED,
     SCAN,
 )
 from dynamo_ray.core.messages.messages import AllRefused, Code, Frames, Refused
@@ -48,8 +54,9 @@ from dynamo_ray.core.messages.watches import Poll
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.node.census import Census, scan_states
 from dynamo_ray.core.node.node import Node
+from dynamo_ray.core.node.status import counters_of, status_of
 from dynamo_ray.core.replica.replica import Replica
-from dynamo_ray.native import compiled_node
+from dynamo_ray.native import CompiledNode, compiled_node
 from dynamo_ray.process import runtime
 from dynamo_ray.server.host import MemoryBudget
 from dynamo_ray.server.listening import listen
@@ -74,18 +81,27 @@ from dynamo_ray.server.node.recovery_progress import RecoveryProgress
 from dynamo_ray.server.node.register_store import RegisterStore, open_registers
 from dynamo_ray.server.node.requests import check_envelope, gives_way, parse_listing
 from dynamo_ray.server.node.storage import NodeStorage, open_storage
+from dynamo_ray.server.node.view_driver import ViewDriver
 from dynamo_ray.storage.errors import StorageError
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.errors import Failure
 from dynamo_ray.wire.handshake import Identity
 from dynamo_ray.wire.keys import PEER
 
-RENEW_EVERY_S = SAVE_VIEW_EVERY_S = 1.0
+RENEW_EVERY_S = 1.0
 UNSENT = Refused(Code.NOT_READY, "the node is not connected; try another node")
 STOPPING = Refused(Code.NOT_READY, "the node is stopping; try another node")
 
 
 class NodeServer(Member):
+    """A running storage node.
+
+    recovered ─► checking its disk (disk_check.py) ─► serving ─► closing
+
+    It refuses requests for data and gives `node` no ticks, except while it is serving.
+    `incarnation` is empty until one is on the disk; until then, the node mints nothing.
+    """
+
     def __init__(
         self,
         config: ClusterConfig,
@@ -101,48 +117,62 @@ class NodeServer(Member):
         self.storage = storage
         self.had_peers = storage.had_view and any(node != me for node in view.nodes())
         """Whether the data directory had the address of another node when the server started."""
-        replica = Replica(me, config.settings, storage.maps, self.placement.owned(me))
-        storage.init_replica(replica)
-        self.node = Node(replica, config.settings, self.placement, storage.store.granted)
-        self.node.on_view_saved(storage.saved_view)
-        self._census = Census(replica.maps, scan_states)
         self.incarnation = b""
-        self._had_data = bool(storage.store.earlier_incarnation)
         self.risks: list[str] = []
         """Warnings about the node's machine and disk, which its actor sets."""
-        self.log = log = LogDriver(self, self.node, storage, self.perform)
-        self._appends = log.waiting
-        self._registers = registers
-        self._fsyncs = FsyncWatch(log, registers)
-        self._exact_keys = ExactKeyDriver(self, log, registers)
-        self.disk_check = DiskCheckDriver(self, log, registers, self._on_disk_check)
-        self._close_task: asyncio.Task[None] | None = None
+        self._had_data = bool(storage.store.earlier_incarnation)
         self._renewing = False
-        self._features = NodeFeatureNegotiation(self, log, self.start_voting)
-        self._backups = BackupDriver(self, log)
+        self._close_task: asyncio.Task[None] | None = None
+        self._registers = registers
+        self.node = self._recovered_node()
+        self._census = Census(storage.maps, scan_states)
+
+        # The drivers of the disk.
+        self.log = LogDriver(self, self.node, storage, self.perform)
+        self._appends = self.log.waiting
+        self._exact_keys = ExactKeyDriver(self, self.log, registers)
+        self._views = ViewDriver(self, self.log, self._exact_keys)
+        self.disk_check = DiskCheckDriver(self, self.log, registers, self._on_disk_check)
+        self._fsyncs = FsyncWatch(self.log, registers)
+        self._files = FileWatch(self, self.log, registers)
+        self.housekeeping = Housekeeping(self, self.log, registers, budget)
+        self.log.on_logged = self.housekeeping.on_logged
+
+        # The drivers that deal with other members and with commands.
+        is_new_cluster = not self._had_data and not storage.store.doubted
+        self._features = NodeFeatureNegotiation(self, self.log, self.start_voting)
+        self._backups = BackupDriver(self, self.log)
         self._commands = CommandDriver(self, self.node, self._on_request)
-        is_new_cluster = not storage.store.earlier_incarnation and not storage.store.doubted
         self.health = HealthDriver(self, self.node, self._name, is_new_cluster)
-        if not is_new_cluster:
-            times = config.settings.times
-            self.time.machine.on_restart(runtime.monotonic(), min(times.purge_s, times.grace_s))
-        self.time.on_report, self.time.on_update = self._backups.on_report, self._on_time
-        self._on_time()
-        self.housekeeping = Housekeeping(self, log, registers, budget)
-        self._files = FileWatch(self, log, registers)
-        log.on_logged = self.housekeeping.on_logged
+        self._follow_time(is_new_cluster)
+
         compiled = compiled_node(self.node, self.settings)
         self.request_metrics = NodeMetrics(compiled)
-        self.fast_path: NodeFastPath | None = None
-        if compiled is not None:
-            self.fast_path = NodeFastPath(self, compiled, log, self.housekeeping, self._dispatch)
-            parts = log, self._exact_keys, registers, self.housekeeping
-            writes = InlineWrites(self, *parts, self._on_peer, self.fast_path.bind_replies)
-            self.fast_path.lend_exact = writes.lend
-            replica.forest.hasher = compiled.hasher
-            replica.fingerprints, replica.importer = compiled.fingerprints, compiled.importer
-        self._saving_view = False
-        self._next_save_at = 0.0
+        self.fast_path = None if compiled is None else self._fast_path_of(compiled)
+
+    def _recovered_node(self) -> Node:
+        storage = self.storage
+        replica = Replica(self.me, self.settings, storage.maps, self.placement.owned(self.me))
+        storage.init_replica(replica)
+        node = Node(replica, self.settings, self.placement, storage.store.granted)
+        node.on_view_saved(storage.saved_view)
+        return node
+
+    def _follow_time(self, is_new_cluster: bool) -> None:
+        if not is_new_cluster:
+            times = self.settings.times
+            self.time.machine.on_restart(runtime.monotonic(), min(times.purge_s, times.grace_s))
+        self.time.on_report = self._backups.on_report
+        self.time.on_update = self._on_time
+        self._on_time()
+
+    def _fast_path_of(self, compiled: CompiledNode) -> NodeFastPath:
+        fast_path = NodeFastPath(self, compiled, self.log, self.housekeeping, self._dispatch)
+        drivers = self.log, self._exact_keys, self._registers, self.housekeeping
+        writes = InlineWrites(self, *drivers, self._on_peer, fast_path.bind_replies)
+        fast_path.lend_exact = writes.lend
+        compiled.speed_up_repair()
+        return fast_path
 
     # ---- requests
 
@@ -155,22 +185,20 @@ class NodeServer(Member):
     def _on_request(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
         if self._closing:
             reply_to(connection, call, Refused.KIND, to_fields(STOPPING))
-            return
-        if kind == BOOKMARKS:
+        elif kind == BOOKMARKS:
             self.disk_check.on_request(connection, call, fields)
-            return
-        if kind == MISSED:
+        elif kind == MISSED:
             self.health.on_report(connection, call, fields)
-            return
-        if not self.disk_check.may_serve:
+        elif not self.disk_check.may_serve:
             reply_to(connection, call, Refused.KIND, to_fields(CHECKING))
-            return
-        if kind in (SCAN, COPY, LIST, PEEK):
+        elif kind in (SCAN, COPY, LIST, PEEK):
             self._list(connection, call, kind, fields)
-            return
-        if kind == REPAIR:
-            self._repair(connection, call, fields)
-            return
+        elif kind == REPAIR:
+            self.health.on_repair(connection, call, fields, self._unreachable())
+        else:
+            self._decode_and_serve(connection, call, kind, fields)
+
+    def _decode_and_serve(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
         message = check_envelope(connection, kind, fields)
         if message is None:
             try:
@@ -186,12 +214,14 @@ class NodeServer(Member):
             self._serve(connection, call, message, fields)
 
     def _serve(self, connection: Any, call: int, message: Any, fields: list[Any]) -> None:
-        to, now_ms = self.request_metrics.asked(connection, call, message), monotonic_ms()
+        to = self.request_metrics.asked(connection, call, message)
+        now_ms = monotonic_ms()
         if isinstance(message, Poll):
             self.perform(self.node.on_poll(to, message, now_ms))
             return
+        expires_ms, epoch = fields[:2]
         wall = self.time.wall_ms()
-        self.perform(self.node.on_request(to, message, fields[0], now_ms, wall, fields[1]))
+        self.perform(self.node.on_request(to, message, expires_ms, now_ms, wall, epoch))
 
     def on_open(self, connection: Connection) -> None:
         if connection.role == PEER:
@@ -232,34 +262,13 @@ class NodeServer(Member):
             assert not isinstance(reply.message, Frames)
             reply_to(connection, call, reply.message.KIND, to_fields(reply.message))
 
-    def _repair(self, connection: Any, call: int, fields: list[Any]) -> None:
-        # `accepts_loss` resumes voting on exact keys although earlier votes were lost.
-        # Clients may request a plain repair, since the work is limited and harmless.
-        accepts_loss = len(fields) == 2 and fields[1] is True and connection.role == PEER
-        partition = fields[0] if len(fields) == 1 or accepts_loss else None
-        q = self.ring.partitions
-        if type(partition) is not int or not -1 <= partition < q:
-            refused = Refused(
-                Code.BAD_REQUEST,
-                f"a repair request needs a partition number from 0 to {q - 1}, or -1 for all",
-            )
-            reply_to(connection, call, Refused.KIND, to_fields(refused))
-            return
-        wanted = range(q) if partition < 0 else (partition,)
-        if self.node.healer is not None:
-            self.node.healer.on_demand(wanted)
-        skipped = self.node.rounds.on_demand(wanted, self._unreachable())
-        status = {**self.node.repair_status(), "left_out": sorted(map(self._name, skipped))}
-        if accepts_loss and self.node.exact is not None:
-            status["without_votes"] = sorted(self.node.exact.accept_loss(wanted))
-        reply_to(connection, call, REPAIRED, (json.dumps(status),))
-
     def submit_local(self, sender: Any, message: Any, epoch: bytes | None = None) -> None:
         """Pass a request that has no deadline to the node's state machine, and perform its effects.
 
         `sender` is the pair (connection, call id) to which the reply is sent.
         """
-        timed = self.request_metrics.asked(sender[0], sender[1], message)
+        connection, call = sender
+        timed = self.request_metrics.asked(connection, call, message)
         wall = self.time.wall_ms()
         self.perform(self.node.on_request(timed, message, 0, monotonic_ms(), wall, epoch))
 
@@ -279,16 +288,7 @@ class NodeServer(Member):
                 self._exact_keys.persist(effect)
         for effect in out:
             if isinstance(effect, SendReply):
-                to: Any = effect.to
-                (connection, call, *_), message = to, effect.message
-                self.request_metrics.on_answer(to, message)
-                if isinstance(message, Frames):
-                    connection.reply_frames(message.frames)
-                elif isinstance(message, AllRefused):
-                    for each in message.calls:
-                        reply_to(connection, each, Refused.KIND, to_fields(message.refused))
-                else:
-                    reply_to(connection, call, message.KIND, to_fields(message))
+                self._reply(effect.to, effect.message)
             elif isinstance(effect, Fsync):
                 self.log.sync()
             elif isinstance(effect, Renew):
@@ -305,6 +305,17 @@ class NodeServer(Member):
                 self.spawn(record_complete(self.log, effect))
             elif isinstance(effect, SendToPeer):
                 self._send(effect.node, effect.message, effect.epoch)
+
+    def _reply(self, to: Any, message: Any) -> None:
+        connection, call, *_ = to
+        self.request_metrics.on_answer(to, message)
+        if isinstance(message, Frames):  # the encoded replies to a batch of the C code
+            connection.reply_frames(message.frames)
+        elif isinstance(message, AllRefused):
+            for call in message.calls:
+                reply_to(connection, call, Refused.KIND, to_fields(message.refused))
+        else:
+            reply_to(connection, call, message.KIND, to_fields(message))
 
     def _wake(self) -> None:
         if not self._closing:
@@ -347,17 +358,13 @@ class NodeServer(Member):
 
     async def save_view(self, view: View) -> bool:
         """Merge `view` into the view on disk. Return False if that is not possible now."""
-        return not self._exact_keys.blocks_view_save and await self.log.save_view(view)
-
-    async def _persist_view(self) -> None:
-        # A failure is harmless: after a restart, the node gets the view from other members.
-        await self.log.save_view(self.view)
-        self._saving_view = False
+        return await self._views.save(view)
 
     async def _publish(self, effect: Publish) -> None:
         # If the view cannot be saved, the new owners are not announced (rule single-writer).
         view = View(slots=effect.slots)
-        known, doubted = merge_views(self.view, view), effect.doubted
+        known = merge_views(self.view, view)
+        doubted = effect.doubted
         is_durable = not doubted or await self.log.run(self.storage.doubt, doubted)
         is_durable = is_durable and await self.save_view(known)
         if is_durable:
@@ -401,23 +408,18 @@ class NodeServer(Member):
         now = asyncio.get_running_loop().time()
         if now - self.log.synced_at >= self.settings.times.sync_s and self.log.wants_sync:
             self.log.sync()
-        self.node.spare.on_sample(now, sum(runtime.thread_times_s()), self.node.was_quiet)
+        self.health.measure_load(now)
         self._features.on_tick()
-        may_save = not self._saving_view and not self._exact_keys.blocks_view_save
-        if now >= self._next_save_at and may_save and not self.node.is_view_saved:
-            self._saving_view, self._next_save_at = True, now + SAVE_VIEW_EVERY_S
-            self.spawn(self._persist_view())
+        self._views.on_tick(now)
         self.housekeeping.on_tick(now)
         self._exact_keys.on_tick()
 
     def _prepare_removals(self, unreachable: frozenset[bytes]) -> None:
-        now_s, reaper = runtime.monotonic(), self.node.reaper
+        now_s = runtime.monotonic()
         is_mixed = self._features.is_mixed
         self.time.machine.on_serving(now_s, can_compare=not is_mixed)
-        if not self.node.replica.knows_time:
-            self._on_time()
         self._backups.on_tick(now_s, is_mixed)
-        reaper.on_time(self.time.wall_ms(), self.time.machine.passed_ms(now_s), unreachable)
+        self.node.before_tick(self.time.machine, now_s, self.time.wall_ms(), unreachable)
 
     def clock_report(self) -> dict[str, Any]:
         return {**super().clock_report(), **self._backups.report()}
@@ -427,6 +429,8 @@ class NodeServer(Member):
 
     def snapshot(self) -> asyncio.Future[dict[str, Any]]:
         return self.housekeeping.snapshot()
+
+    # ---- other members
 
     def on_view(self, ring_changed: bool) -> None:
         self.node.on_placement(self.placement)
@@ -441,45 +445,33 @@ class NodeServer(Member):
             self.disk_check.on_gossip_done(node)
 
     def _on_up(self, node: bytes) -> None:
-        self.node.contact.on_interrupted([node])  # no tick may have seen it as unreachable
-        self.node.rounds.on_interrupted(node, monotonic_ms())
+        self.node.on_connected(node, monotonic_ms())
         super()._on_up(node)
         self.on_suspicion(frozenset())
 
     def on_suspicion(self, new: frozenset[bytes]) -> None:
-        if self.node.exact is not None:
-            self.node.exact.on_reconnected(self._unreachable())
+        self.node.on_reachable(self._unreachable())
 
     def _unreachable(self) -> frozenset[bytes]:
         down = {node for node, peer in self.peers.items() if not peer.connected}
         return self.detector.suspected | down | self.disk_check.unheard
 
+    # ---- the status
+
     def summary(self) -> dict[str, Any]:
-        replica, summary = self.node.replica, super().summary()
+        summary = super().summary()
         summary["advice"] += [*self.disk_check.advice(self._name), *self.risks]
         summary["advice"] += self._exact_keys.advice()
         summary |= {
-            "state": self._state(),
+            **status_of(self.node, self._name),
             "pid": runtime.process_id(),
             "lane": "Python" if self.fast_path is None else "native",
             "incarnation": self.incarnation.hex(),
-            "keys": sum(map(len, replica.maps)),
             **self._census.count(self.time.wall_ms()).status(),
-            "bytes": replica.queue.held,
-            "garbage": {
-                "removed": replica.removed,
-                "kept_for_backups": self.node.sweeper.kept_for_backups,
-            },
-            "doubted": len(replica.in_doubt),
             "checks_disk": not self.disk_check.may_serve,
             "had_data": self._had_data,
-            "owned": len(replica.owned),
-            "strays": self.node.strays,
             "weight": self.record.weight if self.record else 0,
             "zone": self.record.zone if self.record else "",
-            "handover": self.node.source.status(self._name),
-            "hints": {self._name(o): replica.hints.count_for(o) for o in replica.hints.owners()},
-            "repair": self.node.repair_status(),
             "log_bytes": self.storage.log_bytes,
             "fsync_ms": self._fsyncs.ms(),
             "recovery": self.storage.recovery,
@@ -494,22 +486,14 @@ class NodeServer(Member):
         rows = [
             [name, log.fsyncs.to_row()] for name, log in logs.items() if log and log.fsyncs.count
         ]
-        replica = self.node.replica
         return {
             **super().metrics(),
             **self.request_metrics.metrics(),
             "dynamo_fsync_seconds": rows,
-            "dynamo_hinted_copies_total": [
-                ["kept", replica.kept],
-                ["delivered", replica.delivered],
-            ],
-            "dynamo_recognised_puts_total": [[replica.recognised]],
+            **counters_of(self.node),
         }
 
-    def _state(self) -> str:
-        if self.me in self.view.removals:
-            return "removed"
-        return "up" if self.node.replica.dots.begun else "read-only"
+    # ---- the end
 
     async def close(self) -> None:
         """Finish the requests in progress, and close the log. Safe to call more than once."""
@@ -574,7 +558,8 @@ async def _start(
     server: NodeServer, member: RingMember, data_dir: str, host: str, ports: Sequence[int]
 ) -> None:
     """Begin a node's incarnation, listen on `host`, and join the cluster."""
-    config, storage = server.config, server.storage
+    config = server.config
+    storage = server.storage
     before = server.view.nodes().get(member.node)
     await server.disk_check.begin()
     if not storage.is_held_back:

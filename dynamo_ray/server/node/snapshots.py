@@ -22,7 +22,7 @@ from typing import Any, Protocol, TypeVar
 
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.node.space import DiskSpace
-from dynamo_ray.core.repair.pace import SpareCapacity, pause_after
+from dynamo_ray.core.repair.pace import IdleTime, pause_after
 from dynamo_ray.core.replica.blocks import BLOCK_BYTES, BLOCK_KEYS, read_block
 from dynamo_ray.core.replica.hints import Hints
 from dynamo_ray.native import keys_of
@@ -61,7 +61,7 @@ class SnapshotScheduler:
         self.space: DiskSpace | None = None
         self.running: SnapshotTask | None = None
         self.last: dict[str, Any] = {}
-        self.spare = SpareCapacity()
+        self.idle_time = IdleTime()
         self.spawn: Callable[[Any], asyncio.Task[Any]] = asyncio.create_task
         self.on_end: Callable[[float], None] = lambda stall_s: None
         """Called after each snapshot with the longest time that it blocked the event loop."""
@@ -99,7 +99,7 @@ class SnapshotScheduler:
         if self.running is None:
             truncate, log.is_snapshotting = partial(self._try_truncate, log), True
             task = SnapshotTask(self._held, log, self._writer, truncate, self.is_tight)
-            task.spare = self.spare
+            task.idle_time = self.idle_time
             self.running, self._result = task, asyncio.Future()
             # Unlike a `finally`, a callback also runs if the task is cancelled before it starts.
             self._start(task.take()).add_done_callback(partial(self._finish, log, task))
@@ -176,7 +176,7 @@ class SnapshotTask:
         is_tight: Callable[[], bool] = lambda: False,
     ) -> None:
         self._log, self._writer, self._truncate, self._is_tight = log, writer, truncate, is_tight
-        self.spare = SpareCapacity()
+        self.idle_time = IdleTime()
         self.stall_s = 0.0
         self.written_bytes = 0
         self.error: StorageError | None = None
@@ -260,7 +260,7 @@ class SnapshotTask:
         if self._is_tight():
             return
         self._stopped.wait(
-            pause_after(runtime.monotonic() - self._resumed_at, self.spare.lesser_share)
+            pause_after(runtime.monotonic() - self._resumed_at, self.idle_time.lesser_share)
         )
 
     def _on_loop(self, callback: Callable[[], T]) -> T:

@@ -86,9 +86,7 @@ class NodeStorage(DurableLog):
         self._truncated_at = self._puts_saved_at = runtime.monotonic()
 
     def init_replica(self, replica: Replica) -> None:
-        replica.puts = self.puts
-        replica.doubted = self.store.doubted
-        replica.load_hints(self.hints)
+        replica.on_recovered(self.puts, self.store.doubted, self.hints)
         self.hints = {}
 
     # ---- the log

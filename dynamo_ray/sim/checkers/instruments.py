@@ -15,6 +15,7 @@ from dynamo_ray.core.exact.registers import Registers
 from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.messages.effects import Persist
 from dynamo_ray.core.messages.messages import Mint
+from dynamo_ray.core.node import features
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.node.space import DiskSpace
 from dynamo_ray.core.replica import replica as replicas
@@ -24,7 +25,6 @@ from dynamo_ray.process import runtime
 from dynamo_ray.server.coordinator import server as coordinators
 from dynamo_ray.server.node import (
     disk_check,
-    feature_gate,
     log_driver,
     register_store,
     snapshots,
@@ -69,7 +69,7 @@ def install(patches: Patches, cluster: Hosts) -> None:
     patches.set(disk_check, restart=lambda verdict: _current_node(cluster).restart_for(verdict))
     # Simulated states are small, so lower the size threshold to exercise delta records.
     patches.set(replicas, DELTA_THRESHOLD=0)
-    patches.set(feature_gate, DELTA_THRESHOLD=0)
+    patches.set(features, DELTA_THRESHOLD=0)
     patches.set(gc, ID_RETENTION_MS=plan.tombstone_ms, BUSY_OPERATIONS=plan.busy_operations)
     # Without the files' overhead, snapshots also start on a nearly full disk, and then fail.
     patches.set(register_store, snapshot_bytes=lambda maps, data_bytes: data_bytes)
@@ -154,8 +154,8 @@ def _observe_nodes(patches: Patches, cluster: Hosts) -> None:
         original(self, now_s)
         if shortage := _current_node(cluster).shortage:
             used, space = SHORTAGES[shortage]
-            self._node.admission.memory.on_sample(used, 0, 100)
-            self._node.admission.disk.on_sample(space)
+            self._capacity._admission.memory.on_sample(used, 0, 100)
+            self._capacity._admission.disk.on_sample(space)
 
 
 def _observe_logs(patches: Patches, cluster: Hosts) -> None:

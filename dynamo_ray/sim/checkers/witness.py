@@ -314,7 +314,11 @@ class Witness:
                 self._as_stand_in[row.key] = row.state
         history.on_logged(host.name, host.now_us, row.key, row.state, not host.is_zombie)
         is_ours = is_owner or row.partition in self.ever_owned
-        if not is_ours and not row.hints and not host.node.target.must_keep(row.partition):
+        if (
+            not is_ours
+            and not row.hints
+            and not host.node.background.target.must_keep(row.partition)
+        ):
             text = f"{host.name} logged a copy of {row.key!r} that it does not own, without a hint"
             host.violation("hints", text)
 

@@ -30,7 +30,7 @@ class Operator:
         coordinators = [host.server for host in self._cluster.coordinators if host.is_serving]
         servers = [*(node.last for node in up), *filter(None, coordinators)]
         rings = {server.ring.epoch for server in servers}
-        quiet = all(node.node.source.is_idle for node in up)
+        quiet = all(node.node.background.source.is_idle for node in up)
         is_settled = bool(up) and len(rings) == 1 and quiet and not rebalance_moves(up[0].placement)
         return is_settled and not self._leaving
 

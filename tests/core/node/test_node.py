@@ -27,6 +27,7 @@ from dynamo_ray.core.messages.messages import Code, Fetch, Fetched, Merge, Merge
 from dynamo_ray.core.messages.paxos import RecoveredRegisters, RecoverRegisters
 from dynamo_ray.core.messages.repair import Copied, Copy
 from dynamo_ray.core.node import unlogged
+from dynamo_ray.core.node.fast_path import FastPathHooks
 from dynamo_ray.core.node.node import VIEW_NOT_SAVED, Node
 from dynamo_ray.core.replica.fast_path import FastResults
 from dynamo_ray.core.replica.pages import COPY_KEYS
@@ -145,12 +146,12 @@ def test_fast_path_write_has_the_same_result_whether_it_is_logged_at_once_or_que
 ) -> None:
     first, ahead = node(durability), node(durability)
     for key in (b"k", b"l"):
-        out = first.on_fast_path("co", mixed(key))
+        out = FastPathHooks(first).on_batch("co", mixed(key))
         record = next(effect for effect in out if isinstance(effect, Persist))
         out += first.on_appended(record.position)
         assert sorted(one.frames for one in answers(out)) == [b"read ", b"written"]
-        assert ahead.fast_log_record(mixed(key)) == record
-        assert ahead.on_logged(mixed(key), record) == b"read written"
+        assert FastPathHooks(ahead).log_record(mixed(key)) == record
+        assert FastPathHooks(ahead).on_logged(mixed(key), record) == b"read written"
         for queue in (first.replica.queue, ahead.replica.queue):
             assert queue.pending_at([key]) == 0
             assert (queue.held, queue.last) == (record.position * len(key + HELD), record.position)
@@ -163,30 +164,35 @@ def test_read_served_by_native_code_is_answered_only_after_earlier_writes_are_lo
     durability: str,
 ) -> None:
     at = node(durability)
-    assert at.ready_replies(READ) == b"read "
-    assert at.ready_replies(mixed()) == b"", "the results also include a write"
+    assert FastPathHooks(at).ready_replies(READ) == b"read "
+    assert FastPathHooks(at).ready_replies(mixed()) == b"", "the results also include a write"
     ask(at, mint(b"l", b"v"))
-    assert at.ready_replies(READ) == b"" and answers(at.on_fast_path("co", READ)) == []
+    assert (
+        FastPathHooks(at).ready_replies(READ) == b""
+        and answers(FastPathHooks(at).on_batch("co", READ)) == []
+    )
     at.on_appended(1)
     at.on_synced(1)
-    assert at.ready_replies(READ) == b"read "
+    assert FastPathHooks(at).ready_replies(READ) == b"read "
 
 
 def test_fast_path_appends_directly_to_the_log_only_if_no_earlier_write_is_pending() -> None:
-    assert node("synced").fast_log_record(mixed()) is None
-    assert node().fast_log_record(READ) is None
+    assert FastPathHooks(node("synced")).log_record(mixed()) is None
+    assert FastPathHooks(node()).log_record(READ) is None
     for at in (node("written"), node("memory")):
         ask(at, mint(b"l", b"v"))
-        assert at.fast_log_record(mixed()) is None, "an earlier record is not appended yet"
+        assert FastPathHooks(at).log_record(mixed()) is None, (
+            "an earlier record is not appended yet"
+        )
         at.on_appended(1)
-        assert at.fast_log_record(mixed()) is not None
+        assert FastPathHooks(at).log_record(mixed()) is not None
         ask(at, merge_of(b"m", HELD, durable=True))
         at.on_appended(2)
-        assert at.fast_log_record(mixed()) is None, "an answer waits for the fsync"
+        assert FastPathHooks(at).log_record(mixed()) is None, "an answer waits for the fsync"
         at.on_synced(2)
-        assert at.fast_log_record(mixed()) is not None
+        assert FastPathHooks(at).log_record(mixed()) is not None
         at.replica.hints.add(B, b"k", OWNED, 10)
-        assert at.fast_log_record(mixed()) is not None, "a stand-in keeps the fast path"
+        assert FastPathHooks(at).log_record(mixed()) is not None, "a stand-in keeps the fast path"
 
 
 @pytest.mark.parametrize(
@@ -195,9 +201,12 @@ def test_fast_path_appends_directly_to_the_log_only_if_no_earlier_write_is_pendi
         (True, lambda at: None),
         (False, lambda at: ask(at, mint(b"k", b"v"), epoch=at._ring.epoch_of(OWNED))),
         (True, lambda at: ask(at, merge_of(b"k", HELD))),
-        (False, lambda at: at.on_fast_path("co", mixed())),
-        (False, lambda at: at.on_logged(mixed(), at.fast_log_record(mixed()))),
-        (False, lambda at: at.ready_replies(READ)),
+        (False, lambda at: FastPathHooks(at).on_batch("co", mixed())),
+        (
+            False,
+            lambda at: FastPathHooks(at).on_logged(mixed(), FastPathHooks(at).log_record(mixed())),
+        ),
+        (False, lambda at: FastPathHooks(at).ready_replies(READ)),
     ],
     ids=[
         "nobody",
@@ -214,12 +223,14 @@ def test_client_traffic_marks_the_node_as_busy_to_throttle_partition_transfers(
     """This holds whether the fast path or the slow path answers the request."""
     at, quiet_flags = node("written"), list[bool]()
     monkeypatch.setattr(
-        at.source, "on_tick", lambda now, away, quiet, spare: quiet_flags.append(quiet) or []
+        at.background.source,
+        "on_tick",
+        lambda now, away, quiet, spare: quiet_flags.append(quiet) or [],
     )
     at.on_tick(100, 0, frozenset())
     ask_it(at)
     at.on_tick(200, 0, frozenset())
-    assert at.was_quiet == is_quiet
+    assert at.background.was_quiet == is_quiet
     at.on_tick(300, 0, frozenset())
     assert quiet_flags == [True, is_quiet, True]
 

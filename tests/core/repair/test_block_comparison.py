@@ -35,7 +35,9 @@ either_way = pytest.mark.parametrize("receiver", [A, B], ids=["pulled", "pushed"
 
 def pair(a, b):
     world = World(SHARED, {A: [a], B: [b]})
-    world.nodes[A].rounds._due = lambda other: None  # only the comparisons that a test asks for
+    world.nodes[A].background.rounds._due = lambda other: (
+        None
+    )  # only the comparisons that a test asks for
     return world
 
 
@@ -45,7 +47,7 @@ def towards(receiver, has, offered):
 
 def run_comparison(world):
     """Run a comparison of A with B, and return whether it succeeded."""
-    rounds, failed = world.nodes[A].rounds, world.nodes[A].rounds.failed
+    rounds, failed = world.nodes[A].background.rounds, world.nodes[A].background.rounds.failed
     rounds.on_demand([0], frozenset())
     for _ in range(1000):
         world.nodes[B].replica.forest.on_tick()
@@ -56,7 +58,7 @@ def run_comparison(world):
 
 
 def moved(world):
-    traffic = world.nodes[A].sync.traffic
+    traffic = world.nodes[A].background.sync.traffic
     return traffic.keys_received + traffic.keys_sent
 
 
@@ -91,7 +93,7 @@ def test_cost_follows_the_missed_keys(receiver, monkeypatch):
         world.merge(B if receiver == A else A, key, OTHER)
     assert run_comparison(world) and world.held(A) == world.held(B)
     assert moved(world) == 10 and len(hashed) <= 20
-    assert world.nodes[A].sync.traffic.bytes_moved < 8000
+    assert world.nodes[A].background.sync.traffic.bytes_moved < 8000
 
 
 def test_fingerprint_covers_the_value_but_not_its_purge():
@@ -140,7 +142,7 @@ def test_block_that_waits_for_the_rate_limit_does_not_revive_removed_keys(receiv
     use_small_blocks(monkeypatch)
     world = towards(receiver, {}, keys(12))
     world.nodes[A].on_rate_limits(200, 1)
-    world.nodes[A].rounds.on_demand([0], frozenset())
+    world.nodes[A].background.rounds.on_demand([0], frozenset())
     world.tick(A)
     assert len(world.held(receiver)) == 3
     for node in A, B:
@@ -153,7 +155,7 @@ def test_rate_limit_is_a_ceiling_that_can_change(receiver):
     large = state(version(dot("a", 1), bytes(100_000)))
     world = towards(receiver, {}, dict.fromkeys(keys(40), large))
     world.nodes[A].on_rate_limits(200_000, 1)
-    world.nodes[A].rounds.on_demand([0], frozenset())
+    world.nodes[A].background.rounds.on_demand([0], frozenset())
     for _ in range(50):
         world.tick(A)
     assert 10 <= len(world.held(receiver)) <= 17
@@ -265,11 +267,11 @@ def test_comparison_that_saw_a_change_does_not_count_after_its_rollback():
     world.stalled = {A, B}
     for node in A, B:
         world.merge(node, b"k", OLD)
-    world.nodes[A].rounds.on_demand([0], frozenset())
+    world.nodes[A].background.rounds.on_demand([0], frozenset())
     world.tick(A)
     world.fail_append(A)
     world.advance(B)
-    assert not world.held(A) and world.nodes[A].rounds.failed == 1
+    assert not world.held(A) and world.nodes[A].background.rounds.failed == 1
 
 
 def test_comparison_with_a_doubted_copy_repairs_but_does_not_count():
@@ -301,10 +303,10 @@ def test_reply_waits_until_its_data_is_logged(message):
 def test_block_that_cannot_be_logged_is_rolled_back_and_fetched_again():
     world = pair({b"k": OLD}, {b"k": NEW, b"l": OLD})
     world.stalled = {A}
-    world.nodes[A].rounds.on_demand([0], frozenset())
+    world.nodes[A].background.rounds.on_demand([0], frozenset())
     world.tick(A)
     world.nodes[A].replica.fingerprints.refresh(0)
     world.fail_append(A)
-    assert world.held(A) == {b"k": OLD} and world.nodes[A].rounds.failed == 1
+    assert world.held(A) == {b"k": OLD} and world.nodes[A].background.rounds.failed == 1
     world.nodes[A].on_incarnation(bytes(14))
     assert run_comparison(world) and world.disks[A][0] == {b"k": NEW, b"l": OLD}

@@ -23,6 +23,7 @@ from dynamo_ray.core.messages.repair import (
 )
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.node.space import DiskSpace
+from dynamo_ray.core.node.status import repair_status
 from dynamo_ray.core.repair import merkle_comparison
 from dynamo_ray.core.replica.blocks import BLOCK_BYTES
 from dynamo_ray.core.replica.merkle import BRANCHES, WIDTH, bucket_of
@@ -109,7 +110,7 @@ def test_merkle_comparison_of_equal_replicas_takes_one_round_trip() -> None:
     world = pair({b"k": OLD}, {b"k": OLD})
     world.tick(A)
     assert world.kinds == ["Compare"]
-    assert world.nodes[A].sync.status()["comparisons"] == 1
+    assert world.nodes[A].background.sync.status()["comparisons"] == 1
 
 
 def test_merkle_comparison_transfers_only_the_key_that_differs() -> None:
@@ -227,7 +228,7 @@ def test_repair_stays_within_its_budget_of_bytes_per_second() -> None:
     moved = 0
     while len(world.held(B)) < 20:
         world.tick(A)
-        status = world.nodes[A].sync.status()
+        status = world.nodes[A].background.sync.status()
         assert status["bytes"] - moved < 200_000 + 2 * 256 * 1024
         moved = status["bytes"]
     assert world.now_ms > 8_000
@@ -264,8 +265,8 @@ def test_invalid_answer_ends_the_merkle_comparison(reply: Any) -> None:
     [asked] = node.on_tick(world.now_ms, 0, NOBODY)
     assert isinstance(asked, SendToPeer)
     assert node.on_peer(B, asked.message, reply) == []
-    assert node.rounds.oldest_ms < 0
-    assert node.sync.status()["running"] is None
+    assert node.background.rounds.oldest_ms < 0
+    assert node.background.sync.status()["running"] is None
 
 
 @pytest.mark.parametrize(
@@ -289,7 +290,7 @@ def test_malformed_key_listing_from_the_peer_ends_the_merkle_comparison(page: En
     [enumerate_] = node.on_peer(B, descend.message, SubtreeDigests(buckets))
     assert isinstance(enumerate_, SendToPeer)
     assert node.on_peer(B, enumerate_.message, page) == []
-    assert node.sync.status()["running"] is None
+    assert node.background.sync.status()["running"] is None
 
 
 def test_merkle_comparison_is_retried_at_the_next_tick_if_the_peers_tree_is_not_ready() -> None:
@@ -366,7 +367,7 @@ def test_full_node_does_not_fetch_a_value_with_the_size_of_a_huge_tombstone(part
     world.nodes[A].admission.memory.on_sample(2_000_000, 0, 1_000_000)
     world.tick(A)
     fetched = {key for _, one in world.sent if isinstance(one, Fetch) for key in one.keys}
-    assert world.nodes[A].sync.status()["comparisons"] == 1
+    assert world.nodes[A].background.sync.status()["comparisons"] == 1
     assert fetched == held.keys() - {b"last"}
 
 
@@ -382,13 +383,13 @@ def test_comparisons_continue_after_a_pulled_page_with_a_tombstone_could_not_be_
 def test_repair_on_demand_waits_longer_for_a_hashing_peer_but_not_for_ever() -> None:
     world = pair({b"k": OLD}, {b"other": OLD})
     world.nodes[B].replica.forest._effort = 0
-    world.nodes[A].rounds.on_demand([0], NOBODY)
+    world.nodes[A].background.rounds.on_demand([0], NOBODY)
     for _ in range(merkle_comparison.MAX_WAITS + 10):
         world.tick(A, 100)
-    assert world.nodes[A].repair_status()["failed"] == 0
+    assert repair_status(world.nodes[A])["failed"] == 0
     for _ in range(merkle_comparison.MAX_DEMANDED_WAITS):
         world.tick(A, 100)
-    assert world.nodes[A].repair_status()["failed"] == 1
+    assert repair_status(world.nodes[A])["failed"] == 1
 
 
 def test_peer_whose_tree_is_never_ready_does_not_stop_the_repair_of_other_peers() -> None:
@@ -416,7 +417,7 @@ def test_node_at_its_hard_limit_gives_keys_to_anti_entropy_but_takes_none(
     world.tick(A)
     assert world.held(full) == held[full]
     assert world.held(B if full == A else A) == held[A] | held[B]
-    assert world.nodes[A].repair_status()["round_s"] is None
+    assert repair_status(world.nodes[A])["round_s"] is None
 
 
 def test_anti_entropy_round_stays_unfinished_while_a_peer_reports_possible_data_loss() -> None:
@@ -424,10 +425,10 @@ def test_anti_entropy_round_stays_unfinished_while_a_peer_reports_possible_data_
     world.nodes[B].replica.doubted = frozenset({0})
     world.tick(A)
     assert world.held(A) == world.held(B) == {b"k": OLD, b"l": OLD}
-    assert world.nodes[A].repair_status()["round_s"] is None
+    assert repair_status(world.nodes[A])["round_s"] is None
     world.nodes[B].replica.doubted = frozenset()
     world.tick(A)
-    assert world.nodes[A].repair_status()["round_s"] is not None
+    assert repair_status(world.nodes[A])["round_s"] is not None
 
 
 def test_possibly_incomplete_replica_starts_no_merkle_comparison() -> None:
@@ -466,7 +467,7 @@ def test_anti_entropy_sends_only_logged_states_and_does_not_wait_for_the_log() -
     [merge_] = node.on_peer(B, compare.message, Compared(bytes(WIDTH), True))
     assert isinstance(merge_, SendToPeer) and merge_.message == Merge([b"hot"], [0], [OLD])
     assert node.on_peer(B, merge_.message, Merged()) == []
-    assert node.repair_status()["round_s"] is not None
+    assert repair_status(node)["round_s"] is not None
 
 
 def test_reply_to_a_hinted_handoff_does_not_end_a_merkle_comparison_with_the_same_peer() -> None:
@@ -479,7 +480,7 @@ def test_reply_to_a_hinted_handoff_does_not_end_a_merkle_comparison_with_the_sam
     assert isinstance(hint.message, Merge) and isinstance(compare.message, Compare)
     node.on_peer(B, hint.message, Merged())
     assert not len(node.replica.hints)
-    assert node.sync.has_sent(compare.message)
+    assert node.background.sync.has_sent(compare.message)
 
 
 def asked(world: World, message: Any) -> Any:

@@ -34,6 +34,6 @@ def test_backlog_obeys_the_rate_limit_but_never_stops():
 def test_backlog_pauses_after_a_disconnection():
     """The stand-in may have been removed meanwhile (rule joint-removal)."""
     world = with_backlog()
-    world.on_sent = lambda message: world.nodes[B].contact.on_interrupted([A])
+    world.on_sent = lambda message: world.nodes[B].background.contact.on_interrupted([A])
     world.tick(B)
     assert len(world.held(A)) == KEYS_PER_DELIVERY

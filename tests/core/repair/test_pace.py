@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dynamo_ray.core.repair.pace import MAX_PAUSE_S, MIN_SHARE, RateLimiter, SpareCapacity
+from dynamo_ray.core.repair.pace import MAX_PAUSE_S, MIN_SHARE, IdleTime, RateLimiter
 
 
 def asked_in_ten_seconds(took_ms: int, share: float = 0.25, is_urgent: bool = False) -> int:
@@ -79,20 +79,20 @@ def test_rate_limiter_reports_the_time_until_bytes_are_available() -> None:
     assert not limiter.allows(True) and limiter.delay_ms == 500
 
 
-def settled_share(clients: float, spare: SpareCapacity, start_s: int = 0) -> float:
+def settled_share(clients: float, idle_time: IdleTime, start_s: int = 0) -> float:
     """Return the share after 5 s in which clients and background work both load the node."""
     busy_s = float(start_s)
     for tick in range(50):
-        busy_s += min(1.0, clients + spare.share) / 10
-        spare.on_sample(start_s + tick / 10, busy_s, is_quiet=not clients)
-    return spare.share
+        busy_s += min(1.0, clients + idle_time.share) / 10
+        idle_time.on_sample(start_s + tick / 10, busy_s, is_quiet=not clients)
+    return idle_time.share
 
 
 def test_background_work_takes_what_clients_leave_but_never_stops() -> None:
-    shares = [settled_share(clients, SpareCapacity()) for clients in (0, 0.05, 0.4, 1)]
+    shares = [settled_share(clients, IdleTime()) for clients in (0, 0.05, 0.4, 1)]
     assert shares == pytest.approx([1, 0.42, 0.22, MIN_SHARE], abs=0.01)
 
 
 def test_share_of_background_work_recovers_after_an_overload() -> None:
-    spare = SpareCapacity()
-    assert settled_share(1, spare) == MIN_SHARE and settled_share(0.05, spare, 5) > 0.4
+    idle_time = IdleTime()
+    assert settled_share(1, idle_time) == MIN_SHARE and settled_share(0.05, idle_time, 5) > 0.4

@@ -48,7 +48,7 @@ def scan_at_every_tick(monkeypatch):
 
 
 def tick(at, now_ms, wall_ms, unreachable=NOBODY):
-    at.reaper.on_time(wall_ms, wall_ms, unreachable)
+    at.background.reaper.on_time(wall_ms, wall_ms, unreachable)
     return at.on_tick(now_ms, wall_ms, unreachable)
 
 
@@ -62,9 +62,9 @@ def node(me: bytes = A, **held: bytes) -> Node:
     result = Node(Replica(me, SETTINGS, maps, owned), SETTINGS, placement(RING, SETTINGS))
     alone = Ring(1, 1, (Member(me, "me"),), (me,))
     no_rounds = RepairSchedule(me, alone, TIMES.repair_s)
-    result.sync = AntiEntropy(result.replica, no_rounds, RateLimiter(1, 1.0))
+    result.background.sync = AntiEntropy(result.replica, no_rounds, RateLimiter(1, 1.0))
     result.on_incarnation(incarnation(1))
-    result.reaper.is_enabled = True
+    result.background.reaper.is_enabled = True
     return result
 
 
@@ -340,7 +340,7 @@ def test_tombstones_scattered_among_live_keys_are_batched_into_one_removal_reque
     at = node(**held)
     asked = [questions(tick(at, now, LATE, NOBODY)) for now in range(50)]
     (request,) = {id(one) for ask in asked for one in ask.values()}
-    batch = at.reaper._round.batch
+    batch = at.background.reaper._round.batch
     assert request and len(batch.keys) == 8
 
 
@@ -359,7 +359,7 @@ def test_scan_continues_between_ticks_only_while_it_finds_garbage() -> None:
 
 def test_tombstone_that_no_backup_needs_goes_once_its_delete_cannot_be_retried() -> None:
     at = node(k=TOMBSTONE)
-    at.reaper.backed_up.last_ms = NO_BACKUP
+    at.background.reaper.backed_up.last_ms = NO_BACKUP
     due_ms = GONE.wall_ms + int(TIMES.remember_s * 1000) - MESSAGE_MS
     assert tick(at, 0, due_ms - 1) == []
     reaped(at, 1, due_ms)
@@ -370,7 +370,7 @@ def test_tombstone_that_no_backup_needs_goes_once_its_delete_cannot_be_retried()
 def test_backup_that_only_another_node_knows_of_stops_an_early_removal(value) -> None:
     held = state(version(dot("a", 1), value), also_seen=[dot("b", 1)])
     at, theirs = node(k=held), BackedUp()
-    at.reaper.backed_up.last_ms = NO_BACKUP
+    at.background.reaper.backed_up.last_ms = NO_BACKUP
     theirs.add([writer("b")], 1_000)
     answered(at, questions(tick(at, 0, LATE // 2)))
     tick(at, 0, LATE // 2)
@@ -381,7 +381,7 @@ def test_backup_that_only_another_node_knows_of_stops_an_early_removal(value) ->
 
 def test_no_key_is_removed_while_a_node_runs_an_earlier_release() -> None:
     at = node(k=TOMBSTONE, old=state(version(dot("a", 1), b"v")._replace(expiry_ms=5_000)))
-    at.reaper.is_enabled = False
+    at.background.reaper.is_enabled = False
     assert not questions(tick(at, 0, LATE)) and len(at.replica.maps[0]) == 2
 
 
@@ -437,7 +437,13 @@ def test_wakes_for_other_work_do_not_multiply_the_timers_of_a_scan(monkeypatch) 
     monkeypatch.setattr(sweep, "STEP_COST", 1)
     at = node(**{str(number): TOMBSTONE for number in range(10 * sweep.DICT_SLICE)})
     tick(at, 0, LATE)
-    assert [len(at.sweeper.on_wake(now_ms)) for now_ms in (0, 0, 2, 2, 2)] == [0, 0, 1, 0, 0]
+    assert [len(at.background.sweeper.on_wake(now_ms)) for now_ms in (0, 0, 2, 2, 2)] == [
+        0,
+        0,
+        1,
+        0,
+        0,
+    ]
 
 
 @pytest.mark.parametrize("timeout_max_s", [10, 120])

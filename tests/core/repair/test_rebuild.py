@@ -8,6 +8,7 @@ import pytest
 
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.repair import Copied
+from dynamo_ray.core.node.fast_path import FastPathHooks
 from dynamo_ray.core.repair import compare
 from dynamo_ray.core.repair.rebuild import MAX_PARALLEL, PAUSE_MS
 from dynamo_ray.core.replica import pages
@@ -29,7 +30,7 @@ def rebuilding(request, monkeypatch):
             world.nodes[node].replica.doubted = frozenset(range(partitions))
         if request.param != "blocks":
             world.use_earlier_release()
-        world.nodes[A].rounds.next = lambda: None
+        world.nodes[A].background.rounds.next = lambda: None
         return world
 
     return make
@@ -48,7 +49,7 @@ def asked(world):
 def reorder_owners(world):
     """Change the owner list of partition 0, which restarts its rebuild."""
     ring = world.placements[A].ring
-    world.nodes[A].rebuild.on_ring(replace(ring, slots=ring.slots[::-1]))
+    world.nodes[A].background.rebuild.on_ring(replace(ring, slots=ring.slots[::-1]))
 
 
 def test_rebuild_ends_after_merging_the_data_of_enough_owners(rebuilding):
@@ -61,7 +62,7 @@ def test_rebuild_receives_only_the_keys_that_it_lacks():
     ring = Ring(1, 3, MEMBERS, (A, B, C))
     world = World(ring, {A: [keys(90)], B: [keys(100)], C: [keys(100)]}, 2)
     world.nodes[A].replica.doubted = frozenset({0})
-    assert is_rebuilt(world) and world.nodes[A].rebuild.traffic.keys_received == 10
+    assert is_rebuilt(world) and world.nodes[A].background.rebuild.traffic.keys_received == 10
 
 
 def test_rebuild_takes_nothing_from_an_owner_with_another_epoch(rebuilding):
@@ -127,7 +128,7 @@ def test_failing_partitions_do_not_starve_the_others(rebuilding):
     world = rebuilding({B: {}}, partitions=30)
     world.altered = lambda reply: reply if world.sent[-1][1].partition == 29 else None
     for _ in range(40):
-        world.nodes[A].on_inline_served()
+        FastPathHooks(world.nodes[A]).on_inline_served()
         world.tick(A)
     assert world.nodes[A].replica.doubted == frozenset(range(29))
 
@@ -143,13 +144,13 @@ def test_incomplete_partition_is_not_rebuilt_by_a_node_that_does_not_own_it(rebu
 @pytest.mark.parametrize("share", [1.0, 0.5, 0.1])
 def test_rebuild_takes_the_share_of_the_time_that_clients_leave(rebuilding, share):
     world = rebuilding({B: keys(200)})
-    world.nodes[A].spare.share = share
-    world.nodes[A].on_inline_served()
+    world.nodes[A].background.idle_time.share = share
+    FastPathHooks(world.nodes[A]).on_inline_served()
     times = []
 
     def take_2_ms(message):
         world.now_ms += 2
-        world.nodes[A].on_inline_served()
+        FastPathHooks(world.nodes[A]).on_inline_served()
         times.append(world.now_ms)
 
     world.on_sent = take_2_ms
@@ -159,11 +160,11 @@ def test_rebuild_takes_the_share_of_the_time_that_clients_leave(rebuilding, shar
 
 def test_rebuild_does_not_pause_for_the_time_that_small_messages_wait_at_a_busy_peer(rebuilding):
     world = rebuilding({B: keys(40)})
-    world.nodes[A].spare.share = 0.2
+    world.nodes[A].background.idle_time.share = 0.2
 
     def wait(message):
         world.now_ms += 50
-        world.nodes[A].on_inline_served()
+        FastPathHooks(world.nodes[A]).on_inline_served()
 
     world.on_sent = wait
     wait(None)
@@ -180,7 +181,7 @@ def test_rebuild_reads_several_partitions_at_once_only_without_clients(
     world.stalled = {A}
     for _ in range(3):
         if has_clients:
-            world.nodes[A].on_inline_served()
+            FastPathHooks(world.nodes[A]).on_inline_served()
         world.tick(A)
     assert sum(map(len, world.nodes[A].replica.maps)) == parallel and C not in asked(world)
     world.advance(A)
@@ -252,8 +253,8 @@ def test_rebuild_does_not_count_for_a_partition_that_left_and_returned_during_th
     world.slow = {A}
     assert not is_rebuilt(world)
     ring = world.placements[A].ring
-    world.nodes[A].rebuild.on_ring(replace(ring, slots=(C, B)))
-    world.nodes[A].rebuild.on_ring(ring)
+    world.nodes[A].background.rebuild.on_ring(replace(ring, slots=(C, B)))
+    world.nodes[A].background.rebuild.on_ring(ring)
     world.advance(A)
     assert world.nodes[A].replica.doubted
     assert is_rebuilt(world)

@@ -6,6 +6,7 @@ import pytest
 
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.messages.repair import CommitTransfer
+from dynamo_ray.core.node.status import strays
 from tests.core.transfers import ALONE, A, B, C, D, World, keys, transfer_request
 
 
@@ -21,11 +22,11 @@ def test_old_owner_keeps_a_transferred_partition_until_the_new_owner_confirms() 
     at = published()
     at.lost = (CommitTransfer,)
     at.run()
-    assert at.held(A) == keys(3) and at.nodes[A].strays == 1
+    assert at.held(A) == keys(3) and strays(at.nodes[A]) == 1
     assert "Merge" not in at.kinds[at.kinds.index("CommitTransfer") :]
     at.lost = ()
     at.run(3)
-    assert at.held(A) == {} and at.nodes[A].strays == 0 and at.nodes[A].source.is_idle
+    assert at.held(A) == {} and strays(at.nodes[A]) == 0 and at.nodes[A].background.source.is_idle
 
 
 def test_source_resends_a_partition_to_the_replacement_of_a_dead_transfer_target() -> None:
@@ -35,7 +36,7 @@ def test_source_resends_a_partition_to_the_replacement_of_a_dead_transfer_target
     at.learn(C, View(removals={B: C}))
     at.tell(A, C)
     at.run()
-    assert at.held(C) == keys(3) and at.held(A) == {} and at.nodes[A].source.is_idle
+    assert at.held(C) == keys(3) and at.held(A) == {} and at.nodes[A].background.source.is_idle
 
 
 def test_source_resends_a_partition_if_the_target_loses_its_disk_after_the_transfer() -> None:

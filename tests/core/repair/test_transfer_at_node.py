@@ -109,17 +109,17 @@ def test_node_does_not_repair_its_copy_of_a_partition_that_it_is_handing_off_or_
     """After the last comparison, a repaired key would never reach the slot's target."""
     at = Node(replica(A, known()), SETTINGS, known())
     merge = Merge([b"k"], [0], [HELD])
-    at.source.closed = frozenset({0})
+    at.background.source.closed = frozenset({0})
     answered: list[Any] = []
     on_peer = lambda node, request, reply: answered.append((request, reply)) or []  # noqa: E731
     monkeypatch.setattr(at, "on_peer", on_peer)
-    assert at._perform([Send(A, merge)]) == [] and answered == [(merge, CLOSED)]
+    assert at.finish([Send(A, merge)]) == [] and answered == [(merge, CLOSED)]
     foreign = Merge([b"k"], [1], [HELD])
-    assert at._perform([Send(A, foreign)]) == [] and answered[1:] == [(foreign, CLOSED)]
-    at.source.closed = frozenset({1})
-    (persist,) = at._perform([Send(A, merge)])
+    assert at.finish([Send(A, foreign)]) == [] and answered[1:] == [(foreign, CLOSED)]
+    at.background.source.closed = frozenset({1})
+    (persist,) = at.finish([Send(A, merge)])
     assert isinstance(persist, Persist) and at.replica.maps[0] == {b"k": HELD}
-    assert at._waiting[0].to == LocalCaller(merge)
+    assert at.replies.waiting[0].to == LocalCaller(merge)
 
 
 # The source.
@@ -163,10 +163,10 @@ def test_replacement_node_refuses_writes_until_the_other_owners_confirm_the_repl
 def test_partition_inherited_from_a_dead_node_counts_as_incomplete() -> None:
     """Even after a committed transfer of that slot, the source may have accepted more writes."""
     at = Node(replica(D, known()), SETTINGS, known(), {0: (FIRST, 1)})
-    assert at.target.promised == {0} and 0 not in at.replica.doubted
+    assert at.background.target.promised == {0} and 0 not in at.replica.doubted
     at.on_placement(known().learn(View(removals={A: D})))
-    assert 0 in at.replica.doubted and at.source.inheriting == {0}
-    assert not at.target.promised
+    assert 0 in at.replica.doubted and at.background.source.inheriting == {0}
+    assert not at.background.target.promised
 
 
 def test_transfer_is_cancelled_if_the_source_node_is_removed_and_replaced_by_the_target_node() -> (
@@ -271,6 +271,6 @@ def test_replaced_node_refuses_hinted_writes_and_keeps_its_data(is_over: bool) -
     merge = Merge([b"k"], [1], [HELD], C)
     out = at.on_request("co", merge, 0, 1000, 1000, here.ring.epoch_of(1))
     assert (out == [SendReply("co", OTHER_EPOCH)]) == is_over
-    at.target.on_tick(1000)
+    at.background.target.on_tick(1000)
     kept_for = at.replica.hints.owners()
     assert kept_for == ([] if is_over else [B, C, D]) and b"old" in at.replica.maps[0]

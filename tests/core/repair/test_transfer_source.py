@@ -76,12 +76,12 @@ def closed(world: World) -> World:
     while "CommitTransfer" not in world.steps:
         world.tick(A)
         assert world.now_ms < RETRY_MS
-    assert world.nodes[A].source.closed == {0}
+    assert world.nodes[A].background.source.closed == {0}
     return world
 
 
 def step_of(world: World) -> str:
-    return str(world.nodes[A].source.status(repr)["step"])
+    return str(world.nodes[A].background.source.status(repr)["step"])
 
 
 def code_of(answer: Any) -> int | None:
@@ -99,9 +99,9 @@ def test_transfer_gives_the_target_all_keys_and_the_ownership_of_the_partition()
     assert at.placements[A].ring.slots == (B,)
     at.tell()
     assert at.owners() == {B}
-    status = at.nodes[A].source.status(bytes.decode)
+    status = at.nodes[A].background.source.status(bytes.decode)
     assert status["given"] == 1 and status["left"] == 0 and status["keys"] == 20
-    assert at.nodes[A].source.is_idle and not at.nodes[A].source.closed
+    assert at.nodes[A].background.source.is_idle and not at.nodes[A].background.source.closed
 
 
 def test_transfer_of_an_empty_partition_changes_its_owner() -> None:
@@ -116,7 +116,7 @@ def test_transfer_of_a_large_partition_blocks_writes_only_for_its_last_merkle_co
     seen: list[tuple[int, bool]] = []
 
     def observe(message: Any) -> None:
-        status = at.nodes[A].source.status(repr)
+        status = at.nodes[A].background.source.status(repr)
         if (
             isinstance(message, Compare | CompareLeaves)
             and (int(status["keys"]), is_closed()) not in seen
@@ -124,7 +124,7 @@ def test_transfer_of_a_large_partition_blocks_writes_only_for_its_last_merkle_co
             seen.append((int(status["keys"]), is_closed()))
 
     def is_closed() -> bool:
-        return bool(at.nodes[A].source.closed)
+        return bool(at.nodes[A].background.source.closed)
 
     at.on_sent = observe
     at.run()
@@ -139,7 +139,7 @@ def test_transfer_catches_up_on_heavy_concurrent_writes_before_it_blocks_writes(
 
     def write(message: Any) -> None:
         if isinstance(message, Compare | CompareLeaves):
-            compared.append(bool(at.nodes[A].source.closed))
+            compared.append(bool(at.nodes[A].background.source.closed))
         elif isinstance(message, Merge) and len(compared) == 1:
             for number in range(3 * MAX_LAG_KEYS):
                 assert isinstance(at.put(A, b"new%d" % number), Minted)
@@ -162,7 +162,7 @@ def test_transfer_source_polls_once_per_tick_while_the_target_builds_its_merkle_
     def observe(message: Any) -> None:
         if (
             isinstance(message, Compare | CompareLeaves)
-            and bool(at.nodes[A].source.closed) is is_closed
+            and bool(at.nodes[A].background.source.closed) is is_closed
         ):
             patch.setattr(at.nodes[B].replica.forest, "is_ready", lambda partition: False)
             asked.append(at.now_ms)
@@ -182,10 +182,10 @@ def questions_of(source: World, others: int, asks: bool) -> dict[bool, list[int]
     sent: dict[bool, list[int]] = {False: [], True: []}
 
     def busy(message: Any) -> None:
-        sent[bool(source.nodes[A].source.closed)].append(source.now_ms)
+        sent[bool(source.nodes[A].background.source.closed)].append(source.now_ms)
         source.now_ms += 100
 
-    source.nodes[A].source._sources = 1 + others
+    source.nodes[A].background.source._sources = 1 + others
     source.on_sent = busy
     while not source.published:
         if asks:
@@ -215,11 +215,11 @@ def test_each_page_of_a_transfer_is_followed_by_the_same_pause() -> None:
     sent = []
 
     def busy(message: Any) -> None:
-        if isinstance(message, Merge) and not at.nodes[A].source.closed:
+        if isinstance(message, Merge) and not at.nodes[A].background.source.closed:
             sent.append(at.now_ms)
             at.now_ms += 5
 
-    at.nodes[A].source._sources = 5
+    at.nodes[A].background.source._sources = 5
     at.on_sent = busy
     while not at.published:
         at.ask(A, Fetch([b"k0000"], [0]))
@@ -259,7 +259,7 @@ def test_transfers_that_involve_the_same_machine_share_one_rate_limit(
     members = tuple(replace(one, machine=name) for one, name in zip(MEMBERS, machines, strict=True))
     requests = dict(enumerate(map(transfer_request, targets)))
     at = World(Ring(4, 1, MEMBERS, (A, A, B, B)), {}, transfer_requests=requests)
-    source, placement = at.nodes[A].source, at.placements[A]
+    source, placement = at.nodes[A].background.source, at.placements[A]
     source.on_tick(0, frozenset())
     source.on_placement(replace(placement, ring=replace(placement.ring, members=members)))
     source.on_tick(TICK_MS, frozenset())
@@ -290,7 +290,7 @@ def test_transfer_is_not_throttled_if_writes_arrive_faster_than_keys_are_sent(
     monkeypatch.setattr("dynamo_ray.core.repair.transfer_source.MAX_CLOSED_MS", 300)
     names = sorted(keys(1000))
     at = World(ALONE, {A: [keys(1000)]}, transfer_requests=TO_B)
-    at.nodes[A].source._sources = 8
+    at.nodes[A].background.source._sources = 8
 
     def busy(message: Any) -> None:
         at.now_ms += 40
@@ -346,7 +346,9 @@ def test_transfers_to_different_targets_are_published_in_one_ring_change() -> No
         transfer_requests={0: transfer_request(B), 1: transfer_request(C)},
     )
     copied: list[bytes] = []
-    at.on_sent = lambda message: at.nodes[A].source.closed or copied.append(at.sent[-1][0])
+    at.on_sent = lambda message: (
+        at.nodes[A].background.source.closed or copied.append(at.sent[-1][0])
+    )
     at.run()
     assert [node for node, _ in groupby(copied)] == [B, C, B, C], "copied, then confirmed"
     assert at.published == [(A, {0: Slot(1, B), 1: Slot(1, C)})]
@@ -384,7 +386,7 @@ def while_another_is_copied() -> World:
 
 def test_partition_accepts_writes_while_its_transfer_waits_for_a_parallel_transfer() -> None:
     at = while_another_is_copied()
-    assert not at.nodes[A].source.closed and isinstance(at.put(A, b"new"), Minted)
+    assert not at.nodes[A].background.source.closed and isinstance(at.put(A, b"new"), Minted)
     at.advance(C)
     at.run()
     assert at.published == [(A, {0: Slot(1, B), 1: Slot(1, C)})] and b"new" in at.disks[B][0]
@@ -430,11 +432,11 @@ def test_ring_update_for_a_finished_transfer_waits_only_a_bounded_time_for_a_slo
     )
     at.slow = {C}
     at.tick(A)
-    assert at.nodes[A].source.closed == {0, 1} and not at.published
+    assert at.nodes[A].background.source.closed == {0, 1} and not at.published
     at.tick(A, passed_ms=MAX_COMMITTED_MS)
     assert not at.published
     at.tick(A)
-    assert at.published == [(A, {0: Slot(1, B)})] and at.nodes[A].source.closed == {1}
+    assert at.published == [(A, {0: Slot(1, B)})] and at.nodes[A].background.source.closed == {1}
     at.advance(C)
     assert at.published[1:] == [(A, {1: Slot(1, C)})]
 
@@ -447,9 +449,9 @@ def test_failed_transfer_does_not_keep_writes_to_other_partitions_blocked() -> N
     )
     at.full = {C}
     at.tick(A)
-    assert at.published == [] and at.nodes[A].source.closed == {0}
+    assert at.published == [] and at.nodes[A].background.source.closed == {0}
     at.tick(A)
-    assert at.published == [(A, {0: Slot(1, B)})] and not at.nodes[A].source.closed
+    assert at.published == [(A, {0: Slot(1, B)})] and not at.nodes[A].background.source.closed
 
 
 def test_transfer_keeps_keys_that_only_the_target_has() -> None:
@@ -523,7 +525,7 @@ def test_transfer_delivers_the_last_write_of_a_key_that_always_has_an_unlogged_c
     for number in range(20):
         at.merge(A, b"k0000", value_of(100 + number))
         at.tick()
-        if at.nodes[A].source.closed:
+        if at.nodes[A].background.source.closed:
             break
     assert step_of(at) == "closing" and at.held(B) == keys(20)
     last = at.held(A)[b"k0000"]
@@ -534,23 +536,23 @@ def test_transfer_delivers_the_last_write_of_a_key_that_always_has_an_unlogged_c
 
 def test_source_whose_log_fails_resumes_a_transfer_that_blocked_no_writes() -> None:
     at = world(5)
-    at.nodes[A].source.limiter._bytes = -(10**12)  # keeps the transfer from copying
+    at.nodes[A].background.source.limiter._bytes = -(10**12)  # keeps the transfer from copying
     at.run(1)
     at.fail_append(A)
     at.run(3)
     at.nodes[A].on_incarnation(incarnation(99))
-    at.nodes[A].source.limiter._bytes = 0
+    at.nodes[A].background.source.limiter._bytes = 0
     at.run(20)
     assert at.owners() == {B} and at.steps.count("Offer") == 1
 
 
 def test_source_whose_log_fails_reopens_the_partition_and_transfers_it_later() -> None:
     at = written_late(world(0))
-    assert at.nodes[A].source.closed
+    assert at.nodes[A].background.source.closed
     at.on_sent = lambda message: None
     at.fail_append(A)
     at.run(3)
-    assert not at.nodes[A].source.closed and not at.published
+    assert not at.nodes[A].background.source.closed and not at.published
     at.nodes[A].on_incarnation(incarnation(99))
     at.run(20)
     assert at.owners() == {B}
@@ -575,7 +577,7 @@ def test_transfer_is_not_committed_if_the_message_with_its_last_keys_is_lost() -
     at.lost = (Merge,)
     at.advance(A)
     at.run(3)
-    assert at.steps[-1] == "Merge" and not at.published and not at.nodes[A].source.closed
+    assert at.steps[-1] == "Merge" and not at.published and not at.nodes[A].background.source.closed
     at.lost = ()
     at.run(20)
     assert b"late" in at.disks[B][0] and at.published
@@ -611,7 +613,7 @@ def test_partition_transfer_that_loses_a_message_keeps_the_source_writable_and_i
     at = world()
     at.lost = (kind, CompareLeaves) if kind is Compare else (kind,)
     at.run(RETRY_MS // 100)
-    assert not at.published and not at.nodes[A].source.closed
+    assert not at.published and not at.nodes[A].background.source.closed
     assert at.steps.count(kind.__name__) == 1, "no immediate retry"
     at.lost = ()
     at.run(30)
@@ -623,7 +625,7 @@ def test_lost_answer_during_a_transfer_leaves_exactly_one_owner(kind: type[Any])
     at = world()
     at.muted = (kind,)
     at.run(RETRY_MS // 100)
-    assert at.owners() == {A} and not at.published and not at.nodes[A].source.closed
+    assert at.owners() == {A} and not at.published and not at.nodes[A].background.source.closed
     assert isinstance(at.put(A, b"since"), Minted)
     at.muted = ()
     at.run(30)
@@ -646,7 +648,7 @@ def test_writes_are_unblocked_at_once_if_the_transfer_target_is_unreachable() ->
     at = closed(world())
     at.away = frozenset({B})
     at.tick(A)
-    assert not at.nodes[A].source.closed
+    assert not at.nodes[A].background.source.closed
     assert isinstance(at.put(A, b"k"), Minted)
 
 
@@ -669,7 +671,11 @@ def test_new_owner_is_not_published_if_the_disk_of_the_source_is_full() -> None:
     at = world()
     at.full = {A}
     at.run(30)
-    assert "CommitTransfer" in at.steps and at.owners() == {A} and not at.nodes[A].source.closed
+    assert (
+        "CommitTransfer" in at.steps
+        and at.owners() == {A}
+        and not at.nodes[A].background.source.closed
+    )
     at.full = set()
     at.run(30)
     assert at.published == [(A, {0: Slot(1, B)})]
@@ -679,7 +685,7 @@ def test_possibly_incomplete_partition_is_not_transferred() -> None:
     """The source may lack acknowledged writes, but the target would count as complete."""
     at = world()
     at.nodes[A].replica.doubted = frozenset({0})
-    at.nodes[A].rebuild.on_tick = lambda *state: []
+    at.nodes[A].background.rebuild.on_tick = lambda *state: []
     at.run(40)
     assert "CommitTransfer" not in at.steps and not at.published
     at.nodes[A].replica.doubted = frozenset()
@@ -690,7 +696,7 @@ def test_possibly_incomplete_partition_is_not_transferred() -> None:
 def test_restarted_source_does_not_resend_keys_the_target_has() -> None:
     at = closed(world())
     at.start(A)
-    assert not at.nodes[A].source.closed
+    assert not at.nodes[A].background.source.closed
     at.advance(B)
     assert not at.published
     sent = at.steps.count("Merge")
@@ -714,7 +720,7 @@ def test_transfer_resends_the_keys_that_its_target_lost_in_a_restart() -> None:
 def test_cancelled_transfer_unblocks_writes_to_the_partition() -> None:
     at = closed(world())
     at.learn(A, View(transfer_requests={0: transfer_request(A, stamp=b"2")}))
-    assert not at.nodes[A].source.closed
+    assert not at.nodes[A].background.source.closed
     at.advance(B)
     at.run(3)
     assert at.published == [(A, {0: Slot(1, A)})]
@@ -752,11 +758,11 @@ def test_transfer_cannot_change_its_target_once_the_ring_update_has_begun() -> N
     at.slow = {A}
     at.run(8)
     at.learn(A, View(transfer_requests={0: transfer_request(C, stamp=b"2")}))
-    assert node.source.closed == {0} and step_of(at) == "publishing"
+    assert node.background.source.closed == {0} and step_of(at) == "publishing"
     at.tick(A, passed_ms=MAX_CLOSED_MS + 1)
-    assert node.source.closed == {0}
+    assert node.background.source.closed == {0}
     at.advance(A)
-    assert at.published == [(A, {0: Slot(1, B)})] and not node.source.closed
+    assert at.published == [(A, {0: Slot(1, B)})] and not node.background.source.closed
 
 
 def test_transfer_source_with_a_slow_disk_publishes_an_ownership_record_only_once() -> None:
@@ -774,7 +780,7 @@ def test_replacement_node_refuses_writes_until_the_other_owners_know_of_it() -> 
     at = World(SHARED, {B: [keys(3)]})
     at.learn(C, View(removals={A: C}))
     assert at.placements[C].ring.owners(0) == (C, B)
-    assert at.nodes[C].source.closed == {0}
+    assert at.nodes[C].background.source.closed == {0}
     at.tick(C)
     assert not at.published and code_of(at.put(C, b"k")) == Code.NOT_READY
     for node in (D, B):
@@ -792,7 +798,7 @@ def test_replacement_node_refuses_writes_until_the_other_owners_know_of_it() -> 
     assert code_of(at.put(C, b"k")) == Code.NOT_READY, "B has not seen the published slot"
     at.tell(B, C)
     at.nodes[C].on_peer_view(B, at.placements[B].view)
-    assert not at.nodes[C].source.closed and isinstance(at.put(C, b"k"), Minted)
+    assert not at.nodes[C].background.source.closed and isinstance(at.put(C, b"k"), Minted)
 
 
 def test_replacement_node_starts_rebuilding_only_once_the_other_owners_know_of_it() -> None:
@@ -818,7 +824,7 @@ def test_restarted_replacement_node_blocks_writes_only_to_incomplete_partitions(
     for doubted in (frozenset({0}), frozenset[int]()):  # as recovery would report it
         node.replica.doubted = doubted
         node.on_placement(at.placements[C])
-        assert node.source.closed == doubted, "only a doubted partition is closed"
+        assert node.background.source.closed == doubted, "only a doubted partition is closed"
 
 
 def test_replacement_node_claims_no_partition_until_the_other_owners_learn_of_the_node() -> None:

@@ -17,6 +17,7 @@ from dynamo_ray.core.messages.repair import (
     Offered,
     TransferCommitted,
 )
+from dynamo_ray.core.node.status import strays
 from dynamo_ray.core.repair.transfer_target import DELETED_PER_TICK, SESSION_MS
 from dynamo_ray.core.replica import forest
 from tests.core.histories import incarnation
@@ -152,7 +153,7 @@ def test_target_keeps_a_committed_transfer_across_a_restart() -> None:
     at.run(5)
     assert code_of(at.ask(C, SECOND)) == Code.NOT_READY
     assert at.held(C) == keys(3), "C may already be the owner"
-    assert at.nodes[C].target.must_keep(0)
+    assert at.nodes[C].background.target.must_keep(0)
 
 
 def test_target_drops_received_data_once_the_transfer_is_cancelled() -> None:
@@ -222,7 +223,7 @@ def test_write_that_the_target_rolls_back_during_the_last_comparison_is_sent_aga
     at.on_sent = write_before_closing
     while not at.stalled:
         at.tick()
-    assert source.source.closed
+    assert source.background.source.closed
     for _ in range(10):
         at.tick(C, passed_ms=0)
     at.fail_append(C)
@@ -312,11 +313,11 @@ def test_non_owner_deletes_its_copy_of_a_key_only_once_all_owners_have_it() -> N
 def test_node_reports_a_partition_that_it_no_longer_owns_but_has_not_handed_off() -> None:
     at = World(ALONE, {A: [keys(3)]})
     node = at.nodes[A]
-    assert node.strays == 0
+    assert strays(node) == 0
     at.learn(A, View(slots={0: Slot(1, B)}))
-    assert node.strays == 1 and not len(at.nodes[A].replica.hints)
+    assert strays(node) == 1 and not len(at.nodes[A].replica.hints)
     at.nodes[A].replica.transferred_to[0] = B
-    assert node.strays == 0
+    assert strays(node) == 0
 
 
 def test_former_owner_deletes_transferred_keys_without_sending_them_again() -> None:
@@ -411,10 +412,10 @@ def test_put_retried_at_the_former_owner_of_its_partition_has_an_unknown_outcome
 def test_node_keeps_the_data_of_owned_and_incoming_partitions(is_owner: bool) -> None:
     at = World(ALONE, {})
     node = A if is_owner else B
-    assert at.nodes[node].target.must_keep(0) == is_owner
+    assert at.nodes[node].background.target.must_keep(0) == is_owner
     if not is_owner:
         offered(at, node)
-        assert at.nodes[node].target.must_keep(0)
+        assert at.nodes[node].background.target.must_keep(0)
 
 
 def test_hint_restored_by_a_rollback_goes_to_the_current_owner() -> None:

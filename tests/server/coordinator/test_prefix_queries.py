@@ -165,7 +165,7 @@ def test_listing_of_linearizable_keys_is_sent_only_after_their_state_is_fsynced(
     async def main() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
             server, asker = cluster.nodes["n1"], Asker()
-            registers = server._exact_keys.owner.registers
+            registers = server.node.exact.registers
             record = registers.put([(0, b"k", Register().to_bytes())])
             server.on_message(asker, 1, LIST, [0, b""])
             args = (0, server.ring.epoch, *to_fields(Range(b"", b"", 9, exact=True)))

@@ -378,7 +378,7 @@ def test_single_put_is_undone_if_the_log_append_fails(
             attempts = 2 if module() else 1  # Python repeats the append of the inline server
             assert full.refused == attempts and node.status()["state"] == "read-only"
             assert (await client.get("key")).values == (b"before",)
-            assert not node._appends and not node.node._waiting
+            assert not node._appends and not node.node.replies.waiting
 
     run(scenario())
 

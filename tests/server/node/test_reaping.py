@@ -38,7 +38,7 @@ def what_is_left(cluster: Loopback) -> str:
     """Describe each node's remaining keys, hints, doubts and reaper, for a failure message."""
     lines = []
     for name, server in cluster.nodes.items():
-        replica, reaper = server.node.replica, server.node.reaper
+        replica, reaper = server.node.replica, server.node.background.reaper
         left = sorted(key for found in replica.maps for key in found)
         doubts, suspects = sorted(replica.doubted), len(server.detector.suspected)
         asking = reaper._round is not None, reaper.is_busy, len(reaper._queue.waiting)

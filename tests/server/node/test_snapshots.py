@@ -155,8 +155,8 @@ def test_snapshot_sleeps_between_batches(tmp_path: Path, monkeypatch: pytest.Mon
         async with Loopback(tmp_path, nodes=1, coordinators=1, settings=ONE) as cluster:
             client, node = await cluster.connect(), cluster.nodes["n1"]
             await client.put_many({f"key:{i}": bytes(100) for i in range(1000)})
-            monkeypatch.setattr(node.node.spare, "on_sample", lambda *sample: None)
-            node.node.spare.share = 0.6
+            monkeypatch.setattr(node.node.background.idle_time, "on_sample", lambda *sample: None)
+            node.node.background.idle_time.share = 0.6
             written = await node.snapshot()
             assert written["seconds"] > 0.02 * len(shares) and shares == [0.3] * 10
 

@@ -10,7 +10,7 @@ import pytest
 from dynamo_ray.core.coordination import get
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.messages import Fetched
-from dynamo_ray.core.node import node
+from dynamo_ray.core.node.held_replies import HeldReplies
 from dynamo_ray.core.node.unlogged import LogBacklog
 from dynamo_ray.core.repair import (
     rebuild,
@@ -161,7 +161,7 @@ def reads_do_not_wait(patch: Patch) -> None:
 
 
 def answer_at_once(patch: Patch) -> None:
-    patch.setattr(node.Node, "_is_due", lambda self, reply: True)
+    patch.setattr(HeldReplies, "is_due", lambda self, reply: True)
 
 
 def handoff_not_durable(patch: Patch) -> None:

@@ -14,7 +14,7 @@ from dynamo_ray.core.messages.repair import (
     Confirm,
     Reap,
 )
-from dynamo_ray.core.node import node
+from dynamo_ray.core.node import repair_requests
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.repair import (
     forget,
@@ -145,7 +145,7 @@ def _holding(always: Callable[[replica.Replica, int], bool]) -> Callable[[Patch]
                 return confirmed(self, to, message, *more)
 
         original, confirmed = forget._holds, forget.confirm
-        patch.setattr(node, "confirm", confirm)
+        patch.setattr(repair_requests, "confirm", confirm)
 
     return remove
 
@@ -161,7 +161,7 @@ def changed_state_reaped(patch: Patch) -> None:
             return original(self, to, message, *more)
 
     original = forget.reap
-    patch.setattr(node, "reap", reap)
+    patch.setattr(repair_requests, "reap", reap)
 
 
 def unreachable_nodes_not_asked(patch: Patch) -> None:
@@ -208,7 +208,7 @@ def confirmed_before_the_fsync(patch: Patch) -> None:
         return [replace(reply, durable=False)]
 
     original = forget.confirm
-    patch.setattr(node, "confirm", confirm)
+    patch.setattr(repair_requests, "confirm", confirm)
 
 
 def fetched_states_merged_late(patch: Patch) -> None:
@@ -222,7 +222,7 @@ def fetched_states_merged_late(patch: Patch) -> None:
 
     def on_tick(self: Node, now_ms: int, *more) -> list[object]:
         effects: list[object] = list(original_on_tick(self, now_ms, *more))
-        for at_ms, late in kept.get(id(self.sync.traffic), []):
+        for at_ms, late in kept.get(id(self.background.sync.traffic), []):
             if at_ms + 1_500 <= now_ms and late.keys[0] not in self.replica.maps[0]:
                 effects += self._perform([Send(self.replica.node, late)])
         return effects

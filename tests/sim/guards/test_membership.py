@@ -315,7 +315,7 @@ def new_owner_not_stored(patch: Patch) -> None:
 def removed_nodes_serve(patch: Patch) -> None:
     def on_placement(self: node.Node, placement: Placement) -> None:
         original(self, placement)
-        self._is_removed = False
+        self.is_removed = False
 
     original = node.Node.on_placement
     patch.setattr(node.Node, "on_placement", on_placement)

@@ -186,7 +186,7 @@ def test_replaced_node_that_returns_with_an_old_hint_must_not_revive_a_deleted_k
         assert cluster.run(30, lambda: holders() == ["n4"]) and old.replica.hints.of(key)
         if not is_noticed:  # as if the process had been suspended until it has reconnected
             monkeypatch.setattr(old.last, "_unreachable", frozenset)
-            old.node.contact.interrupted.clear()
+            old.node.background.contact.interrupted.clear()
         heal()
         assert cluster.run(30, lambda: not old.up)
         assert holders() == ["n4"] and not run.lost_writes()

@@ -19,7 +19,7 @@ from dynamo_ray.core.membership.levels import LATEST, Levels
 from dynamo_ray.core.membership.plan import rebalance_moves
 from dynamo_ray.core.messages.paxos import TransferRegisters
 from dynamo_ray.core.messages.repair import Copy
-from dynamo_ray.core.node.node import Node
+from dynamo_ray.core.node.exact_keys import NoExactKeys
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import DynamoError
 from dynamo_ray.server.node import server as nodes
@@ -195,10 +195,10 @@ def test_replica_is_not_transferred_before_its_target_supports_linearizable_keys
 ) -> None:
     """A slot waits until its target can vote. Otherwise exact keys could be refused forever."""
     asked: Counter[int] = Counter()
-    answer = Node._on_exact
+    answer = NoExactKeys.on_request
 
-    def counting(node: Node, to: Any, message: Any, *more: Any) -> list[Any]:
-        if node.exact is None and isinstance(message, TransferRegisters):
+    def counting(node: NoExactKeys, to: Any, message: Any, *more: Any) -> list[Any]:
+        if isinstance(message, TransferRegisters):
             asked[message.partition] += 1
         return answer(node, to, message, *more)
 
@@ -206,7 +206,7 @@ def test_replica_is_not_transferred_before_its_target_supports_linearizable_keys
         async with Loopback(tmp_path, nodes=3, settings=Settings(partitions=8)) as cluster:
             with monkeypatch.context() as patch:
                 patch.setattr(Levels, "all_support", lambda *_: False)  # as if one node were old
-                patch.setattr(Node, "_on_exact", counting)
+                patch.setattr(NoExactKeys, "on_request", counting)
                 joined = [await join(cluster, name) for name in ("n4", "n5", "n6")]
                 placement = cluster.nodes["n1"].placement
                 transfer_requests = placement.with_transfer_requests(

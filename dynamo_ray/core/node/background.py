@@ -1,0 +1,201 @@
+"""Runs the work that a node does unasked on its ordinary keys, at the pace that clients leave.
+
+    work                                 part            file in core/repair/
+    hinted handoff (Dynamo §4.6)         contact         contact.py, handoff.py
+    anti-entropy (§4.7)                  rounds, sync    rounds.py, sync.py
+    the rebuild of doubted partitions    rebuild         rebuild.py
+    the search for dead keys             sweeper         sweep.py
+    the removal of tombstones            reaper          reap.py
+    transfers of slots (§4.9)            source, target  transfer_source.py, transfer_target.py
+
+Each part goes on at a tick, at a timer, and at the reply to its last request. While the log cannot
+be written, a tick only delivers hints.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from dynamo_ray.core.membership.membership import View
+from dynamo_ray.core.membership.ring import Ring
+from dynamo_ray.core.membership.slots import Placement
+from dynamo_ray.core.messages.effects import (
+    Effect,
+    Wake,
+)
+from dynamo_ray.core.messages.messages import (
+    Merge,
+    Merged,
+)
+from dynamo_ray.core.messages.repair import (
+    Confirm,
+    Confirmed,
+    Reap,
+)
+from dynamo_ray.core.messages.unions import (
+    NodeRequest,
+    PeerResult,
+)
+from dynamo_ray.core.node.write_admission import WriteAdmission
+from dynamo_ray.core.repair.contact import Contact
+from dynamo_ray.core.repair.handoff import Handoff
+from dynamo_ray.core.repair.pace import NEVER, IdleTime, RateLimiter
+from dynamo_ray.core.repair.reap import Reaper
+from dynamo_ray.core.repair.rebuild import Rebuild
+from dynamo_ray.core.repair.rounds import RepairSchedule
+from dynamo_ray.core.repair.sweep import Sweeper
+from dynamo_ray.core.repair.sync import AntiEntropy
+from dynamo_ray.core.repair.transfer_source import TransferSource
+from dynamo_ray.core.repair.transfer_target import TransferTarget
+from dynamo_ray.core.replica.replica import Replica
+from dynamo_ray.core.settings import Settings
+
+BURST_MS = 5  # makes up for timers that fire late
+
+
+class BackgroundWork:
+    """The parts above, and what paces them.
+
+    idle_time  the share of the node's time that its clients leave
+    limiter    limits handoff, anti-entropy and rebuilds together; `source` has its own
+    is_quiet   whether no client has read or written since the last tick
+    was_quiet  the same between the last two ticks
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        admission: WriteAdmission,
+        settings: Settings,
+        ring: Ring,
+        granted: Mapping[int, tuple[int, int]],
+    ) -> None:
+        self._replica = replica
+        self._admission = admission
+        self._ring = ring
+        self.idle_time = IdleTime()
+        self.limiter = RateLimiter(settings.limits.repair_bytes, 1.0, BURST_MS)
+        self._resume_ms = NEVER
+        self.is_quiet = True
+        self.was_quiet = True
+        self.contact = Contact(replica.node)
+        self._handoff = Handoff(replica, self.limiter)
+        self.rounds = RepairSchedule(replica.node, ring, settings.times.repair_s)
+        self.sync = AntiEntropy(replica, self.rounds, self.limiter, settings.limits.batch_bytes)
+        self.rebuild = Rebuild(replica, ring, settings, self.limiter)
+        self.reaper = Reaper(replica, ring, settings)
+        self.sweeper = Sweeper(replica, self.reaper, settings.times)
+        self.source = TransferSource(replica, settings)
+        self.target = TransferTarget(replica, granted)
+
+    def deliver_hints(self, now_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
+        """Send a block of hinted copies to each owner that can take one, once per tick."""
+        effects = self.contact.on_tick(self._replica.hints.owners(), unreachable)
+        skipped = unreachable | self.contact.interrupted | self._admission.paused_peers(now_ms)
+        return [*effects, *self._replica.on_tick(now_ms, skipped)]
+
+    def on_tick(self, now_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
+        self.was_quiet = self.is_quiet
+        self.is_quiet = True
+        self._replica.forest.on_tick()
+        self.limiter.on_tick(now_ms, self.idle_time.share)
+        if self._admission.log_failed:
+            self.source.abort(only_closed=True)  # or writes stay blocked until the disk recovers
+            return []
+        effects: list[Effect] = [*self._replica.corrections(self._ring, unreachable)]
+        effects += self.sweeper.on_tick(now_ms, self._admission.memory.is_full)
+        effects += self.reaper.on_tick(now_ms)
+        self.rounds.on_tick(now_ms, unreachable)
+        doubted = self._replica.in_doubt - self.source.inheriting
+        effects += self.rebuild.on_tick(doubted, unreachable, now_ms, self.was_quiet)
+        effects += self._paced(self.sync.advance(now_ms), now_ms)
+        effects += self.source.on_tick(now_ms, unreachable, self.was_quiet, self.idle_time.share)
+        effects += self.target.on_tick(now_ms, self.reaper.retried_ms)
+        return effects
+
+    def on_wake(self, now_ms: int) -> list[Effect]:
+        effects = self.source.on_wake(now_ms)
+        if NEVER < self._resume_ms <= now_ms + 1:
+            self._resume_ms = NEVER
+            effects += self._resume(now_ms)
+        return [*effects, *self.sweeper.on_wake(now_ms), *self.reaper.on_wake()]
+
+    def _resume(self, now_ms: int) -> list[Effect]:
+        if self._admission.log_failed:
+            return []
+        self.limiter.on_tick(now_ms)
+        effects = self._handoff.advance(now_ms, self.contact.interrupted)
+        effects += self.rebuild.advance(now_ms)
+        effects += self.sync.advance(now_ms)
+        return self._paced(effects, now_ms)
+
+    def _paced(self, effects: list[Effect], now_ms: int) -> list[Effect]:
+        """Return `effects`, with a timer if some work waits for the limiter."""
+        delay_ms = self.sync.delay_ms or self.rebuild.delay_ms or self._handoff.delay_ms
+        if not delay_ms or now_ms <= self._resume_ms <= now_ms + delay_ms + 1:
+            return effects
+        self._resume_ms = now_ms + delay_ms
+        return [*effects, Wake(delay_ms)]
+
+    # ---- replies
+
+    def on_peer(
+        self, node: bytes, request: NodeRequest, reply: PeerResult, now_ms: int
+    ) -> Sequence[Effect] | None:
+        """Pass a reply to the part that has sent `request`. Return None if nothing follows."""
+        if self.sync.has_sent(request):
+            return self._paced(self.sync.on_end(reply, now_ms), now_ms)
+        if self.rebuild.has_sent(request):
+            return self._paced(self.rebuild.on_peer(request, reply, now_ms), now_ms)
+        if self.source.has_sent(request):
+            return self.source.on_peer(request, reply, now_ms)
+        if isinstance(request, Reap):
+            return self.reaper.on_reaped(node)
+        if isinstance(request, Merge) and request.durable:  # a block of hinted copies
+            if isinstance(reply, Merged):
+                return self._on_delivered(node, request, now_ms)
+            self._handoff.on_not_delivered(node)
+            self._admission.on_not_delivered(node, reply, now_ms)
+        elif isinstance(request, Confirm):
+            if isinstance(reply, Confirmed):
+                return self.reaper.on_confirmed(node, request, reply)
+            self.reaper.on_refused(request)
+        return None
+
+    def _on_delivered(self, owner: bytes, block: Merge, now_ms: int) -> list[Effect]:
+        effects = self._replica.on_delivered(owner, self.target.must_keep)
+        self.limiter.on_tick(now_ms)
+        self._handoff.on_delivered(owner, block, now_ms)
+        effects += self._handoff.advance(now_ms, self.contact.interrupted)
+        return self._paced(effects, now_ms)
+
+    # ---- interruptions
+
+    def on_append_failed(self, now_ms: int) -> None:
+        """Give up the work whose results the rollback may undo."""
+        self.target.on_append_failed()
+        self.rebuild.on_append_failed()
+        self.sync.abort()
+        self.rounds.on_absent(now_ms)
+
+    def on_connected(self, node: bytes, now_ms: int) -> None:
+        """Take a new connection for the end of an outage, which no tick may have seen."""
+        self.contact.on_interrupted([node])
+        self.rounds.on_interrupted(node, now_ms)
+
+    def on_peer_view(self, node: bytes, view: View) -> None:
+        self.contact.on_exchanged(node)
+        self.source.on_peer_view(node, view)
+
+    def on_placement(self, placement: Placement) -> None:
+        self.contact.on_view(placement.view)
+        nodes = (member.node for member in placement.ring.members)
+        self.reaper.backed_up.on_nodes(nodes, placement.view.removals)
+        self.source.on_placement(placement)
+        self.target.on_placement(placement)
+        if placement.ring is not self._ring:
+            self._ring = placement.ring
+            self.sync.stop()  # the other node may not own that partition any more
+            self.rounds.on_ring(self._ring)
+            self.rebuild.on_ring(self._ring)
+            self.reaper.on_ring(self._ring)

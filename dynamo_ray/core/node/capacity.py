@@ -1,0 +1,80 @@
+"""Turns measurements of a node's memory and disk into limits on its writes (write_admission.py)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
+from dynamo_ray.core.node.dead_data import how_to_make_room, split_of
+from dynamo_ray.core.node.memory import estimate_memory
+from dynamo_ray.core.node.node import Node
+from dynamo_ray.core.node.space import DiskSpace
+from dynamo_ray.core.node.trend import Trend
+
+ADVICE_EVERY_S = 1.0
+
+
+class Capacity:
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._admission = node.admission
+        self._trend = Trend()
+        self._sampled_s = 0.0
+        self._next_advice_s = 0.0
+
+    @property
+    def has_room(self) -> bool:
+        return self._admission.has_capacity
+
+    @property
+    def shortage(self) -> str:
+        """What the node lacks: "disk", "memory" or ""."""
+        return self._admission.shortage
+
+    def on_memory(self, now_s: float, own: int, resident: int, bound: int) -> int:
+        """Take the sizes of the empty process, the whole one and its limit. Return its estimate."""
+        memory = self._admission.memory
+        estimate = estimate_memory(self._node.replica, self._node.exact) + own
+        memory.on_sample(estimate, resident, bound)
+        self._node.replica.puts.limit(memory.max_put_ids)
+        self._sampled_s = now_s
+        self._trend.on_sample(now_s, memory.used)
+        return estimate
+
+    def on_disk(self, space: DiskSpace | None) -> int:
+        """Take the free space. Return how many bytes may be logged before the next measurement."""
+        self._admission.disk.on_sample(space)
+        return self._admission.recheck_bytes
+
+    def update_advice(
+        self, now_s: float, config: ClusterConfig, get_status: Callable[[], Mapping[str, Any]]
+    ) -> None:
+        """Work out what the refusals of a full node advise."""
+        memory = self._admission.memory
+        if not memory.is_full:
+            memory.advice = ""
+        elif now_s >= self._next_advice_s:
+            self._next_advice_s = now_s + ADVICE_EVERY_S
+            status = get_status()
+            down = sorted(status["suspected"])
+            grace_s = config.settings.times.grace_s
+            memory.advice = how_to_make_room(split_of(status), down, config.name, grace_s)
+
+    def status(self) -> dict[str, Any]:
+        memory = self._admission.memory
+        time_left_s = self._trend.time_left_s(self._sampled_s, memory.used, memory.bound)
+        disk = {}
+        if (space := self._admission.disk.space) is not None:
+            disk = {"free": space.free, "total": space.total, "reserve": space.reserve}
+            disk["missing"] = space.missing
+        return {
+            "lacks": self.shortage,
+            "memory": {
+                "used": memory.used,
+                "bound": memory.bound,
+                "is_nearly_full": memory.is_nearly_full,
+                "lasts_s": None if time_left_s is None or not memory.bound else round(time_left_s),
+            },
+            "disk": disk,
+        }
