@@ -1,5 +1,7 @@
 """A node's append-only log, stored in segment files named `log-<16 hex digits>.dynr`.
 
+Each frame has a sequence number, its *position*, which runs on from one segment to the next.
+
 After a failed write, the segment is truncated to its previous length. If that fails too, the log
 continues in a new segment. A restarted node also starts a new segment. Each segment is synced
 before the next one is created, so a crash can lose frames only at the very end of the log.
@@ -46,10 +48,17 @@ PACKED_BYTES_MAX = (1 << 20) + (16 << 10)
 NAME = re.compile(r"log-([0-9a-f]{16})\.dynr")
 
 
+class Segment(NamedTuple):
+    """A file of the log. It ends before the `first` of the next one."""
+
+    number: int
+    first: int  # the position of its first frame
+
+
 class LogEnd(NamedTuple):
     """The end of the log. Saved in a separate file, so that recovery can detect a truncated log.
 
-    `segment` is the number of the newest segment. `position` is the sequence number of the last
+    `segment` is the number of the newest segment. `position` is that of the last
     frame if the log was closed cleanly, and 0 otherwise.
     """
 
@@ -84,6 +93,7 @@ def list_segments(disk: Disk) -> list[int]:
 
 
 def payloads(columns: Columns) -> Iterator[tuple[Sequence[int], bytes]]:
+    """Encode records, and yield the partitions and the payload of each frame that they need."""
     rows = len(columns.partitions)
     try:
         payload = encode_columns(columns)
@@ -102,7 +112,14 @@ def payloads(columns: Columns) -> Iterator[tuple[Sequence[int], bytes]]:
 class Log:
     """Appends frames to a node's log, and manages its segment files.
 
-    `segments` lists (segment number, sequence number of its first frame) for each existing segment.
+        `starts_segment` ──append, begin_segment──► open ──lend──► C code appends
+               ▲                                    │  ▲                 │
+               └────────────────────────────────────┘  └────take_back────┘
+            the segment is full, is rotated, or cannot be truncated
+
+    `position` is that of the last appended frame, and `synced` never exceeds it. A failed append
+    leaves `position` unchanged. While the log is lent, `position` and the sizes lag behind.
+    `segments` lists the files, oldest first: `_start` adds to it, and `cut` removes from its front.
     """
 
     def __init__(
@@ -112,30 +129,35 @@ class Log:
         position: int,
         number: int,
         *,
-        segments: list[tuple[int, int]],
+        segments: list[Segment],
         on_segment: Callable[[int], None],
         segment_bytes: int = SEGMENT_BYTES_MAX,
         size: int = 0,
     ) -> None:
-        self.position = position
-        self.segments = segments
-        self._written_before = size  # excludes the headers of segments that `_start` creates
-        self._ended_sizes = {number: _size(disk, number) for number, _ in segments}
-        self._old_segment_bytes = sum(self._ended_sizes.values())
         self._disk = disk
         self._native = module()
         self._owner = owner
         self._seed = owner.seed
-        self.number = number
-        self._on_segment = on_segment
+        self._on_segment = on_segment  # called with a new segment's number, before its first frame
         self._segment_bytes = segment_bytes
+        self.position = position
+        self.segments = segments
+
+        # The segment that was started last. Until the first `_start`, only its number is set.
+        self.number = number
         self._path = ""
         self._size = 0
         self._first = 0
-        self.starts_segment = True
+        self.starts_segment = True  # the next append needs a new segment
+
+        # The sizes of the segments before it, and of all that were found at startup.
+        self._ended_sizes = {number: _size(disk, number) for number, _ in segments}
+        self._old_segment_bytes = sum(self._ended_sizes.values())
+        self._written_before = size  # excludes the headers of segments that `_start` creates
+
         # Path and position share a tuple so that `sync` can read both atomically in another thread.
         # Recovered frames count as unsynced, because the previous process may have crashed.
-        self._tail = (segment_path(segments[-1][0]) if segments else "", position)
+        self._tail = (segment_path(segments[-1].number) if segments else "", position)
         self._synced = -1 if segments else position
 
     @property
@@ -145,11 +167,12 @@ class Log:
 
     @property
     def synced(self) -> int:
-        """The sequence number of the last frame that `sync` has made durable."""
+        """The position of the last frame that `sync` has made durable."""
         return max(0, self._synced)
 
     @property
     def held(self) -> int:
+        """The bytes that the log's segments now take on disk."""
         return self._old_segment_bytes + self._size
 
     @property
@@ -157,20 +180,21 @@ class Log:
         """The path of the newest segment, and the size that it has at least. Thread-safe."""
         if not (last := self.segments[-1:]):
             return None
-        number, size = last[0][0], self._size  # `_start` changes the number before the size
+        number = last[0].number
+        size = self._size  # `_start` changes the number before the size
         size = size if number == self.number else 0
         return segment_path(number), self._ended_sizes.get(number, size)
 
     def ended_after(self, position: int) -> dict[str, int]:
         """Return {path: size} of the segments before the newest with frames after `position`."""
         return {
-            segment_path(number): self._ended_sizes.get(number, 0)
-            for (number, _), (_, end) in pairwise(self.segments.copy())
-            if end > position + 1
+            segment_path(segment.number): self._ended_sizes.get(segment.number, 0)
+            for segment, following in pairwise(self.segments.copy())
+            if following.first > position + 1
         }
 
     def append(self, records: Records) -> int:
-        """Append all of the records or none, and return the sequence number of the last frame.
+        """Append all of the records or none, and return the position of the last frame.
 
         The records are not synced. Raises AppendFailedError if the write fails.
         """
@@ -229,7 +253,7 @@ class Log:
         self._write(iter([([], b"")]), CLOSED)
 
     def sync(self) -> int:
-        """Fsync the log, and return the sequence number of the last frame that is now durable."""
+        """Fsync the log, and return the position of the last frame that is now durable."""
         path, position = self._tail
         if position > self._synced:
             self._disk.sync(path)
@@ -241,22 +265,22 @@ class Log:
 
         Repeating the fsync is not enough, because the OS may report success without writing data.
         """
-        path = self._tail[0]
+        path, _ = self._tail
         with suppress(MissingFileError, ReadFailedError):  # recovery could not read it either
             content = self._disk.read(path) if path else b""
             if content:
                 replace_file(self._disk, path, content)
 
     def rotate(self) -> int:
-        """Sync the log and end its current segment. Return the last frame's sequence number."""
+        """Sync the log and end its current segment. Return the last frame's position."""
         self.sync()
         if self.position >= self._first:
             self._end_segment()
         return self.position
 
     def can_cut(self, through: int) -> bool:
-        """Return whether the oldest log segment ends at or before sequence number `through`."""
-        last = self.segments[1][1] - 1 if len(self.segments) > 1 else self.position
+        """Return whether the oldest log segment ends at or before position `through`."""
+        last = self.segments[1].first - 1 if len(self.segments) > 1 else self.position
         return last <= through and self.held > SEGMENT_BYTES
 
     def begin_segment(self) -> None:
@@ -265,23 +289,28 @@ class Log:
             self._start()
 
     def cut(self, through: int) -> int:
-        """Delete the log segments that end at or before the sequence number `through`.
+        """Delete the log segments that end at or before the position `through`.
 
         The newest segment is always kept. Returns the number of segments deleted.
         """
         removed = 0
         # Delete the oldest segment first, so that a crash leaves no gap in the log.
-        while len(self.segments) > 1 and self.segments[1][1] <= through + 1:
-            size = _size(self._disk, self.segments[0][0])
-            self._disk.remove(segment_path(self.segments[0][0]))
+        while len(self.segments) > 1 and self.segments[1].first <= through + 1:
+            oldest = self.segments[0].number
+            size = _size(self._disk, oldest)
+            self._disk.remove(segment_path(oldest))
             self._old_segment_bytes -= size
-            self._ended_sizes.pop(self.segments.pop(0)[0], None)
+            del self.segments[0]
+            self._ended_sizes.pop(oldest, None)
             removed += 1
         return removed
 
     def _write(self, groups: Iterator[tuple[Sequence[int], bytes]], kind: int) -> int:
+        """Append a frame for each of the `payloads` in `groups`, all in one write."""
         self.begin_segment()
-        position, offset, frames = self.position, self._size, []
+        position = self.position
+        offset = self._size
+        frames = []
         for partitions, payload in groups:
             position += 1
             encoded = frame(self._seed, self.number, offset, position, partitions, payload, kind)
@@ -290,6 +319,7 @@ class Log:
         return self._put(b"".join(frames), len(frames))
 
     def _encode_native(self, records: Records) -> bytes | None:
+        """Return the records as one frame, or None if Python must encode them."""
         if self._native is None:
             return None
         return self._native.record_frame(
@@ -315,7 +345,8 @@ class Log:
         self._size += size
         if self._size >= self._segment_bytes:
             self.starts_segment = True
-        position = self.position = self.position + frames
+        position = self.position + frames
+        self.position = position
         self._tail = (self._path, position)
         return position
 
@@ -329,12 +360,14 @@ class Log:
         return True
 
     def _end_segment(self) -> None:
-        self._path, self.starts_segment = "", True
+        self._path = ""
+        self.starts_segment = True
 
     def _start(self) -> None:
         """Start a new segment, and make the file and its name durable before any append."""
         self.sync()
-        number, first = self.number + 1, self.position + 1
+        number = self.number + 1
+        first = self.position + 1
         path = segment_path(number)
         try:
             self._disk.write(path, [segment_header(self._owner, number, first)])
@@ -348,9 +381,12 @@ class Log:
         self._old_segment_bytes += self._size
         if self._size:
             self._ended_sizes[self.number] = self._size
-        self.number, self._path, self._size, self._first = number, path, SEGMENT_BYTES, first
+        self.number = number  # before the size, for `newest` in another thread
+        self._path = path
+        self._size = SEGMENT_BYTES  # the header
+        self._first = first
         self.starts_segment = False
-        self.segments.append((number, first))
+        self.segments.append(Segment(number, first))
 
 
 def _size(disk: Disk, number: int) -> int:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from typing import NamedTuple
 
 from dynamo_ray.core.node.disk_history import ANY_PARTITION
 from dynamo_ray.native import module
@@ -26,7 +27,7 @@ from dynamo_ray.storage.frames import (
     scan,
 )
 from dynamo_ray.storage.loader import OnReplaced, StateLoader
-from dynamo_ray.storage.log import LogEnd, list_segments, segment_path
+from dynamo_ray.storage.log import LogEnd, Segment, list_segments, segment_path
 from dynamo_ray.storage.markers import REACHED
 from dynamo_ray.storage.recovered import Recovery
 from dynamo_ray.storage.snapshot import (
@@ -51,8 +52,35 @@ REPLAY_FRAMES = 4096
 NO_STOP = 1 << 63
 
 
+class Span(NamedTuple):
+    """A range of bytes in a file."""
+
+    start: int
+    end: int
+
+
+WHOLE_FILE = Span(0, 0)
+
+
+class FramesRead(NamedTuple):
+    """How far a run of frames in a segment was read."""
+
+    end: int  # the offset after it
+    frames: int
+    last_position: int  # the highest that is known to be in the log, or 0
+
+
 class Replay:
-    """Loads a node's snapshot and replays its log."""
+    """Loads a node's snapshot and replays its log. `run` leaves the data and the damage in `found`.
+
+        positions   1 ............. covered ............. found.position .............
+                    in the snapshot; read   applied                      yet to be read
+                    only for put ids
+
+    A segment is read as a series of *pieces*: frames, and gaps of bytes that are no frame. What a
+    crash or a failed write explains gets only a note. All else is damage, and has a cost: NOTHING,
+    some PARTITIONS, or the whole NODE may lack writes. The replay goes on after damage.
+    """
 
     def __init__(
         self,
@@ -68,12 +96,12 @@ class Replay:
     ) -> None:
         self._loader = StateLoader(partitions, on_replaced)
         self.found = Recovery(self._loader.maps, self._loader.hints)
-        self.segments: list[tuple[int, int]] = []
-        self.segment = 0
-        self.covered = 0
-        self.size = 0
-        self.ends_closed = False
-        self.ends_unclear = False
+        self.segments: list[Segment] = []  # the readable segments
+        self.segment = 0  # the highest segment number, on disk or in the snapshot
+        self.covered = 0  # the position up to which the snapshot holds the log's records
+        self.size = 0  # the bytes of the replayed segments
+        self.ends_closed = False  # the log ends with the frame of a clean shutdown
+        self.ends_unclear = False  # the log ends with bytes that may be a torn write or damage
         self._disk = disk
         self._owner = owner
         self._log_end = log_end
@@ -89,55 +117,53 @@ class Replay:
         numbers = list_segments(self._disk)
         self._total_bytes = sum(map(self._length, numbers))
         self._load_snapshot()
-        firsts = [self._first(number) for number in numbers]
-        last = self._last_with_frames(numbers, firsts)
-        for at, (number, first) in enumerate(zip(numbers, firsts, strict=True)):
-            stop = firsts[at + 1] if at + 1 < len(firsts) else None
-            if number <= last:
-                self._read_segment(number, first, stop, number == last)
-            else:
-                self._skip_empty(number)
-        self.segment = max([self.segment, *numbers])
+        self._read_log(numbers)
         self._check_end(self._log_end)
         self._loader.flush_covered()
         self.found.quarantined = frozenset(self._quarantined)
         self.found.ends_unclear = self.ends_unclear
 
     def _check_end(self, log_end: LogEnd | None) -> None:
+        """Report damage if the log ends earlier than the node had recorded."""
         if log_end is None:
-            self._damage(REACHED, (0, 0), "the file that records the log's end is unreadable", NODE)
+            self._damage(
+                REACHED, WHOLE_FILE, "the file that records the log's end is unreadable", NODE
+            )
         elif self.segment < log_end.segment:
             text = f"log segments {self.segment + 1} to {log_end.segment} are gone from the disk"
-            self._damage(segment_path(log_end.segment), (0, 0), text, NODE)
+            self._damage(segment_path(log_end.segment), WHOLE_FILE, text, NODE)
         elif self.found.position < log_end.position:
             missing = log_end.position - self.found.position
             text = f"the log lacks its last {missing} frames, which existed when it was closed"
-            self._damage(segment_path(log_end.segment), (0, 0), text, NODE)
+            self._damage(segment_path(log_end.segment), WHOLE_FILE, text, NODE)
 
     def _load_snapshot(self) -> None:
+        """Load the newest snapshot that has a valid manifest, if there is any."""
         numbers = list_snapshots(self._disk)
         for number in reversed(numbers):
             try:
                 partitions = len(self.found.maps)
-                generation = read_manifest(self._disk, self._owner, partitions, number)
+                snapshot = read_manifest(self._disk, self._owner, partitions, number)
             except MissingFileError:
                 self._note(f"snapshot {number} is unfinished and was not used")
                 continue
             except StorageError as error:
                 text = f"snapshot {number} is damaged and was not used ({error})"
-                self._damage(f"{directory(number)}/{MANIFEST}", (0, 0), text, NOTHING)
+                self._damage(f"{directory(number)}/{MANIFEST}", WHOLE_FILE, text, NOTHING)
                 quarantine.move_snapshot(self._disk, number)
                 continue
-            self.covered = self.found.position = generation.position
-            self.segment = generation.segment
-            self.found.generation = generation
-            self._total_bytes += sum(entry.size for entry in generation.files.values())
-            for partition in generation.files:
-                self._load_partition(generation, partition)
+            self.covered = snapshot.position
+            self.found.position = snapshot.position
+            self.segment = snapshot.segment
+            self.found.generation = snapshot
+            self._total_bytes += sum(entry.size for entry in snapshot.files.values())
+            for partition in snapshot.files:
+                self._load_partition(snapshot, partition)
             return
 
-    def _load_partition(self, generation: SnapshotInfo, partition: int) -> None:
-        path, entry = file_path(generation.number, partition), generation.files[partition]
+    def _load_partition(self, snapshot: SnapshotInfo, partition: int) -> None:
+        path = file_path(snapshot.number, partition)
+        entry = snapshot.files[partition]
         try:
             content = read_verified_file(self._disk, path, entry)
             if self._validator is None:
@@ -148,12 +174,12 @@ class Replay:
             columns = parse_columns(content, path, partition, entry)
         except StorageError as error:
             text = f"partition {partition} is quarantined: {error}"
-            self._damage(path, (0, 0), text, PARTITIONS, [partition])
+            self._damage(path, WHOLE_FILE, text, PARTITIONS, [partition])
             quarantine.move(self._disk, path)
             return
         finally:
             self._report_progress(entry.size)
-        valid = self._validated(columns, path, (0, 0))
+        valid = self._validated(columns, path, WHOLE_FILE)
         if valid is not columns:
             with suppress(StorageError):
                 quarantine.copy(self._disk, path, self._disk.read(path))
@@ -161,13 +187,25 @@ class Replay:
         if not self._loader.load_columns(partition, valid):
             self._loader.apply(valid)
 
-    def _first(self, number: int) -> int | None:
+    def _read_log(self, numbers: list[int]) -> None:
+        firsts = [self._first_position(number) for number in numbers]
+        last = self._last_with_frames(numbers, firsts)
+        for at, (number, first) in enumerate(zip(numbers, firsts, strict=True)):
+            stop = firsts[at + 1] if at + 1 < len(firsts) else None
+            if number <= last:
+                self._read_segment(number, first, stop, number == last)
+            else:
+                self._skip_empty(number)
+        self.segment = max([self.segment, *numbers])
+
+    def _first_position(self, number: int) -> int | None:
         with suppress(StorageError):
             header = self._disk.read(segment_path(number), 0, SEGMENT_BYTES)
             return first_position(header, self._owner, number)
         return None
 
     def _last_with_frames(self, numbers: list[int], firsts: list[int | None]) -> int:
+        """Return the number of the last segment with a valid header or frame, or 0."""
         for number, first in reversed(list(zip(numbers, firsts, strict=True))):
             if first is not None:
                 return number
@@ -177,18 +215,19 @@ class Replay:
         return 0
 
     def _skip_empty(self, number: int) -> None:
+        """Account for a segment at the log's end that has neither a valid header nor a frame."""
         path = segment_path(number)
         self.ends_closed = False
         if self._content(number) is None:
             self._unreadable_segment(number)
             return
-        self.segments.append((number, self.found.position + 1))
+        self.segments.append(Segment(number, self.found.position + 1))
         if self._log_end is None or number <= self._log_end.segment:
             text = f"log segment {number} has no valid header and no valid frames"
-            self._damage(path, (0, 0), text, NODE)
+            self._damage(path, WHOLE_FILE, text, NODE)
         elif self._length(number) > SEGMENT_BYTES:
             # This node records a segment in REACHED before it writes the segment's first frame.
-            self._damage(path, (0, 0), f"this node did not write log segment {number}", NOTHING)
+            self._damage(path, WHOLE_FILE, f"this node did not write log segment {number}", NOTHING)
         else:
             self._note_torn(number)
 
@@ -197,59 +236,65 @@ class Replay:
     ) -> None:
         """Replay the frames of one log segment.
 
-        The segment covers the sequence numbers in `range(first, stop)`. An unknown bound is None.
+        The segment covers the positions in `range(first, stop)`. An unknown bound is None.
         """
-        path, frames = segment_path(number), 0
         self.ends_closed = False
         content = self._content(number)
         if content is None:
             self._unreadable_segment(number)
             return
-        self.segments.append((number, self.found.position + 1 if first is None else first))
+        self.segments.append(Segment(number, self.found.position + 1 if first is None else first))
         self.size += len(content)
         if first is not None:
             self._expect(first, number)
-        # The last position that this segment is known to contain.
+        read = self._read_frames(content, number, first, stop, is_last)
+        self._last_seen = max(self._last_seen, read.last_position)
+        if first is None:
+            is_leftover = not read.frames and _reaches(self._last_seen, stop)
+            self._damaged_header(number, is_leftover, len(content))
+        if self._length(number) > len(content):
+            text = f"log segment {number} is too long; only {len(content)} bytes of it were read"
+            self._damage(segment_path(number), Span(len(content), self._length(number)), text, NODE)
+
+    def _read_frames(
+        self, content: bytes, number: int, first: int | None, stop: int | None, is_last: bool
+    ) -> FramesRead:
+        """Replay all that follows a segment's header: in turn a run in C, and a piece in Python."""
         last_seen = 0 if first is None else first - 1
-        reported, at = 0, SEGMENT_BYTES
+        frames = 0
+        reported = 0
+        at = SEGMENT_BYTES
         while at < len(content):
-            at, replayed, last = self._replay_fast(content, at, number, stop)
-            frames += replayed
-            last_seen = max(last_seen, last)
-            piece = next(scan(content, self._owner.seed, number, at), None)
+            fast = self._replay_fast(content, at, number, stop)
+            frames += fast.frames
+            last_seen = max(last_seen, fast.last_position)
+            piece = next(scan(content, self._owner.seed, number, fast.end), None)
+            at = fast.end if piece is None else piece.end
             if isinstance(piece, Frame):
-                at = piece.end
                 frames += 1
                 # Frames numbered `stop` or higher were left by a failed write, so skip them.
                 if stop is None or piece.position < stop:
                     last_seen = max(last_seen, piece.position)
                     self._apply_frame(piece, content, number)
             elif piece is not None:
-                at = piece.end
                 if at == len(content) and is_last:
                     self._invalid_tail(piece, content, number)
                 else:
-                    ends_whole = at == len(content) and stop is not None and last_seen + 1 >= stop
-                    self._skip_gap(piece, content, number, ends_whole)
+                    is_leftover = at == len(content) and _reaches(last_seen, stop)
+                    self._skip_gap(piece, content, number, is_leftover)
             if at - reported >= PROGRESS_BYTES:
                 self._report_progress(at - reported)
                 reported = at
         if reported < len(content):
             self._report_progress(len(content) - reported)
-        self._last_seen = max(self._last_seen, last_seen)
-        if first is None:
-            is_leftover = not frames and stop is not None and self._last_seen + 1 >= stop
-            self._damaged_header(number, is_leftover, len(content))
-        if self._length(number) > len(content):
-            text = f"log segment {number} is too long; only {len(content)} bytes of it were read"
-            self._damage(path, (len(content), self._length(number)), text, NODE)
+        return FramesRead(at, frames, last_seen)
 
     def _note_torn(self, number: int) -> None:
         self._note(f"the creation of log segment {number} was interrupted; it held no records")
 
     def _unreadable_segment(self, number: int) -> None:
         text = f"log segment {number} cannot be read"
-        self._damage(segment_path(number), (0, 0), text, NODE)
+        self._damage(segment_path(number), WHOLE_FILE, text, NODE)
         quarantine.move(self._disk, segment_path(number))  # it could not be synced either
 
     def _skip_gap(self, gap: Gap, content: bytes, number: int, is_leftover: bool) -> None:
@@ -257,7 +302,7 @@ class Replay:
         if is_leftover:
             self._note(f"{text}; a crash or a failed write left them, and they are ignored")
         else:
-            self._damage(segment_path(number), gap[:2], text, NOTHING)
+            self._damage(segment_path(number), gap, text, NOTHING)
         self._quarantine(number, content, gap)
 
     def _damaged_header(self, number: int, is_leftover: bool, size: int) -> None:
@@ -265,7 +310,7 @@ class Replay:
         if is_leftover and size <= SEGMENT_BYTES:
             self._note_torn(number)
         else:
-            self._damage(segment_path(number), (0, min(size, SEGMENT_BYTES)), text, NOTHING)
+            self._damage(segment_path(number), Span(0, min(size, SEGMENT_BYTES)), text, NOTHING)
 
     def _content(self, number: int) -> bytes | None:
         path = segment_path(number)
@@ -293,7 +338,7 @@ class Replay:
             self._damaged_frame(frame, content, number, is_covered)
             return
         path = segment_path(number)
-        valid = self._validated(columns, path, frame[:2], is_covered)
+        valid = self._validated(columns, path, frame, is_covered)
         if valid is not columns:
             self._quarantine(number, content, frame)
         if is_covered:
@@ -303,32 +348,30 @@ class Replay:
             self._on_hole(columns.partitions, frame.position)
         if frame.partitions is None:
             text = f"a frame in log segment {number} has intact records but a bad partition list"
-            self._damage(path, frame[:2], text, NOTHING)
+            self._damage(path, frame, text, NOTHING)
         found.frames += 1
         found.records += len(valid.keys)
         self._loader.apply(valid)
 
     def _damaged_frame(self, frame: Frame, content: bytes, number: int, is_covered: bool) -> None:
-        path, affected = segment_path(number), frame.partitions
+        path = segment_path(number)
+        affected = frame.partitions
         text = f"{_bytes(frame)} of log segment {number} are damaged"
         if is_covered:
             text += "; only put ids are lost, because the snapshot contains these records"
-            self._damage(path, frame[:2], text, NOTHING)
+            self._damage(path, frame, text, NOTHING)
         elif affected is not None and max(affected, default=0) < len(self.found.maps):
-            self._damage(path, frame[:2], f"{text} and were quarantined", PARTITIONS, affected)
+            self._damage(path, frame, f"{text} and were quarantined", PARTITIONS, affected)
             self._on_hole(affected, frame.position)
         else:
-            self._damage(path, frame[:2], text, NODE)
+            self._damage(path, frame, text, NODE)
             self._on_hole([ANY_PARTITION], frame.position)
         self._quarantine(number, content, frame)
 
-    def _replay_fast(
-        self, content: bytes, at: int, number: int, stop: int | None
-    ) -> tuple[int, int, int]:
-        # Replays in C up to the first frame that needs Python. The result is (next offset, frames
-        # read, last position read).
+    def _replay_fast(self, content: bytes, at: int, number: int, stop: int | None) -> FramesRead:
+        """Replay frames in C from the offset `at`, at most up to the first that needs Python."""
         if self._validator is not None or self._native is None:
-            return at, 0, 0
+            return FramesRead(at, 0, 0)
         found = self.found
         frames, records, end, position, last = self._loader.replay(
             self._native.replay,
@@ -346,21 +389,27 @@ class Replay:
         found.frames += position - found.position
         found.records += records
         found.position = position
-        return end, frames, last
+        return FramesRead(end, frames, last)
 
     def _validated(
-        self, columns: Columns, path: str, place: tuple[int, int], is_covered: bool = False
+        self, columns: Columns, path: str, place: Span | Frame | Gap, is_covered: bool = False
     ) -> Columns:
+        """Return the valid records, and report the others. If all are valid, return `columns`."""
         invalid = list(self._validator(columns)) if self._validator is not None else []
         if not invalid:
             return columns
-        for reason, count in Counter(one.reason for one in invalid).items():
+        for reason, count in Counter(record.reason for record in invalid).items():
             affected = sorted(
-                {p for one in invalid if one.reason == reason for p in one.partitions}
+                {
+                    partition
+                    for record in invalid
+                    if record.reason == reason
+                    for partition in record.partitions
+                }
             )
             cost = NOTHING if is_covered else PARTITIONS
             self._damage(path, place, f"{path} holds {count} records {reason}", cost, affected)
-        return drop_rows(columns, {one.row for one in invalid})
+        return drop_rows(columns, {record.row for record in invalid})
 
     def _invalid_tail(self, gap: Gap, content: bytes, number: int) -> None:
         self.ends_closed = False
@@ -369,7 +418,7 @@ class Replay:
         # zeros could be a torn write or damage, so the end is unclear (rule proven-copies).
         if not gap.is_truncated and self._is_same_boot:
             text = f"{_bytes(gap)} at the end of log segment {number} are damaged"
-            self._damage(segment_path(number), gap[:2], text, NODE)
+            self._damage(segment_path(number), gap, text, NODE)
             self._quarantine(number, content, gap)
             return
         self.ends_unclear = not gap.is_truncated and any(content[gap.start : gap.end])
@@ -382,14 +431,16 @@ class Replay:
                 self._disk.truncate(segment_path(number), gap.start)
 
     def _expect(self, position: int, number: int) -> None:
+        """Report the frames that are missing before `position`, if any, and skip them."""
         missing = position - self.found.position - 1
         if missing > 0:
             text = f"{missing} frames are missing before frame {position} in log segment {number}"
-            self._damage(segment_path(number), (0, 0), text, NODE)
+            self._damage(segment_path(number), WHOLE_FILE, text, NODE)
             self._on_hole([ANY_PARTITION], self.found.position + 1)
             self.found.position = position - 1
 
     def _on_hole(self, partitions: Iterable[int], position: int) -> None:
+        """Record how far the log of these partitions was intact before its first loss."""
         if position > 1:  # otherwise no earlier value can have outlived its tombstone
             for partition in partitions:
                 self.found.intact.setdefault(partition, position - 1)
@@ -405,13 +456,15 @@ class Replay:
     def _damage(
         self,
         path: str,
-        place: tuple[int, int],
+        place: Span | Frame | Gap,
         text: str,
         cost: str,
         partitions: Iterable[int] = (),
     ) -> None:
         self._note(text)
-        self.found.damages.append(Damage(path, *place, text, cost, tuple(partitions)))
+        self.found.damages.append(
+            Damage(path, place.start, place.end, text, cost, tuple(partitions))
+        )
         if cost == PARTITIONS:
             self._quarantined.update(partitions)
         self.found.suspect |= cost == NODE
@@ -419,6 +472,11 @@ class Replay:
     def _quarantine(self, number: int, content: bytes, piece: Frame | Gap) -> None:
         name = f"{segment_path(number)}-{piece.start:x}"
         quarantine.copy(self._disk, name, content[piece.start : piece.end])
+
+
+def _reaches(position: int, stop: int | None) -> bool:
+    """Return whether no frame is missing between `position` and a segment that starts at `stop`."""
+    return stop is not None and position + 1 >= stop
 
 
 def _bytes(piece: Frame | Gap) -> str:
