@@ -35,11 +35,14 @@ from dynamo_ray.core.versions.version import (
 )
 
 FINGERPRINT = struct.Struct(">Q")
+KEY_BITS = 16  # the leading bits of a fingerprint
+STATE_BITS = 48
 KEYS_PER_LEAF = 16
 MAX_WIDTH = 4096
+# One call of `refresh` stops at either limit.
 STEP_KEYS = 1000
 STEP_BYTES = 2 * 1024 * 1024
-IDLE_MS = 30_000
+IDLE_MS = 30_000  # a partition's fingerprints are dropped after this time without use
 
 
 class Selection(NamedTuple):
@@ -61,11 +64,13 @@ def fingerprint(key: bytes, state: bytes) -> int:
             fields = bytearray(state[start : start + LENGTH_IN_VERSION])
             payload = state[start + VERSION.size : end]
             if fields[KIND_IN_VERSION] == Kind.VALUE and fields[EXPIRY] != NEVER:
-                fields[KIND_IN_VERSION], payload = Kind.PURGED, value_hash(payload)
+                fields[KIND_IN_VERSION] = Kind.PURGED
+                payload = value_hash(payload)
             parts += bytes(fields), crc32(payload).to_bytes(4, "big")
     hashed = blake2b(b"".join(parts) + key, digest_size=HASH_BYTES).digest()
+    key_hash, _ = position_of(key)
     # The C code uses 0 and 1 for places without a fingerprint.
-    return max(2, position_of(key)[0] << 48 | int.from_bytes(hashed[:6], "big"))
+    return max(2, key_hash << STATE_BITS | int.from_bytes(hashed[:6], "big"))
 
 
 def position_of(key: bytes) -> tuple[int, bytes]:
@@ -80,11 +85,15 @@ def width_for(keys: int) -> int:
 
 def differing_leaves(ours: bytes, theirs: bytes) -> list[int]:
     pairs = zip(memoryview(ours).cast("Q"), memoryview(theirs).cast("Q"), strict=True)
-    return [leaf for leaf, (one, other) in enumerate(pairs) if one != other]
+    return [leaf for leaf, (our, their) in enumerate(pairs) if our != their]
 
 
 class Fingerprints:
-    """The fingerprints of a node without the C extension, which keeps them only while in use."""
+    """The fingerprints of a node without the C extension, which keeps them only while in use.
+
+    `_cached` holds them by partition and key. Each is that of the key's current state, because
+    `on_changed` discards it with any write or removal. `_used_ms` has the same partitions.
+    """
 
     def __init__(self, maps: Sequence[Mapping[bytes, bytes]]) -> None:
         self._maps = maps
@@ -113,8 +122,8 @@ class Fingerprints:
         The methods below hash all remaining keys at once.
         """
         size = 0
-        for count, hashed in enumerate(self._hash(partition), 1):
-            size += hashed
+        for count, state_bytes in enumerate(self._hash(partition), 1):
+            size += state_bytes
             if count >= STEP_KEYS or size >= STEP_BYTES:
                 break
         return self.changed(partition) <= 0
@@ -122,42 +131,51 @@ class Fingerprints:
     def digests(self, partition: int, width: int) -> bytes:
         """Return the digests of the leaves of a tree of this width. A width of 1 gives the root."""
         digests = [0] * width
-        for _, one in self._all(partition):
-            digests[(one >> 48) * width >> 16] ^= one
+        for _, bits in self._all(partition):
+            digests[(bits >> STATE_BITS) * width >> KEY_BITS] ^= bits
         return struct.pack(f">{width}Q", *digests)
 
     def listed(self, partition: int, leaves: bytes) -> bytes:
         """Return the fingerprints in the flagged leaves."""
-        return b"".join(FINGERPRINT.pack(one) for _, one in self._within(partition, leaves))
+        return b"".join(FINGERPRINT.pack(bits) for _, bits in self._within(partition, leaves))
 
     def select(self, partition: int, wanted: Selection, most: int, expired_ms: int) -> list[bytes]:
         """Return the first `most` keys of a selection."""
-        states, start = self._maps[partition], position_of(wanted.after)
-        known = {one for (one,) in FINGERPRINT.iter_unpack(wanted.known)}
+        states = self._maps[partition]
+        start = position_of(wanted.after)
+        known = {bits for (bits,) in FINGERPRINT.iter_unpack(wanted.known)}
         rows = self._within(partition, wanted.leaves)
-        unknown = ((one >> 48, key) for key, one in rows if one not in known)
+        unknown = ((bits >> STATE_BITS, key) for key, bits in rows if bits not in known)
 
         def is_needed(position: tuple[int, bytes]) -> bool:
+            _, key = position
             # Owners drop expired keys at different moments, which is no difference to repair.
-            if position <= start or is_droppable(states[position[1]], expired_ms):
+            if position <= start or is_droppable(states[key], expired_ms):
                 return False
-            return not (wanted.only_deleted and is_live(states[position[1]], DELETED_MS))
+            return not (wanted.only_deleted and is_live(states[key], DELETED_MS))
 
         return [key for _, key in nsmallest(most, filter(is_needed, unknown))]
 
     def _within(self, partition: int, leaves: bytes) -> Iterator[tuple[bytes, int]]:
         width = len(leaves)
-        return (row for row in self._all(partition) if leaves[(row[1] >> 48) * width >> 16])
+        return (
+            (key, bits)
+            for key, bits in self._all(partition)
+            if leaves[(bits >> STATE_BITS) * width >> KEY_BITS]
+        )
 
     def _all(self, partition: int) -> Iterator[tuple[bytes, int]]:
-        sum(self._hash(partition))
+        """Return each key of the partition with its fingerprint."""
+        sum(self._hash(partition))  # runs the generator to its end
         states = self._maps[partition]
         return zip(states, map(self._cached[partition].__getitem__, states), strict=True)
 
     def _hash(self, partition: int) -> Iterator[int]:
         """Compute the missing fingerprints one by one, and yield the size of each state."""
-        states, cached = self._maps[partition], self._cached.setdefault(partition, {})
+        states = self._maps[partition]
+        cached = self._cached.setdefault(partition, {})
         self._used_ms[partition] = self._now_ms
         for key in filterfalse(cached.__contains__, states):
-            cached[key] = fingerprint(key, state := states[key])
+            state = states[key]
+            cached[key] = fingerprint(key, state)
             yield len(state)

@@ -61,7 +61,9 @@ class Hasher:
         estimated CPU cost of the scan).
         """
         buckets = [(bucket_of(key), key) for key in keys[start : start + self.slice_keys]]
-        return [one for one in buckets if stale[one[0]]], self.scan_cost(len(buckets))
+        return [(bucket, key) for bucket, key in buckets if stale[bucket]], self.scan_cost(
+            len(buckets)
+        )
 
     def scan_cost(self, keys: int) -> int:
         """Estimate the CPU cost of scanning the next batch of keys for outdated Merkle hashes.

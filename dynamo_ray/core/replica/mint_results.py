@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from dynamo_ray.core.messages.messages import Code, Minted
 from dynamo_ray.core.settings import Limits
-from dynamo_ray.core.versions.version import clock_of, siblings
+from dynamo_ray.core.versions.version import SIMPLE_HEAD, clock_of, siblings
 
 
 class MintedRow(NamedTuple):
@@ -39,8 +39,7 @@ def has_too_many_siblings(held: bytes | None, state: bytes, limits: Limits) -> b
 
     Merges ignore the limits, so `held` may exceed them already. A put may then leave it as large.
     """
-    count = siblings(state)
-    if count == 1:
+    if state.startswith(SIMPLE_HEAD) or (count := siblings(state)) == 1:
         return False
     is_large = len(state) > max(limits.sibling_bytes, len(held or b""))
     return is_large or count > max(limits.siblings, siblings(held) if held else 0)

@@ -249,12 +249,13 @@ class Replica:
             return INVALID_CONTEXT
         if message.again or message.hint_for:  # another node may mint this put too
             minted = marked(minted, mark_of(put_id, stored_id, context is not None))
-        if has_too_many_siblings(held, minted.state, self._limits):
+        state, delta, removed = minted
+        if has_too_many_siblings(held, state, self._limits):
             return TOO_MANY_SIBLINGS
 
-        self._store(key, partition, held, minted.state, changes, minted.gone, minted.delta)
-        self.dots.on_minted(key, dot, minted.state, context is not None)
-        return MintedRow(Code.OK, minted.delta, minted.context)
+        self._store(key, partition, held, state, changes, removed, delta)
+        self.dots.on_minted(key, dot, state, context is not None)
+        return MintedRow(Code.OK, delta, minted.context)
 
     def _minted_before(self, held: bytes | None, stored_id: bytes) -> Dot | None:
         """Return the dot or the mark by which this node already knows a put, or None."""

@@ -37,6 +37,7 @@ class Dot(NamedTuple):
 
 
 def writer_id(node: bytes, incarnation: bytes, key_epoch: int) -> bytes:
+    """Return the name under which a node counts its writes of a key (replica/dot_allocator.py)."""
     return node + incarnation + key_epoch.to_bytes(KEY_EPOCH_BYTES, "big")
 
 
@@ -51,8 +52,8 @@ def writer_text(writer: bytes) -> str:
 class Clock:
     """A version vector plus extra dots. Create instances with `clock()`, which compacts them."""
 
-    vector: dict[bytes, int] = field(default_factory=dict)
-    beyond: frozenset[Dot] = frozenset()
+    vector: dict[bytes, int] = field(default_factory=dict)  # writer id -> n: covers dots 1 to n
+    beyond: frozenset[Dot] = frozenset()  # the extra dots, each after a gap
 
     def covers(self, dot: Dot) -> bool:
         return dot.counter <= self.vector.get(dot.writer, 0) or dot in self.beyond
@@ -72,15 +73,16 @@ EMPTY = Clock()
 
 
 def clock(vector: dict[bytes, int], beyond: Iterable[Dot] = ()) -> Clock:
+    """Return the compact clock that covers `vector` and the dots `beyond`."""
     compact = {writer: counter for writer, counter in vector.items() if counter > 0}
-    left: list[Dot] = []
+    after_gap: list[Dot] = []
     for dot in sorted(set(beyond)):
         counter = compact.get(dot.writer, 0)
         if dot.counter == counter + 1:
             compact[dot.writer] = dot.counter
         elif dot.counter > counter:
-            left.append(dot)
-    return Clock(compact, frozenset(left))
+            after_gap.append(dot)
+    return Clock(compact, frozenset(after_gap))
 
 
 def join(a: Clock, b: Clock) -> Clock:

@@ -5,8 +5,8 @@ The merged clock covers both clocks. Wall times play no part. See the rule one-m
 docs/internals/invariants.md.
 
 A retried put may be applied at two nodes, which gives it two versions. If one of them has been
-overwritten, the merge adds a dummy entry with the put's id to the vector clock. That entry tells
-reads to hide the other version (versions/duplicate_puts.py).
+overwritten, the merge adds a *mark* to the clock: an entry with the put's id, which tells reads to
+hide the other version (versions/duplicate_puts.py).
 """
 
 # Invariants: merge is commutative and idempotent, and associative except for marks. The shortcuts
@@ -38,6 +38,7 @@ from dynamo_ray.core.versions.state_editing import (
 )
 from dynamo_ray.core.versions.version import (
     COUNTER_AT,
+    LENGTH_AT,
     LENGTH_IN_VERSION,
     PUT_ID,
     PUT_ID_AT,
@@ -61,7 +62,7 @@ def merge_into(
     """Merge two states of a key. Return (merged state, versions removed from `held`).
 
     `replaced_here` has the ids of puts that were already overwritten in `held`. Duplicates of these
-    puts in `other` are marked as stale, so that a retry cannot resurrect an overwritten value.
+    puts in `other` are hidden, so that a retry cannot bring back an overwritten value.
     """
     if held == other:
         return held, []
@@ -93,42 +94,53 @@ def merge_all(states: Sequence[bytes]) -> bytes:
 def _merge_pieces(
     held: bytes, other: bytes, replaced_here: Collection[bytes] = ()
 ) -> tuple[bytes, list[RemovedVersion]]:
-    a, b = split_state(held), split_state(other)
-    clock = join(a.clock, b.clock)
+    """Merge any two states: join the clocks, choose the versions, and mark duplicates."""
+    ours = split_state(held)
+    theirs = split_state(other)
+    clock = join(ours.clock, theirs.clock)
     table = writer_table(clock)
-    left, right = by_dot(a, table), by_dot(b, table)
-    gone = left.keys() - right.keys()
-    gone.difference_update(not_covered(gone, table, b.clock))
-    kept = {dot: one for dot, one in left.items() if dot not in gone} if gone else dict(left)
+    our_versions = by_dot(ours, table)
+    their_versions = by_dot(theirs, table)
+
+    # A version that only one side holds was replaced if the other side's clock covers it.
+    gone = our_versions.keys() - their_versions.keys()
+    gone.difference_update(not_covered(gone, table, theirs.clock))
+    kept = dict(our_versions)
+    for dot in gone:
+        del kept[dot]
     # A value beats its purged copy, which may come from a node whose clock was wrong.
-    for dot in [dot for dot, one in kept.items() if right.get(dot, one) != one]:
-        kept[dot] = min(kept[dot], right[dot], key=_fields)
-    for dot in not_covered(right.keys() - left.keys(), table, a.clock):
-        kept[dot] = right[dot]
-    gone = left.keys() - kept.keys()
-    after = assemble(clock, kept)
-    replaced = _replaced_puts([(a.clock, left), (b.clock, right)], kept, replaced_here)
-    if replaced and (new := replaced - replaced_puts(clock)):
-        after = with_replaced(after, new)
-    if has_marks(after):
-        after = with_doubtful_shown(normalize_marks(after), (held, other))
-    return after, removed_versions({dot: left[dot] for dot in gone}, table)
+    for dot in [
+        dot for dot, version in kept.items() if their_versions.get(dot, version) != version
+    ]:
+        kept[dot] = min(kept[dot], their_versions[dot], key=_value_first)
+    for dot in not_covered(their_versions.keys() - our_versions.keys(), table, ours.clock):
+        kept[dot] = their_versions[dot]
+    merged = assemble(clock, kept)
+
+    sides = [(ours.clock, our_versions), (theirs.clock, their_versions)]
+    to_hide = _replaced_puts(sides, kept, replaced_here)
+    if to_hide and (unmarked := to_hide - replaced_puts(clock)):
+        merged = with_replaced(merged, unmarked)
+    if has_marks(merged):
+        merged = with_doubtful_shown(normalize_marks(merged), (held, other))
+    return merged, removed_versions({dot: our_versions[dot] for dot in gone}, table)
 
 
 def _replaced_puts(
     sides: Sequence[tuple[Clock, ByDot]], kept: ByDot, replaced_here: Collection[bytes]
 ) -> set[bytes]:
-    # Find the puts that were minted twice, and have one version overwritten and one in `kept`.
-    replaced = set(replaced_here)
+    """Return the puts that were minted twice, with one version overwritten and one in `kept`."""
+    overwritten = set(replaced_here)
     for clock, versions in sides:
-        replaced |= {one[PUT_ID] for dot, one in versions.items() if dot not in kept}
+        overwritten |= {version[PUT_ID] for dot, version in versions.items() if dot not in kept}
         if seen := marked_puts(clock):
-            replaced |= seen - {one[PUT_ID] for one in versions.values()}
-    return replaced and replaced & {version[PUT_ID] for version in kept.values()}
+            overwritten |= seen - {version[PUT_ID] for version in versions.values()}
+    return overwritten and overwritten & {version[PUT_ID] for version in kept.values()}
 
 
-def _fields(piece: bytes) -> tuple[bytes, bytes]:
-    return piece[:LENGTH_IN_VERSION], piece[VERSION.size :]
+def _value_first(version: bytes) -> tuple[bytes, bytes]:
+    """Return a sort key for the copies of one version, in which their kind counts first."""
+    return version[:LENGTH_IN_VERSION], version[VERSION.size :]
 
 
 def replaced(old: bytes, new: bytes | None) -> list[RemovedVersion]:
@@ -140,7 +152,7 @@ def replaced(old: bytes, new: bytes | None) -> list[RemovedVersion]:
         dot = old[SIMPLE_WRITER] + old[SIMPLE_DOT_COUNTER]
         if new and dot == new[SIMPLE_WRITER] + new[SIMPLE_DOT_COUNTER]:
             return []
-        return [(old[PUT_ID_AT : PUT_ID_AT + 16], dot)]
+        return [(old[PUT_ID_AT:LENGTH_AT], dot)]
     before = split_state(old)
     after = split_state(new) if new is not None else Pieces(EMPTY, [])
     table = writer_table(join(before.clock, after.clock))

@@ -17,7 +17,7 @@ from __future__ import annotations
 from hashlib import blake2b
 from typing import NamedTuple
 
-from dynamo_ray.core.versions.clock import EMPTY, Dot, clock
+from dynamo_ray.core.versions.clock import EMPTY, Clock, Dot, clock
 from dynamo_ray.core.versions.duplicate_puts import is_mark, with_mark
 from dynamo_ray.core.versions.merge import merge_into, replaced
 from dynamo_ray.core.versions.state_editing import RemovedVersion
@@ -28,6 +28,7 @@ from dynamo_ray.core.versions.version import (
     SIMPLE_HEAD,
     SIMPLE_WRITER,
     VERSION,
+    WRITER_AT,
     Kind,
     State,
     Version,
@@ -45,6 +46,8 @@ CONCURRENT = EMPTY_CLOCK
 
 
 class VersionBody(NamedTuple):
+    """The fields of a `Version` other than its dot."""
+
     kind: int
     wall_ms: int
     expiry_ms: int
@@ -53,9 +56,9 @@ class VersionBody(NamedTuple):
 
 
 class MintResult(NamedTuple):
-    state: bytes
-    delta: bytes
-    gone: list[RemovedVersion]
+    state: bytes  # the key's new state at the minter
+    delta: bytes  # what the other owners merge
+    gone: list[RemovedVersion]  # the versions that the put has replaced at the minter
 
     @property
     def context(self) -> bytes:
@@ -74,6 +77,7 @@ def operation_id(
 
 
 def stored_put_id(put_id: bytes, value: bytes | None, context: bytes | None, ttl_ms: int) -> bytes:
+    """Return the `operation_id` of a put, or of a delete if `value` is None."""
     kind = Kind.TOMBSTONE if value is None else Kind.VALUE
     return operation_id(put_id, kind, value or b"", context, ttl_ms)
 
@@ -90,8 +94,9 @@ def mint(state: bytes | None, dot: Dot, context: bytes | None, body: VersionBody
         state is not None
         and is_simple(state)
         and state[SIMPLE_WRITER] == dot.writer
-        and (context is None or context[13:] == state[SIMPLE_EVENT])
+        and (context is None or context[WRITER_AT:] == state[SIMPLE_EVENT])
     ):
+        # The usual overwrite: a writer replaces its own version, and the key has no other.
         return _mint_simple(dot, body, replaced(state, None))
     return _mint_by_merge(state, dot, context, body)
 
@@ -108,15 +113,22 @@ def _mint_simple(dot: Dot, body: VersionBody, gone: list[RemovedVersion]) -> Min
 def _mint_by_merge(
     state: bytes | None, dot: Dot, context: bytes | None, body: VersionBody
 ) -> MintResult:
-    if context == CONCURRENT and body.kind == Kind.TOMBSTONE and state is not None:
-        covered = clock({}, (x.dot for x in decode(state).versions if x.kind == Kind.TOMBSTONE))
-    elif context is not None:
-        covered = decode_clock(context)
-    else:
-        covered = decode(clock_of(state)).clock if state is not None else EMPTY
+    covered = _clock_to_replace(state, context, body.kind)
     delta = encode(State(covered.with_dot(dot), (Version(dot, *body),)))
-    after, gone = (delta, []) if state is None else merge_into(state, delta)
+    if state is None:
+        return MintResult(delta, delta, [])
+    after, gone = merge_into(state, delta)
     return MintResult(after, delta, gone)
+
+
+def _clock_to_replace(state: bytes | None, context: bytes | None, kind: int) -> Clock:
+    """Return a clock that covers the versions that a write replaces (rule put-modes)."""
+    if context is None:
+        return EMPTY if state is None else decode(clock_of(state)).clock
+    if context == CONCURRENT and kind == Kind.TOMBSTONE and state is not None:
+        versions = decode(state).versions
+        return clock({}, (version.dot for version in versions if version.kind == Kind.TOMBSTONE))
+    return decode_clock(context)
 
 
 def retry_context(state: bytes | None, dot: Dot, context: bytes | None) -> bytes:
@@ -138,7 +150,7 @@ def retry_context(state: bytes | None, dot: Dot, context: bytes | None) -> bytes
 
 
 def own_dot(state: bytes | None, node_and_incarnation: bytes) -> Dot | None:
-    """Return the newest write id (dot) in `state` from the given incarnation of a node, or None."""
+    """Return the newest dot in `state` from the given incarnation of a node, or None."""
     if state is None or node_and_incarnation not in clock_of(state):
         return None
     if is_simple(state):

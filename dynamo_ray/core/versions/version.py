@@ -42,15 +42,37 @@ CANONICAL = struct.Struct(">QIQB32xI")
 SIMPLE_HEAD = HEAD.pack(FORMAT, 1, 0, 1)
 CLOCK_HEAD = HEAD.pack(FORMAT, 1, 0, 0)
 EMPTY_CLOCK = HEAD.pack(FORMAT, 0, 0, 0)
-WRITER_AT, COUNTER_AT, INDEX_AT, DOT_COUNTER_AT = 13, 43, 51, 55
-KIND_AT, WALL_AT, EXPIRY_AT, PUT_ID_AT, LENGTH_AT, PAYLOAD_AT = 63, 64, 72, 80, 96, 100
+
+# Offsets in a simple state: its vector entry, then from INDEX_AT on its version.
+WRITER_AT = 13
+COUNTER_AT = 43
+INDEX_AT = 51
+DOT_COUNTER_AT = 55
+KIND_AT = 63
+WALL_AT = 64
+EXPIRY_AT = 72
+PUT_ID_AT = 80
+LENGTH_AT = 96
+PAYLOAD_AT = 100
+
 # Slices of a simple state. SIMPLE_EVENT is its only vector entry: the writer id and the counter.
-SIMPLE_WRITER, SIMPLE_COUNTER, SIMPLE_EVENT = slice(13, 43), slice(43, 51), slice(13, 51)
-SIMPLE_DOT_COUNTER, SIMPLE_EXPIRY = slice(55, 63), slice(72, 80)
-NEVER, _DELETED = bytes(8), DELETED_MS.to_bytes(8, "big")
+SIMPLE_WRITER = slice(WRITER_AT, COUNTER_AT)
+SIMPLE_COUNTER = slice(COUNTER_AT, INDEX_AT)
+SIMPLE_EVENT = slice(WRITER_AT, INDEX_AT)
+SIMPLE_DOT_COUNTER = slice(DOT_COUNTER_AT, KIND_AT)
+SIMPLE_EXPIRY = slice(EXPIRY_AT, PUT_ID_AT)
+
+# Encoded expiries. They are big-endian, so they compare as bytes.
+NEVER = bytes(8)
+_DELETED = DELETED_MS.to_bytes(8, "big")
+
 # Offsets and slices within the bytes of one version.
-KIND_IN_VERSION, LENGTH_IN_VERSION = 12, 45
-DOT, EXPIRY, PUT_ID = slice(0, 12), slice(21, 29), slice(29, 45)
+KIND_IN_VERSION = 12
+LENGTH_IN_VERSION = 45
+DOT = slice(0, 12)
+EXPIRY = slice(21, 29)
+PUT_ID = slice(29, 45)
+
 LENGTH = struct.Struct(">I")
 HASH_BYTES = 16
 HASH_LENGTH = HASH_BYTES.to_bytes(4, "big")
@@ -59,7 +81,7 @@ HASH_LENGTH = HASH_BYTES.to_bytes(4, "big")
 class Kind(IntEnum):
     VALUE = 0
     TOMBSTONE = 1
-    PURGED = 2
+    PURGED = 2  # an expired value, of which only the hash is left
 
 
 PURGED_KIND = bytes((Kind.PURGED,))
@@ -117,7 +139,8 @@ def only_version_at(state: bytes) -> int:
 
 
 def encode(state: State) -> bytes:
-    vector, beyond = state.clock.vector, sorted(state.clock.beyond)
+    vector = state.clock.vector
+    beyond = sorted(state.clock.beyond)
     writers = sorted({*vector, *(dot.writer for dot in beyond)})
     index = {writer: i for i, writer in enumerate(writers)}
     parts = [HEAD.pack(FORMAT, len(writers), len(beyond), len(state.versions))]
@@ -157,6 +180,7 @@ def decode_strict(data: bytes) -> State:
 
 
 def is_canonical(state: bytes) -> bool:
+    """Return whether these bytes are a valid state in its only permitted encoding."""
     if state.startswith(SIMPLE_HEAD) and len(state) >= PAYLOAD_AT:
         counter, index, dot_counter, kind, length = CANONICAL.unpack_from(state, COUNTER_AT)
         is_whole = length == len(state) - PAYLOAD_AT and kind in PAYLOADS
@@ -228,16 +252,16 @@ def version_offsets(state: bytes) -> list[int]:
     """Return the start offset of each version in `state`, followed by the length of `state`."""
     _, n_writers, n_beyond, count = HEAD.unpack_from(state)
     at = HEAD.size + n_writers * WRITER.size + n_beyond * BEYOND.size
-    places = [at]
+    offsets = [at]
     try:
         for _ in range(count):
             at += VERSION.size + LENGTH.unpack_from(state, at + LENGTH_IN_VERSION)[0]
-            places.append(at)
+            offsets.append(at)
     except struct.error:
         at = -1
     if at != len(state):
         raise _corrupt(f"its length fields do not add up to its size of {len(state)} bytes")
-    return places
+    return offsets
 
 
 def versions_of(state: bytes) -> list[bytes]:
@@ -271,6 +295,7 @@ def has_value(state: bytes) -> bool:
 
 
 def never_expires(state: bytes) -> bool:
+    """Return True if a quick look shows that nothing in `state` expires. False proves nothing."""
     return state.startswith(SIMPLE_HEAD) and state[SIMPLE_EXPIRY] == NEVER
 
 
@@ -281,30 +306,43 @@ def hide_expired(state: bytes, now_ms: int, keeps_deletes: bool = False) -> byte
     """
     if never_expires(state):
         return state
-    versions, now = versions_of(state), max(0, now_ms).to_bytes(8, "big")
-    kept = _DELETED if keeps_deletes else NEVER
-    gone = {one[DOT] for one in versions if kept < one[EXPIRY] <= now}
+    versions = versions_of(state)
+    now = max(0, now_ms).to_bytes(8, "big")
+    exempt = _DELETED if keeps_deletes else NEVER
+    gone = {version[DOT] for version in versions if exempt < version[EXPIRY] <= now}
     if 0 < len(gone) < len(versions):
         gone -= _needed_dots(versions, now)
-    shown = [_purged_cached(one) if one[DOT] in gone else one for one in versions]
+    shown = [_purged_cached(version) if version[DOT] in gone else version for version in versions]
     return state if shown == versions else _with_versions(state, shown)
 
 
 def _needed_dots(versions: list[bytes], now: bytes) -> set[bytes]:
     """Return the dots of the expired siblings without which removed items would come back."""
-    shared = [one for one in versions if one.startswith(KNOWN_FORMAT, VERSION.size)]
-    expired = {x[DOT]: x[VERSION.size :] for x in shared if NEVER < x[EXPIRY] <= now}
-    live = [one[VERSION.size :] for one in shared if one[DOT] not in expired]
+    shared = [version for version in versions if version.startswith(KNOWN_FORMAT, VERSION.size)]
+    expired = {
+        version[DOT]: version[VERSION.size :]
+        for version in shared
+        if NEVER < version[EXPIRY] <= now
+    }
+    live = [version[VERSION.size :] for version in shared if version[DOT] not in expired]
     if not live or not expired:
         return set()
     needed = still_needed(expired.values(), live)
     # The record of a delete has no items, and the next compaction must take over its removals.
-    return {x[DOT] for x in shared if x[EXPIRY] == _DELETED or expired.get(x[DOT]) in needed}
+    return {
+        version[DOT]
+        for version in shared
+        if version[EXPIRY] == _DELETED or expired.get(version[DOT]) in needed
+    }
 
 
 def hide_puts(state: bytes, puts: Collection[bytes]) -> bytes:
+    """Return `state` with the values of these put ids replaced by their hashes."""
     versions = versions_of(state)
-    return _with_versions(state, [_purged_cached(x) if x[PUT_ID] in puts else x for x in versions])
+    shown = [
+        _purged_cached(version) if version[PUT_ID] in puts else version for version in versions
+    ]
+    return _with_versions(state, shown)
 
 
 def digest(state: bytes) -> bytes:
@@ -350,10 +388,12 @@ def values(state: State) -> tuple[bytes, ...]:
 
 
 def siblings(state: bytes) -> int:
+    """Return the number of versions in `state`, tombstones included."""
     return int(HEAD.unpack_from(state)[3])
 
 
 def dot_of(state: bytes, put_id: bytes) -> Dot | None:
+    """Return the dot of the first version in `state` that has this put id, or None."""
     for at in version_offsets(state)[:-1]:
         if state[at + PUT_ID.start : at + PUT_ID.stop] == put_id:
             number, counter = BEYOND.unpack_from(state, at)
