@@ -85,13 +85,15 @@ _MOVES = {
     " spare_votes:retained_votes sweep:gc",
     ("core.first_seen", "first_seen.logic"): "claimants:callers sealed_log:checksummed_log"
     " seals:checksums",
-    ("core.membership", "core.membership"): "charter:cluster_config settle:rebalance",
+    ("core.membership", "core.membership"): "charter:cluster_config settle:rebalance"
+    " spares:candidates",
     ("core.messages", "core.messages"): "agreeing:epochs marks:summaries readings:read_replies"
     " upkeep:repair",
     ("core.messages", "first_seen.logic"): "claims:messages",
     ("core.node", "core.node"): "lateness:node room:write_admission serving:node",
     ("core.reading", "core.scan"): "following:retries sweep:partition_scan",
     ("core.redis", "redis.logic"): "lanes:batch_queues",
+    ("core.repair", "core"): "pace",
     ("core.repair", "core.repair"): "handover:transfer_source inheriting:replacement"
     " receive:transfer_target takeover:replacement",
     ("core.replica", "core.replica"): "lives:dot_allocator orders:key_index plain:fast_path"

@@ -26,7 +26,7 @@ from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.health import problems
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member, partition_of
-from dynamo_ray.core.repair.pace import NEVER
+from dynamo_ray.core.pace import NEVER
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.process import runtime
 from dynamo_ray.server.coordinator.server import CoordinatorServer, open_coordinator

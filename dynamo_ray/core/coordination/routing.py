@@ -11,8 +11,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import field
 from itertools import filterfalse
 
+from dynamo_ray.core.membership.candidates import Place
 from dynamo_ray.core.membership.ring import NodeId, Ring
-from dynamo_ray.core.membership.spares import Place
 from dynamo_ray.core.values import value
 
 

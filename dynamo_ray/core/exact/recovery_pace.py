@@ -12,7 +12,7 @@ from dynamo_ray.core.messages.unions import PeerResult
 
 
 class Limiter(Protocol):
-    """The node's rate limiter for repair (core/repair/pace.py)."""
+    """The node's rate limiter for repair (core/pace.py)."""
 
     @property
     def delay_ms(self) -> int: ...

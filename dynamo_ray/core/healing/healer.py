@@ -42,7 +42,7 @@ from dynamo_ray.core.messages.paxos import (
     Vote,
 )
 from dynamo_ray.core.messages.unions import HealingRequest, NodeReply, NodeRequest, PeerResult
-from dynamo_ray.core.repair.pace import RateLimiter
+from dynamo_ray.core.pace import RateLimiter
 from dynamo_ray.core.settings import Settings
 
 FAILURE_PAUSE_MS = 100  # so that a failing disk is not tried for one partition after another

@@ -8,7 +8,7 @@ from dynamo_ray.core.healing.steps import Ask, Pause, Steps
 from dynamo_ray.core.messages.effects import Effect, Send, Wake
 from dynamo_ray.core.messages.paxos import Ballots, ListRegisters, RegisterDigests, Vote, Voted
 from dynamo_ray.core.messages.unions import NodeRequest, PeerResult
-from dynamo_ray.core.repair.pace import RateLimiter
+from dynamo_ray.core.pace import RateLimiter
 
 
 class Runner:

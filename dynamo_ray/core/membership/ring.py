@@ -25,9 +25,9 @@ from hashlib import blake2b
 from math import isfinite
 from typing import NamedTuple
 
+from dynamo_ray.core.membership.candidates import CandidateOrder, Candidates
 from dynamo_ray.core.membership.claim import Path, initial_layout
 from dynamo_ray.core.membership.rebalance import HOLE, rebalance_slots
-from dynamo_ray.core.membership.spares import CandidateOrder, Candidates
 
 try:  # Python's built-in MD5 takes half as long as OpenSSL's for a key. Not every build has it.
     from _md5 import md5  # type: ignore[import-not-found]  # private, so without a stub

@@ -37,9 +37,9 @@ from dynamo_ray.core.messages.unions import (
     PeerResult,
 )
 from dynamo_ray.core.node.write_admission import WriteAdmission
+from dynamo_ray.core.pace import NEVER, IdleTime, RateLimiter
 from dynamo_ray.core.repair.contact import Contact
 from dynamo_ray.core.repair.handoff import Handoff
-from dynamo_ray.core.repair.pace import NEVER, IdleTime, RateLimiter
 from dynamo_ray.core.repair.reap import Reaper
 from dynamo_ray.core.repair.rebuild import Rebuild
 from dynamo_ray.core.repair.rounds import RepairSchedule

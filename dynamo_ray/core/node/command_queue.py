@@ -1,7 +1,7 @@
 """The queue in which the requests of a backup, restore, scan or `verify` give way to clients.
 
 A node takes one step at a time: it serves a request, or sorts some keys for it. Then it pauses, so
-that all commands together get only the time that clients leave (repair/pace.py). Requests wait
+that all commands together get only the time that clients leave (core/pace.py). Requests wait
 before they are validated, so their epochs and deadlines are checked when they take effect.
 """
 
@@ -11,7 +11,7 @@ from collections import deque
 from typing import Generic, TypeVar
 
 from dynamo_ray.core.node.node import Node
-from dynamo_ray.core.repair.pace import IdleTime, pause_after
+from dynamo_ray.core.pace import IdleTime, pause_after
 from dynamo_ray.core.replica.key_index import KeyIndex
 
 MAX_WAITING = 64

@@ -30,7 +30,7 @@ from dynamo_ray.core.messages.unions import (
 from dynamo_ray.core.messages.watches import Poll
 from dynamo_ray.core.node.background import BackgroundWork
 from dynamo_ray.core.node.write_admission import READ_ONLY, WriteAdmission
-from dynamo_ray.core.repair.pace import PriorityLimiter
+from dynamo_ray.core.pace import PriorityLimiter
 from dynamo_ray.core.repair.transfer_target import UNKNOWN_TRANSFER
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings

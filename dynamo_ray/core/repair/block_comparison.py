@@ -22,6 +22,7 @@ from dynamo_ray.core.messages.repair import (
     ListFingerprints,
     MergeBlock,
 )
+from dynamo_ray.core.pace import block_keys
 from dynamo_ray.core.repair.comparison import (
     Comparison,
     ComparisonError,
@@ -31,7 +32,6 @@ from dynamo_ray.core.repair.comparison import (
     require,
 )
 from dynamo_ray.core.repair.merkle_comparison import MerkleComparison
-from dynamo_ray.core.repair.pace import block_keys
 from dynamo_ray.core.replica.blocks import BLOCK_KEYS
 from dynamo_ray.core.replica.fingerprints import (
     FINGERPRINT,

@@ -29,7 +29,7 @@ from dynamo_ray.core.messages.repair import (
     SubtreeDigests,
 )
 from dynamo_ray.core.messages.unions import ComparisonRequest, FingerprintRequest
-from dynamo_ray.core.repair.pace import block_keys
+from dynamo_ray.core.pace import block_keys
 from dynamo_ray.core.replica.blocks import BLOCK_BYTES, BLOCK_KEYS, read_block
 from dynamo_ray.core.replica.fingerprints import FINGERPRINT, MAX_WIDTH, Selection, width_for
 from dynamo_ray.core.replica.merkle import BRANCHES, BUCKETS, bucket_of, root_of

@@ -27,7 +27,7 @@ from dynamo_ray.core.messages.messages import (
 )
 from dynamo_ray.core.messages.repair import Copied
 from dynamo_ray.core.messages.unions import NodeRequest, PeerResult
-from dynamo_ray.core.repair.pace import RateLimiter
+from dynamo_ray.core.pace import RateLimiter
 from dynamo_ray.core.repair.rounds import ComparisonTask
 from dynamo_ray.core.replica.blocks import is_well_formed, read_block
 from dynamo_ray.core.replica.replica import Replica

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dynamo_ray.core.messages.effects import Effect
 from dynamo_ray.core.messages.messages import Merge
-from dynamo_ray.core.repair.pace import RateLimiter
+from dynamo_ray.core.pace import RateLimiter
 from dynamo_ray.core.replica.replica import Replica
 
 

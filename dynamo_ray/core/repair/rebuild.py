@@ -20,8 +20,8 @@ from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import Effect, RecordComplete, Send
 from dynamo_ray.core.messages.messages import Merge, Merged
 from dynamo_ray.core.messages.unions import NodeRequest, PeerResult
+from dynamo_ray.core.pace import NEVER, RateLimiter
 from dynamo_ray.core.repair.comparison import Comparison, Direction, Traffic
-from dynamo_ray.core.repair.pace import NEVER, RateLimiter
 from dynamo_ray.core.repair.rounds import ComparisonTask
 from dynamo_ray.core.repair.sync import AntiEntropy
 from dynamo_ray.core.replica.replica import Replica

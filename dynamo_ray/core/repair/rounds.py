@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.membership.ring import Ring
-from dynamo_ray.core.repair.pace import NEVER
+from dynamo_ray.core.pace import NEVER
 
 FIRST_ROUND_S = 2.0  # lets the other nodes of a new cluster start
 NOTICE_S = 2.0  # within which a coordinator notices that a node is back

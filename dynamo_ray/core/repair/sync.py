@@ -11,6 +11,7 @@ from typing import Any, Protocol
 
 from dynamo_ray.core.messages.effects import Effect, Send
 from dynamo_ray.core.messages.unions import NodeRequest, PeerResult
+from dynamo_ray.core.pace import NEVER, RateLimiter, work_ms
 from dynamo_ray.core.repair.block_comparison import BlockComparison
 from dynamo_ray.core.repair.comparison import (
     Comparison,
@@ -21,7 +22,6 @@ from dynamo_ray.core.repair.comparison import (
     Wait,
 )
 from dynamo_ray.core.repair.earlier_releases import comparison_without_fingerprints
-from dynamo_ray.core.repair.pace import NEVER, RateLimiter, work_ms
 from dynamo_ray.core.repair.rounds import ComparisonTask
 from dynamo_ray.core.replica.blocks import BLOCK_BYTES
 from dynamo_ray.core.replica.replica import Replica

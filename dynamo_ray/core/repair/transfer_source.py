@@ -31,9 +31,9 @@ from dynamo_ray.core.messages.messages import Code, Merge, Refused
 from dynamo_ray.core.messages.paxos import TransferRegisters
 from dynamo_ray.core.messages.repair import CommitTransfer, Offer, Offered, TransferCommitted
 from dynamo_ray.core.messages.unions import NodeRequest, PeerResult
+from dynamo_ray.core.pace import TRANSFER_SHARE, RateLimiter
 from dynamo_ray.core.repair.comparison import Direction
 from dynamo_ray.core.repair.contention import competing_sources, in_sending_order
-from dynamo_ray.core.repair.pace import TRANSFER_SHARE, RateLimiter
 from dynamo_ray.core.repair.release import Release
 from dynamo_ray.core.repair.replacement import SlotReplacement
 from dynamo_ray.core.repair.rounds import ComparisonTask

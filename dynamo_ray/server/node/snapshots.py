@@ -1,7 +1,7 @@
 """Takes a log's snapshots when they are due, while the node keeps serving requests.
 
 The event loop copies small slices of the data between requests. A thread encodes and writes the
-slices, and pauses after each one (core/repair/pace.py). Keys may change meanwhile. That is safe,
+slices, and pauses after each one (core/pace.py). Keys may change meanwhile. That is safe,
 because recovery replays all changes that were logged after the snapshot began.
 """
 
@@ -22,7 +22,7 @@ from typing import Any, Protocol, TypeVar
 
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.node.space import DiskSpace
-from dynamo_ray.core.repair.pace import IdleTime, pause_after
+from dynamo_ray.core.pace import IdleTime, pause_after
 from dynamo_ray.core.replica.blocks import BLOCK_BYTES, BLOCK_KEYS, read_block
 from dynamo_ray.core.replica.hints import Hints
 from dynamo_ray.native import keys_of

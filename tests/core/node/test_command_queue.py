@@ -7,7 +7,7 @@ import pytest
 from dynamo_ray.core.messages.messages import Fetch
 from dynamo_ray.core.messages.repair import RestoreFetch, RestoreMerge
 from dynamo_ray.core.node.command_queue import MAX_DELAY_S, MAX_SORTING_S, MAX_WAITING, CommandQueue
-from dynamo_ray.core.repair.pace import IdleTime
+from dynamo_ray.core.pace import IdleTime
 from dynamo_ray.core.replica.key_index import KeyIndex
 from dynamo_ray.native import new_map
 from tests.core.node.test_node import HELD, NOW, OWNED, WALL, ask, node

@@ -11,10 +11,10 @@ from dynamo_ray.core.messages.effects import Fsync, Persist, SendReply, SendToPe
 from dynamo_ray.core.messages.messages import Code, Merge, Merged, Refused
 from dynamo_ray.core.messages.repair import Confirm, Confirmed, Reap
 from dynamo_ray.core.node.node import Node
+from dynamo_ray.core.pace import RateLimiter
 from dynamo_ray.core.repair import reap as reaping
 from dynamo_ray.core.repair import sweep
 from dynamo_ray.core.repair.backed_up import NO_BACKUP, BackedUp
-from dynamo_ray.core.repair.pace import RateLimiter
 from dynamo_ray.core.repair.rounds import RepairSchedule
 from dynamo_ray.core.repair.sync import AntiEntropy
 from dynamo_ray.core.replica.replica import Replica

@@ -28,7 +28,7 @@ from dynamo_ray.core.messages.repair import (
     Offered,
     TransferCommitted,
 )
-from dynamo_ray.core.repair.pace import TRANSFER_SHARE
+from dynamo_ray.core.pace import TRANSFER_SHARE
 from dynamo_ray.core.repair.transfer_source import (
     MAX_BATCH_SLOTS,
     MAX_CHANGED_KEYS,

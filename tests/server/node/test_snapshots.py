@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from dynamo_ray.core.messages.effects import Persist
-from dynamo_ray.core.repair.pace import MAX_PAUSE_S, pause_after
+from dynamo_ray.core.pace import MAX_PAUSE_S, pause_after
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Limits, Settings, Times
 from dynamo_ray.process import runtime

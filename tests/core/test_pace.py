@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dynamo_ray.core.repair.pace import MAX_PAUSE_S, MIN_SHARE, IdleTime, RateLimiter
+from dynamo_ray.core.pace import MAX_PAUSE_S, MIN_SHARE, IdleTime, RateLimiter
 
 
 def asked_in_ten_seconds(took_ms: int, share: float = 0.25, is_urgent: bool = False) -> int:
