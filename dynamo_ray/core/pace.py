@@ -18,6 +18,7 @@ SMOOTHING_S = 0.3
 TRANSFER_SHARE = 1.0  # divided among the sources on one machine (repair/contention.py)
 BUSY_BLOCK_KEYS = 300  # with clients, whose requests wait for the block in hand
 SMALL_MESSAGE_MS, MIN_BYTES_PER_MS = 2, 4096
+ROUNDING_MS = 1  # times are rounded down, so a timer may seem to fire this much early
 NEVER = -(1 << 62)
 
 
@@ -123,3 +124,28 @@ class PriorityLimiter(RateLimiter):
     def spend(self, size: int, took_ms: int = 0) -> None:
         super().spend(size, took_ms)
         self._others.spend(size)
+
+
+class Pacer:
+    """Keeps one timer for work that waits, however often that work asks.
+
+    A timer cannot be cancelled, and every part of a node hears all of them. So the work sets one
+    only if `needs_timer`, and goes on when `on_wake` says that its own has fired.
+    """
+
+    def __init__(self) -> None:
+        self._due_ms = NEVER  # of the timer that is set
+
+    def needs_timer(self, now_ms: int, delay_ms: int) -> bool:
+        """Return whether the caller must set a timer, to go on after a `delay_ms` above 0."""
+        if not delay_ms or now_ms <= self._due_ms <= now_ms + delay_ms + ROUNDING_MS:
+            return False
+        self._due_ms = now_ms + delay_ms
+        return True
+
+    def on_wake(self, now_ms: int) -> bool:
+        """Note that some timer has fired. Return whether this one was due."""
+        is_due = NEVER < self._due_ms <= now_ms + ROUNDING_MS
+        if is_due:
+            self._due_ms = NEVER
+        return is_due

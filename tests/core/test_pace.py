@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dynamo_ray.core.pace import MAX_PAUSE_S, MIN_SHARE, IdleTime, RateLimiter
+from dynamo_ray.core.pace import MAX_PAUSE_S, MIN_SHARE, IdleTime, Pacer, RateLimiter
 
 
 def asked_in_ten_seconds(took_ms: int, share: float = 0.25, is_urgent: bool = False) -> int:
@@ -96,3 +96,18 @@ def test_background_work_takes_what_clients_leave_but_never_stops() -> None:
 def test_share_of_background_work_recovers_after_an_overload() -> None:
     idle_time = IdleTime()
     assert settled_share(1, idle_time) == MIN_SHARE and settled_share(0.05, idle_time, 5) > 0.4
+
+
+def test_waiting_work_has_one_timer_unless_it_may_go_on_sooner():
+    pacer = Pacer()
+    assert not pacer.needs_timer(100, 0) and not pacer.on_wake(100)
+    assert pacer.needs_timer(100, 50)
+    assert not any(pacer.needs_timer(110, delay_ms) for delay_ms in (39, 40, 500))
+    assert pacer.needs_timer(110, 10)
+    assert [pacer.on_wake(now_ms) for now_ms in (115, 119, 120, 150)] == [False, True, False, False]
+
+
+def test_work_gets_a_new_timer_after_an_early_or_a_lost_one():
+    pacer = Pacer()
+    assert pacer.needs_timer(100, 50) and pacer.on_wake(149)
+    assert pacer.needs_timer(149, 1) and pacer.needs_timer(200, 5)

@@ -20,7 +20,6 @@ from dynamo_ray.core.exact.cutoffs import Compactor
 from dynamo_ray.core.exact.gc import GarbageCollector
 from dynamo_ray.core.exact.gc_rules import GarbageRules
 from dynamo_ray.core.exact.lease_dates import LeaseClock
-from dynamo_ray.core.exact.recovery_pace import Limiter
 from dynamo_ray.core.exact.registers import ROLLED_BACK, Registers
 from dynamo_ray.core.exact.removal import Remover
 from dynamo_ray.core.exact.retained_votes import RetainedVotes
@@ -45,6 +44,7 @@ from dynamo_ray.core.messages.paxos import (
     Voted,
 )
 from dynamo_ray.core.messages.unions import AcceptorRequest, NodeRequest, PeerResult
+from dynamo_ray.core.pace import RateLimiter
 from dynamo_ray.core.settings import Settings
 
 TOO_MANY_OPERATIONS = Refused(
@@ -144,7 +144,7 @@ class ExactOwner:
     def on_owner_back(self, partition: int) -> None:
         self._gc.on_owner_back(partition)
 
-    def use_limiter(self, limiter: Limiter) -> None:
+    def use_limiter(self, limiter: RateLimiter) -> None:
         self._recovery.pace.limiter = limiter
 
     def is_old_tombstone(self, content: bytes) -> bool:
@@ -287,6 +287,7 @@ class ExactOwner:
 
     def on_wake(self, now_ms: int) -> list[Effect]:
         out = [*self.proposer.on_wake(now_ms), *self._gc.on_wake(now_ms)]
+        self._recovery.pace.pacer.on_wake(now_ms)
         out += self._recovery.advance(now_ms)
         return self.route_local(out + self.healing.on_wake(now_ms) if self.healing else out)
 

@@ -4,35 +4,23 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import Protocol
 
 from dynamo_ray.core.messages.effects import Effect, Send, Wake
 from dynamo_ray.core.messages.paxos import RecoveredRegisters, RecoverRegisters
 from dynamo_ray.core.messages.unions import PeerResult
-
-
-class Limiter(Protocol):
-    """The node's rate limiter for repair (core/pace.py)."""
-
-    @property
-    def delay_ms(self) -> int: ...
-
-    def on_tick(self, now_ms: int) -> None: ...
-
-    def spend(self, size: int, took_ms: int = 0) -> None: ...
-
-    def allows(self, is_urgent: bool) -> bool: ...
+from dynamo_ray.core.pace import Pacer, RateLimiter
 
 
 class RecoveryPace:
     """Asks each node for one page at a time, when the limiter allows it."""
 
     def __init__(self) -> None:
-        self.limiter: Limiter | None = None
+        self.limiter: RateLimiter | None = None
         self.unreachable: frozenset[bytes] = frozenset()
         self._queues: dict[bytes, deque[RecoverRegisters]] = {}
         self._open: dict[bytes, tuple[RecoverRegisters, int]] = {}  # with the time of sending
-        self._replied_ms = self._wake_ms = 0
+        self._replied_ms = 0
+        self.pacer = Pacer()
 
     def add(self, node: bytes, request: RecoverRegisters) -> None:
         self._queues.setdefault(node, deque()).append(request)
@@ -59,9 +47,8 @@ class RecoveryPace:
         self.limiter.on_tick(now_ms)
         if self.limiter.allows(False):
             return True
-        if not now_ms < self._wake_ms <= now_ms + self.limiter.delay_ms:
-            self._wake_ms = now_ms + self.limiter.delay_ms
-            out.append(Wake(self.limiter.delay_ms + 1))  # a timer may fire early
+        if self.pacer.needs_timer(now_ms, self.limiter.delay_ms):
+            out.append(Wake(self.limiter.delay_ms))
         return False
 
     def on_reply(

@@ -8,7 +8,7 @@ from dynamo_ray.core.healing.steps import Ask, Pause, Steps
 from dynamo_ray.core.messages.effects import Effect, Send, Wake
 from dynamo_ray.core.messages.paxos import Ballots, ListRegisters, RegisterDigests, Vote, Voted
 from dynamo_ray.core.messages.unions import NodeRequest, PeerResult
-from dynamo_ray.core.pace import RateLimiter
+from dynamo_ray.core.pace import Pacer, RateLimiter
 
 
 class Runner:
@@ -20,7 +20,8 @@ class Runner:
         self._request: NodeRequest | None = None
         self._waits_for: set[bytes] = set()
         self._replies: dict[bytes, PeerResult] = {}
-        self._asked_ms = self._resume_ms = self._wake_ms = 0
+        self._asked_ms = self._resume_ms = 0
+        self._pacer = Pacer()
 
     def stop(self) -> None:
         self._steps = self._request = None
@@ -78,17 +79,12 @@ class Runner:
             self._request = None
             return True
         delay_ms = max(self._resume_ms - now_ms, 0 if limiter.allows(False) else limiter.delay_ms)
-        if delay_ms and not now_ms < self._wake_ms <= now_ms + delay_ms:
-            self._wake_ms = now_ms + delay_ms
+        if self._pacer.needs_timer(now_ms, delay_ms):
             out.append(Wake(delay_ms))
         return not delay_ms
 
     def on_wake(self, now_ms: int) -> list[Effect]:
-        # All state machines of a node get the same timers, and times are rounded down.
-        if not 0 < self._wake_ms <= now_ms + 1:
-            return []
-        due_ms, self._wake_ms = self._wake_ms, 0
-        return self.advance(max(now_ms, due_ms))
+        return self.advance(now_ms) if self._pacer.on_wake(now_ms) else []
 
 
 def _size_of(message: NodeRequest | PeerResult) -> int:

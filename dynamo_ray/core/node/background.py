@@ -37,7 +37,7 @@ from dynamo_ray.core.messages.unions import (
     PeerResult,
 )
 from dynamo_ray.core.node.write_admission import WriteAdmission
-from dynamo_ray.core.pace import NEVER, IdleTime, RateLimiter
+from dynamo_ray.core.pace import IdleTime, Pacer, RateLimiter
 from dynamo_ray.core.repair.contact import Contact
 from dynamo_ray.core.repair.handoff import Handoff
 from dynamo_ray.core.repair.reap import Reaper
@@ -75,7 +75,7 @@ class BackgroundWork:
         self._ring = ring
         self.idle_time = IdleTime()
         self.limiter = RateLimiter(settings.limits.repair_bytes, 1.0, BURST_MS)
-        self._resume_ms = NEVER
+        self._pacer = Pacer()
         self.is_quiet = True
         self.was_quiet = True
         self.contact = Contact(replica.node)
@@ -115,8 +115,7 @@ class BackgroundWork:
 
     def on_wake(self, now_ms: int) -> list[Effect]:
         effects = self.source.on_wake(now_ms)
-        if NEVER < self._resume_ms <= now_ms + 1:
-            self._resume_ms = NEVER
+        if self._pacer.on_wake(now_ms):
             effects += self._resume(now_ms)
         return [*effects, *self.sweeper.on_wake(now_ms), *self.reaper.on_wake()]
 
@@ -132,10 +131,7 @@ class BackgroundWork:
     def _paced(self, effects: list[Effect], now_ms: int) -> list[Effect]:
         """Return `effects`, with a timer if some work waits for the limiter."""
         delay_ms = self.sync.delay_ms or self.rebuild.delay_ms or self._handoff.delay_ms
-        if not delay_ms or now_ms <= self._resume_ms <= now_ms + delay_ms + 1:
-            return effects
-        self._resume_ms = now_ms + delay_ms
-        return [*effects, Wake(delay_ms)]
+        return [*effects, Wake(delay_ms)] if self._pacer.needs_timer(now_ms, delay_ms) else effects
 
     # ---- replies
 

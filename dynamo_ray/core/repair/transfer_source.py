@@ -31,7 +31,7 @@ from dynamo_ray.core.messages.messages import Code, Merge, Refused
 from dynamo_ray.core.messages.paxos import TransferRegisters
 from dynamo_ray.core.messages.repair import CommitTransfer, Offer, Offered, TransferCommitted
 from dynamo_ray.core.messages.unions import NodeRequest, PeerResult
-from dynamo_ray.core.pace import TRANSFER_SHARE, RateLimiter
+from dynamo_ray.core.pace import TRANSFER_SHARE, Pacer, RateLimiter
 from dynamo_ray.core.repair.comparison import Direction
 from dynamo_ray.core.repair.contention import competing_sources, in_sending_order
 from dynamo_ray.core.repair.release import Release
@@ -338,7 +338,7 @@ class TransferSource:
         self.limiter = RateLimiter(limits.transfer_bytes, TRANSFER_SHARE, burst_ms=0)
         self._share = TRANSFER_SHARE  # of its time that this node may spend on copying
         self._sources: float | None = None  # that divide TRANSFER_SHARE; None until counted again
-        self._is_paused = False  # whether a timer is set for the limiter
+        self._pacer = Pacer()
 
         # What the next attempt of a failed transfer needs, by slot
         self._retry_at_ms: dict[int, int] = {}
@@ -438,8 +438,8 @@ class TransferSource:
         return TRANSFER_SHARE / (self._sources or 1)
 
     def on_wake(self, now_ms: int) -> list[Effect]:
-        self._is_paused = False
         self._now_ms = max(self._now_ms, now_ms)
+        self._pacer.on_wake(self._now_ms)  # the timer may also be that of a retry
         self.limiter.on_tick(self._now_ms)
         out: list[Effect] = []
         for transfer in self._transfers.values():
@@ -535,11 +535,8 @@ class TransferSource:
 
     def _schedule_wake(self) -> list[Effect]:
         # Wake up when the rate limit allows the next request, so that pages are evenly spaced.
-        pauses_ms = [transfer.delay_ms for transfer in self._copying()]
-        if self._is_paused or not any(pauses_ms):
-            return []
-        self._is_paused = True
-        return [Wake(max(pauses_ms))]
+        delay_ms = max((transfer.delay_ms for transfer in self._copying()), default=0)
+        return [Wake(delay_ms)] if self._pacer.needs_timer(self._now_ms, delay_ms) else []
 
     def _abort_failed(self) -> None:
         for transfer in list(self._transfers.values()):
