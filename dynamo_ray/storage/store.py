@@ -308,7 +308,7 @@ class Store:
             # Until it is renewed, the store may replace the segment, and appends nothing.
             if not loss and newest and self._is_renewed:
                 loss = disk.loss_of(*newest)
-                if newest[0] != segment_path(log.segments[-1][0]):
+                if newest[0] != segment_path(log.segments[-1].number):
                     loss = ""  # another thread has begun a segment, and may have cut this one
             self.loss = loss
         return self.loss

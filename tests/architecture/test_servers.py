@@ -81,7 +81,8 @@ def test_no_server_assigns_an_attribute_of_the_core_in_a_simulated_run(monkeypat
     callers = set()
 
     def assign(self, name, value):
-        callers.add((sys._getframe(1).f_code, name))
+        if name != "__orig_class__":  # Python sets it on an instance of a generic class
+            callers.add((sys._getframe(1).f_code, name))
         object.__setattr__(self, name, value)
 
     for name, module in list(sys.modules.items()):
