@@ -10,7 +10,6 @@ The first two write what an earlier release cannot read, or would lose when it t
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
 
 from dynamo_ray.core.membership.levels import Level, published_level
@@ -19,6 +18,7 @@ from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.replica.replica import DELTA_THRESHOLD
 
+NO_DELTAS = (1 << 63) - 1  # a threshold that no state reaches
 Supports = Callable[[Level], bool]
 
 
@@ -36,7 +36,7 @@ class NodeFeatures:
         self._is_saving_cutoffs = False
         self._checked: Placement | None = None  # for which bulk rounds were last decided
         if is_held_back:
-            node.replica.delta_threshold = sys.maxsize
+            node.replica.delta_threshold = NO_DELTAS
 
     def on_view(self, view: View, nodes_support: Supports) -> None:
         levels = map(published_level, view.nodes().values())
