@@ -1,8 +1,9 @@
 """The state machine of a put: one owner mints (assigns) the version, and the others get copies.
 
-A node counts towards W once it has persisted the version. If an owner is down or overloaded, a
-stand-in gets its copy, with a hint (Dynamo §4.5, §4.6). A *strict* put uses stand-ins too, but
-counts only owners. If too few nodes are healthy at the start, the put fails and nothing is sent.
+A node counts towards W once it has stored the version, at the cluster's durability level. If an
+owner is down or overloaded, a stand-in gets its copy, with a hint (Dynamo §4.5, §4.6). A *strict*
+put uses stand-ins too, but counts only owners. If too few nodes are healthy at the start, the put
+fails and nothing is sent.
 
 **A healthy put does not run this file** if the C extension is loaded: native/coordinator/replies.c
 counts its quorum. When a node is late, refuses or becomes suspected, `take_over` in owner_calls.py
@@ -10,25 +11,31 @@ replays the put here. tests/native/test_coordinator_fast_path.py keeps C and Pyt
 Some puts begin here, such as those that are retried, traced or queued.
 
 **An owner that hangs** is first *late*, after 10 ms or more (speculation.py), and then *suspected*,
-after hundreds (core/membership/detector.py). coordinator.py passes in these events and all others.
+by default after 0.6 to 2.4 s (core/membership/detector.py), so perhaps only after the deadline.
+coordinator.py passes in these events and all others.
 
                 it was asked to mint                 it was sent a copy
-    late        The next healthy owner is asked      Nothing happens: the other copies
-                too; never a stand-in.               may make W without it.
+    late        A *hedge*: the next healthy owner    Nothing happens: the other copies
+                is asked too; never a stand-in.      may make W without it.
     suspected   The next node of `minters` in        A stand-in gets the copy, even if the
                 routing.py is asked: possibly a      client has its answer. A strict put that
                 stand-in, unless the put is strict.  needs the owner for W waits for it.
-    it answers  The first reply makes the minter.    It counts, but together with its
-    after all   A second version is merged with      stand-in only as one copy.
-                the first, and sent to all again.
+    it wakes    It usually drops the mint, as too    Its reply counts, but together with its
+                late. If it does mint, the first     stand-in only as one copy.
+                reply makes the minter, and a second
+                version is merged and sent to all.
     deadline    With no version: "unknown".          With fewer than W copies: "unknown".
 
-Once another node has minted, the hung owner is due a copy like any other. If it is suspected by
-then, that copy goes straight to a stand-in. Hedging has a budget, and leaves out large batches; a
-mint that is not hedged waits for the suspicion.
+- Hedges have a budget, and leave out batches of over 64 keys. Such a mint waits for the suspicion.
+  A put without a context is hedged only once the first owner would drop it.
+- Once another node has minted, the hung owner is due a copy like any other. If it has become
+  suspected, `on_unsent` gives that copy to a free stand-in, and not even a strict put waits for it.
+- Clients show the two versions of one put as one value (core/versions/duplicate_puts.py).
+- After the put has closed, hints and anti-entropy bring the owner up to date.
 
-A put without a context must also hear from the owners that may hold an older value, so an owner
-that doubts its data does not complete its quorum. See the rule overwrites.
+A put without a context must replace older values that its minter lacks, the *survivors*. So the
+other owners *report* their states, and the put waits for W nodes that cannot have lost writes, or
+for all owners. Failing that, a strict put is "unknown" and any other succeeds (rule `overwrites`).
 
 If an unsuccessful put may have been applied, it is reported as "unknown". See the rule
 known-outcomes in docs/internals/invariants.md.
@@ -94,7 +101,7 @@ class Put:
         * A stand-in enters `_pending` and `_hint_for`. If none is free, the owner is `_uncovered`.
 
     An owner that was suspected from the start is sent nothing, and gets a stand-in at once. A
-    strict put keeps it in `_skipped`, and tries it if the others are too few, or take over a tick.
+    strict put keeps it in `_skipped`, and tries it if the others are too few, or a tick passes.
     A node can be in both `_acks` and `_pending`, while it is sent a second state.
 
     `slow` owners are asked to mint after the other healthy ones. `maybe_applied` means that an
@@ -123,7 +130,7 @@ class Put:
     ) -> None:
         self._maybe_applied = maybe_applied
         self._mint = mint
-        self._route = route
+        self._route = route  # with the nodes that were suspected at the start
         self._w = w
         self._strict = strict
         self._minting = MintAttempts(route, strict, slow)
@@ -323,6 +330,7 @@ class Put:
         self._silent = set()
         if minted.doubted:
             self._doubted = frozenset({node})
+        # A mark in the key's clock says that this put may have a second version.
         lacks_marks = self._results.on_minted(minted, self._w, maybe_applied)
         if not self._results.live:
             return self._end(Code.OK, 0, close=True)

@@ -2,7 +2,7 @@
 
 A write changes the memory first, and its record then gets the next position in the log. A reply
 names, in `after`, the position of the last change of its keys that may still be lost. So a get
-waits too if it has seen such a change, and otherwise leaves at once.
+waits too if it has seen such a change, and otherwise leaves at once. At `memory`, no get waits.
 
     changed in memory ──append──► appended ──fsync──► synced
            │                          │                  │
@@ -12,11 +12,13 @@ There are two exceptions:
 
 - A `durable` reply waits for the fsync at every level, because its receiver may then delete its own
   copy (rule durable-release).
-- At `memory`, replies wait for the append while the log is far behind (unlogged.py).
+- At `memory`, writes wait for their append while the log is over 16 MiB behind (unlogged.py).
 
 A reply has no time-out here. If an append fails, the node rolls back all unlogged changes and
-refuses their replies, except at `memory`, where it appends them again later. If an fsync fails, the
-process exits. Votes on exact keys wait for the fsync of their own log (core/exact/registers.py).
+refuses the replies that show them, also those of gets. At `memory` it appends them again later, and
+refuses only `durable` replies. If an fsync fails, the process exits.
+
+Votes on exact keys always wait for the fsync of their own log (core/exact/registers.py).
 """
 
 from __future__ import annotations
@@ -42,7 +44,8 @@ class HeldReplies:
     waiting       the replies that are not due yet; each waits for a record that exists
     appended      the last position that has reached the operating system
     synced        the last position that is fsynced. Both positions only grow
-    backlog       at `memory`, the acknowledged records that are not yet appended
+    backlog       at `memory`, the acknowledged records that are not yet appended. After a failed
+                  append, no reply counts as fsynced before `backlog.due`, their new position
     copy_refusal  why the node may not acknowledge copies yet, or None
     """
 

@@ -9,10 +9,11 @@ Each part returns effects. `finish` gives them to the server, except replies tha
 log (held_replies.py), and requests of the node to itself.
 
 With the C extension, a healthy put or get does not pass through here, but changes the same replica
-and obeys the same rules on the log (fast_path.py).
+and obeys the same rules on the log (core/node/fast_path.py).
 
-`now_ms` is monotonic time and `wall_ms` is the cluster's time. A tick has the settled one
-(core/membership/cluster_time.py).
+`now_ms` is monotonic time and `wall_ms` is the cluster's time. A tick has the *settled* one, which
+ignores a recent jump of the clocks (core/membership/cluster_time.py). The glossary is at the end of
+docs/internals/architecture.md.
 """
 
 from __future__ import annotations
@@ -83,8 +84,8 @@ class Node:
     admission     which writes fit into the memory and onto the disk
     replies       the replies that wait for the log
     background    all that the node does unasked
-    exact_keys    the exact keys. `exact` is their Paxos state, or None until the node votes
-    own_confirms  counts its answers to its own `Confirm`s that call for a bookmark (disk_check.py)
+    exact_keys    the keys that are written by Paxos. `exact` is their state, once the node votes
+    own_confirms  how often it has confirmed its own removals, which disk_check.py must record
     """
 
     def __init__(
@@ -140,7 +141,7 @@ class Node:
         """
         if (refusal := self._check(to, message, expires_ms, now_ms, epoch)) is not None:
             return self._answer(to, refusal)
-        if isinstance(message, Mint):  # a put at its first owner, which creates the version
+        if isinstance(message, Mint):  # a put, for which this node creates the version
             effects = self.admission.on_mint(to, message, wall_ms)
         elif isinstance(message, Merge):  # that version at another owner or a stand-in; or a repair
             effects = self.replica.on_merge(to, message, wall_ms)
@@ -241,10 +242,11 @@ class Node:
         return out + self.replies.wanted_fsync()
 
     def on_append_failed(self, cut_back: bool = True) -> list[NodeEffect]:
-        """Roll back the unlogged changes, and refuse their replies. Mints wait for an incarnation.
+        """Roll back the unlogged changes, and refuse their replies.
 
         Unless the failed append was `cut_back` from the log, a restart may find it, so the outcome
-        of its writes is unknown.
+        of its writes is unknown. Its dots must not be used again, so the node refuses mints until
+        the server has saved a new incarnation, which is part of each writer id.
         """
         self.replies.on_append_failed()
         self.background.on_append_failed(self._now_ms)

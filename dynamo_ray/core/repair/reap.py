@@ -29,7 +29,8 @@ A due key goes in four steps. repair/forget.py answers the requests.
 
 A key that any node does not confirm stays, and a later scan starts it again at step 1. So do all
 keys under way when the ring changes or the leader restarts. If only some owners remove a tombstone,
-anti-entropy restores it, and it is removed again later.
+anti-entropy restores it, and it is removed again later. A leader that cannot write its log gets no
+ticks (node/background.py), so its keys wait too.
 
 Two things stop the rounds for all keys, however old:
 
@@ -39,8 +40,8 @@ Two things stop the rounds for all keys, however old:
         one confirms their keys only after `times.grace_s`.
 
 The same four steps prune a writer's entry from a live key's vector clock, once none of that
-writer's versions is left. An expired key whose versions are self-contained needs no tombstone and
-no rounds: each node drops it alone (repair/sweep.py).
+writer's versions is left. An expired key needs no tombstone and no rounds if all that it replaced
+has expired too (versions/self_contained.py): each node drops it alone (repair/sweep.py).
 
 See the rules joint-removal, backup-grace and bounded-clocks in docs/internals/invariants.md, and
 the model specs/tombstones.pml.
