@@ -224,7 +224,7 @@ def fetched_states_merged_late(patch: Patch) -> None:
         effects: list[object] = list(original_on_tick(self, now_ms, *more))
         for at_ms, late in kept.get(id(self.background.sync.traffic), []):
             if at_ms + 1_500 <= now_ms and late.keys[0] not in self.replica.maps[0]:
-                effects += self._perform([Send(self.replica.node, late)])
+                effects += self.finish([Send(self.replica.node, late)])
         return effects
 
     kept: dict[int, list[tuple[int, Merge]]] = {}
