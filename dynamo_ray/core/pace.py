@@ -127,14 +127,15 @@ class PriorityLimiter(RateLimiter):
 
 
 class Pacer:
-    """Keeps one timer for work that waits, however often that work asks.
+    """Keeps a timer for work that waits, however often that work asks.
 
     A timer cannot be cancelled, and every part of a node hears all of them. So the work sets one
-    only if `needs_timer`, and goes on when `on_wake` says that its own has fired.
+    only if `needs_timer`, and goes on when `on_wake` says that its time has come.
     """
 
     def __init__(self) -> None:
         self._due_ms = NEVER  # of the timer that is set
+        self._woken_ms = NEVER
 
     def needs_timer(self, now_ms: int, delay_ms: int) -> bool:
         """Return whether the caller must set a timer, to go on after a `delay_ms` above 0."""
@@ -145,7 +146,10 @@ class Pacer:
 
     def on_wake(self, now_ms: int) -> bool:
         """Note that some timer has fired. Return whether this one was due."""
-        is_due = NEVER < self._due_ms <= now_ms + ROUNDING_MS
+        # Only the first timer of a millisecond may be early, or each would set another.
+        early_ms = ROUNDING_MS if now_ms > self._woken_ms else 0
+        is_due = NEVER < self._due_ms <= now_ms + early_ms
         if is_due:
             self._due_ms = NEVER
+            self._woken_ms = now_ms
         return is_due

@@ -111,3 +111,11 @@ def test_work_gets_a_new_timer_after_an_early_or_a_lost_one():
     pacer = Pacer()
     assert pacer.needs_timer(100, 50) and pacer.on_wake(149)
     assert pacer.needs_timer(149, 1) and pacer.needs_timer(200, 5)
+
+
+def test_timers_of_other_work_do_not_multiply():
+    pacers, timers = [Pacer(), Pacer()], 2
+    assert all(pacer.needs_timer(0, 1) for pacer in pacers)
+    for now_ms in range(1, 10):
+        timers = sum(p.on_wake(now_ms) and p.needs_timer(now_ms, 1) for p in pacers * timers)
+        assert timers == 2
