@@ -167,7 +167,8 @@ class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
             row = put_row(key, self._coding.encode(value), context, ttl_s)
             options = self._options(self._put_options, "w", w, strict, timeout_s)
             if self._opened:
-                await self._check_plain(row[0], row[1], options)
+                raw_key, raw_value = row[:2]
+                await self._check_plain(raw_key, raw_value, options)
             return await self._write(row, options)
         except (InvalidContextError, WrongTypeError) as error:
             explain_swap(error, value, context)
@@ -186,7 +187,8 @@ class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
         row = put_row(key, None, context, None)
         options = self._options(self._put_options, "w", w, strict, timeout_s)
         if self._opened:
-            await self._check_plain(row[0], row[1], options)
+            raw_key, raw_value = row[:2]
+            await self._check_plain(raw_key, raw_value, options)
         return await self._write(row, options)
 
     async def update(

@@ -147,10 +147,7 @@ class CompiledNode:
 
     def speed_up_repair(self) -> None:
         """Let the node hash, compare and merge blocks of keys in C."""
-        replica = self._node.replica
-        replica.forest.hasher = self.hasher
-        replica.fingerprints = self.fingerprints
-        replica.importer = self.importer
+        self._hooks.use_for_repair(self.hasher, self.fingerprints, self.importer)
 
     def begin(self, ring: Ring, now_ms: int, wall_ms: int) -> bool:
         """Start a batch of fast-path requests, which the caller must finish by calling `end`.

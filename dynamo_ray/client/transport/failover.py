@@ -265,7 +265,8 @@ class Request:
             if len(awaited) < len(message.keys):
                 message = select_rows(message, awaited)
                 rows = awaited
-        channel = self._current = effect.coordinator
+        channel = effect.coordinator
+        self._current = channel
         self._pool.channels.begun(channel, self._key_count)
         channel.call(
             message.KIND,

@@ -30,6 +30,7 @@ coordinator.py passes in these events and all others.
   A put without a context is hedged only once the first owner would drop it.
 - Once another node has minted, the hung owner is due a copy like any other. If it has become
   suspected, `on_unsent` gives that copy to a free stand-in, and not even a strict put waits for it.
+- A copy gets a stand-in only if one is free, at most `times.linger_s` after the answer.
 - Clients show the two versions of one put as one value (core/versions/duplicate_puts.py).
 - After the put has closed, hints and anti-entropy bring the owner up to date.
 

@@ -23,6 +23,9 @@ from dynamo_ray.core.messages.effects import (
 )
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.replica.fast_path import FastChanges, FastResults, fast_record
+from dynamo_ray.core.replica.fingerprints import Fingerprints
+from dynamo_ray.core.replica.forest import Hasher
+from dynamo_ray.core.replica.importer import Importer
 
 Handler = Callable[..., Sequence[Effect]]
 
@@ -102,6 +105,14 @@ class FastPathHooks:
         """Queue a batch's record and replies."""
         self._background.is_quiet = False
         return self._node.finish(self._replica.on_fast_path(to, done))
+
+    def use_for_repair(
+        self, hasher: Hasher, fingerprints: Fingerprints, importer: Importer
+    ) -> None:
+        """Replace the replica's ways to hash, compare and merge blocks by those of the C code."""
+        self._replica.forest.hasher = hasher
+        self._replica.fingerprints = fingerprints
+        self._replica.importer = importer
 
     # ---- exact keys
 

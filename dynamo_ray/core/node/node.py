@@ -8,7 +8,7 @@
 Each part returns effects. `finish` gives them to the server, except replies that must wait for the
 log (held_replies.py), and requests of the node to itself.
 
-With the C extension, a healthy put or get does not pass through here, but changes the same replica
+With the C extension, a healthy put or get skips `on_request`, but changes the same replica
 and obeys the same rules on the log (core/node/fast_path.py).
 
 `now_ms` is monotonic time and `wall_ms` is the cluster's time. A tick has the *settled* one, which
@@ -112,7 +112,7 @@ class Node:
         self._mint_max_ms = int(settings.times.max_message_lifetime_s / 2 * 1000)
         self._ring = placement.ring
         self._saved_view = View()
-        # The times of the last tick or timer, for events that come without one.
+        # The latest times that events have brought, for events that come without one.
         self._now_ms = 0
         self._wall_ms = 0
         if exact is not None:
