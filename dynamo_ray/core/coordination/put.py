@@ -26,17 +26,19 @@ coordinator.py passes in these events and all others.
                 version is merged and sent to all.
     deadline    With no version: "unknown".          With fewer than W copies: "unknown".
 
-- Hedges have a budget, and leave out batches of over 64 keys. Such a mint waits for the suspicion.
+- Hedges have a budget. A batch of over 64 keys gets none, and waits for the suspicion.
   A put without a context is hedged only once the first owner would drop it.
 - Once another node has minted, the hung owner is due a copy like any other. If it has become
   suspected, `on_unsent` gives that copy to a free stand-in, and not even a strict put waits for it.
+  If none is free, the copy is retried until the put is answered.
 - A copy gets a stand-in only if one is free, at most `times.linger_s` after the answer.
 - Clients show the two versions of one put as one value (core/versions/duplicate_puts.py).
 - After the put has closed, hints and anti-entropy bring the owner up to date.
 
 A put without a context must replace older values that its minter lacks, the *survivors*. So the
 other owners *report* their states, and the put waits for W nodes that cannot have lost writes, or
-for all owners. Failing that, a strict put is "unknown" and any other succeeds (rule `overwrites`).
+for all owners. With W copies but neither of these, a strict put is "unknown", and any other
+succeeds (rule `overwrites`).
 
 If an unsuccessful put may have been applied, it is reported as "unknown". See the rule
 known-outcomes in docs/internals/invariants.md.

@@ -85,7 +85,7 @@ class Node:
     replies       the replies that wait for the log
     background    all that the node does unasked
     exact_keys    the keys that are written by Paxos. `exact` is their state, once the node votes
-    own_confirms  how often it has confirmed its own removals, which disk_check.py must record
+    own_confirms  how often it has answered its own `Confirm`s, which disk_check.py must record
     """
 
     def __init__(

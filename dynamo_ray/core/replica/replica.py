@@ -2,8 +2,8 @@
 
 A write changes the data in memory at once and is then queued for the log. Any message that contains
 the change waits until the change is logged. If an append fails, its changes and all later ones are
-rolled back. Durability `memory` does neither (core/node/held_replies.py). See the rule
-persist-first in docs/internals/invariants.md.
+rolled back. At durability `memory`, nothing is rolled back and few replies wait
+(core/node/held_replies.py). See the rule persist-first in docs/internals/invariants.md.
 """
 
 from __future__ import annotations

@@ -101,7 +101,7 @@ static bool is_log_due(const NodeServing *serving) {
 
 /* ---- requests */
 
-/* Send the batch's replies in the order of `Node.on_logged`: those of reads come first. */
+/* Send the batch's replies as `FastPathHooks.on_logged` does: those of reads come first. */
 static bool send_replies(Node *node, InlineConnection *conn) {
     CHECK(change_count(node) ? node->is_logged : node->serving.may_reply); /* rule persist-first */
     const Buffer *replies = node->reads.size ? &node->reads : &node->writes;
