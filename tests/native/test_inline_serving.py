@@ -22,6 +22,7 @@ from dynamo_ray.core.coordination.exact_requests import ExactRequests
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
 from dynamo_ray.core.messages.messages import Code, Fetch, Fetched, Mint, Minted, Refused
+from dynamo_ray.core.node.fast_path import FastPathHooks
 from dynamo_ray.core.replica.forest import MerkleForest
 from dynamo_ray.core.settings import Limits, Settings
 from dynamo_ray.core.versions.version import decode
@@ -257,7 +258,7 @@ def test_c_server_loop_returns_control_to_python_when_the_node_reaches_a_storage
                 node.node.replica.puts.limit(4)
             else:
                 node.housekeeping._trusted_bytes = 1
-            with counting(monkeypatch, type(node.node), "on_inline_logged") as logged:
+            with counting(monkeypatch, FastPathHooks, "on_inline_logged") as logged:
                 await asyncio.gather(*(peer.mint(b"first", b"value") for peer in peers))
             assert len(logged[0][1].keys) <= 2
 
