@@ -14,10 +14,11 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from dynamo_ray_cli.cluster import CommandError, _check_same_place
+from dynamo_ray_cli.cluster import _check_same_place
 
 from dynamo_ray.actors.ray_cluster import local_ray
 from dynamo_ray.actors.ray_cluster.offline_ray import RAY_COMMAND
+from dynamo_ray.errors import ClusterExistsError
 from dynamo_ray.profiles.files import Profile, save_profile
 from tests.system.upgrade.releases import COMMAND, sources
 
@@ -252,10 +253,10 @@ def test_start_command_with_ray_address_local_launches_ray_in_the_background(
 
 
 def test_start_refuses_to_use_a_local_ray_if_the_cluster_already_runs_on_an_external_one() -> None:
-    site = SimpleNamespace(data_dir=None, ray_address="local")
+    site = SimpleNamespace(host=None, ray_address="local")
     profile = Profile("a", "", [], "", ray_address="127.0.0.1:1")
     _check_same_place(replace(profile, ray={"started_here": True}), site)
-    with pytest.raises(CommandError, match="not local"):
+    with pytest.raises(ClusterExistsError, match="not local"):
         _check_same_place(profile, site)
 
 
