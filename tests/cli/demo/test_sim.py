@@ -18,7 +18,7 @@ def test_simulation_of_same_seed_has_same_digest(dr_in_a_process: Command) -> No
     assert first.json["ok"] and first.json["digest"] in second.out.decode()
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_soak_reports_number_of_seeds(dr_in_a_process: Command) -> None:
     done = dr_in_a_process("sim", "soak", "--seeds", "1", "--first", "41", "--jobs", "2", "--json")
     assert done.code == 0
