@@ -157,7 +157,7 @@ class RestoreResult:
     lacking_settings: LackingSettings = field(default_factory=dict, compare=False)
     """The settings of the backup's cluster that this one lacks, with `original` and `target`."""
     note: str = field(default="", compare=False)
-    """What else differs, if the backup is of another cluster. Otherwise empty."""
+    """The other differences, if the backup is of another cluster. Otherwise empty."""
 
     @property
     def selected(self) -> int:

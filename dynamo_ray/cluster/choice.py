@@ -42,7 +42,7 @@ _NOT_A_PATH = re.compile(r"[~$]|[a-z][a-z0-9+]*:/")
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """What the user has said about the cluster to use.
+    """The name, addresses, token and data directory that the user has given.
 
     `name` is "" only if `addresses` select the cluster. `token` and `given_dir` are None if neither
     an argument nor the environment has them, and may then be looked up.

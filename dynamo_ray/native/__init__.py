@@ -146,7 +146,7 @@ class CompiledNode:
         self.latencies = self._compiled.latencies
 
     def speed_up_repair(self) -> None:
-        """Let the node hash, compare and merge blocks of keys in C."""
+        """Switch the node's hashing, comparing and merging of blocks to the C code."""
         self._hooks.use_for_repair(self.hasher, self.fingerprints, self.importer)
 
     def begin(self, ring: Ring, now_ms: int, wall_ms: int) -> bool:

@@ -1,4 +1,4 @@
-"""How a member proves that it belongs to the cluster, and which nodes it believes."""
+"""Holds a member's secrets, and decides which nodes it accepts as its cluster's."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What every member reports: its status, and where it would look for a key."""
+"""Reports a member's status, and where it would look for a key."""
 
 from __future__ import annotations
 

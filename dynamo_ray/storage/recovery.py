@@ -63,7 +63,7 @@ WHOLE_FILE = Span(0, 0)
 
 
 class FramesRead(NamedTuple):
-    """How far a run of frames in a segment was read."""
+    """The result of reading a run of frames in a segment."""
 
     end: int  # the offset after it
     frames: int

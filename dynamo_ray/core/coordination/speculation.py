@@ -146,7 +146,7 @@ class Speculation:
 
     @property
     def max_fallbacks(self) -> int:
-        """How many late requests the C code may pass to Python now, to be hedged."""
+        """The number of late requests that the C code may pass to Python now, to be hedged."""
         # A fallback is costly even if the answer arrives before the hedge, so both count.
         return int(self.budget.left / 2)
 

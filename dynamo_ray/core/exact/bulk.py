@@ -47,7 +47,7 @@ DONE = int(Outcome.DONE)
 
 @dataclass(slots=True, eq=False, repr=False)
 class BulkRound:
-    """One `Accept` for the writes of a request, and the count of its votes.
+    """The single `Accept` for the writes of a request, and the count of its votes.
 
         sent to the others ──one accepts──► this node votes ──`needed` is 0──► `done` is the reply
                 └─────────────────┬───────────────┘

@@ -77,7 +77,7 @@ class Result(NamedTuple):
 
 
 class Content(NamedTuple):
-    """What the owners of an exact key agree on: its value, and a record of its recent writes.
+    """The agreed state of an exact key: its value, and a record of its recent writes.
 
     `done` and `forgotten` make a retry count once. The id of every write that was ever applied is
     in one of three states, and `apply` runs only a write whose id is in none:

@@ -29,7 +29,7 @@ class Capacity:
 
     @property
     def shortage(self) -> str:
-        """What the node lacks: "disk", "memory" or ""."""
+        """The resource that the node lacks: "disk", "memory" or ""."""
         return self._admission.shortage
 
     def on_memory(self, now_s: float, own: int, resident: int, bound: int) -> int:

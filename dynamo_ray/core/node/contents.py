@@ -1,4 +1,4 @@
-"""What a server reads of a node's memory, to write snapshots and to return freed memory."""
+"""Gives a server a node's data, to write snapshots and to return freed memory."""
 
 from __future__ import annotations
 

@@ -135,7 +135,7 @@ class ExactKeys:
 
 
 class NoExactKeys:
-    """The place of ExactKeys until the node votes, which an upgrade can delay (features.py)."""
+    """Refuses exact keys until the node votes, which an upgrade can delay (features.py)."""
 
     healer = None
     pending = ()

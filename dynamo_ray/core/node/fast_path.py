@@ -1,4 +1,4 @@
-"""What a node allows its C code to do, and how it learns what that code has done.
+"""Decides what a node's C code may do, and tells the node what that code has done.
 
 The C code applies a batch of requests to the replica's tables. The batch then ends in one of these
 ways, which all keep the rules of held_replies.py:
@@ -31,7 +31,7 @@ Handler = Callable[..., Sequence[Effect]]
 
 
 class PaxosHandlers(NamedTuple):
-    """What the C code calls and updates for a batched write of exact keys."""
+    """The functions and state that the C code uses for a batched write of exact keys."""
 
     on_operate: Handler
     on_accept: Handler
@@ -67,7 +67,7 @@ class FastPathHooks:
 
     @property
     def room_for_puts(self) -> int:
-        """How many more put ids the C code may record before it reports."""
+        """The number of further put ids that the C code may record before it reports."""
         return self._replica.puts.room
 
     def on_inline_served(self) -> None:

@@ -101,7 +101,7 @@ class SlotTransfer:
         """Whether to skip throttling, because the partition changes faster than it is copied."""
         self.sync = AntiEntropy(replica, self, limiter, page_bytes, Direction.PUSH)
         self.settled_ms = 0
-        """When the step became COMMITTED."""
+        """The time at which the step became COMMITTED."""
         self._replica = replica
         self._limiter = limiter
         # The open request, unless `sync` has sent it.

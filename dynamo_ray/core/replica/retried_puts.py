@@ -1,4 +1,4 @@
-"""What a node does so that a retried put acts as one write (rule one-event).
+"""Makes a retried put act as one write at a node (rule one-event).
 
     the node is asked to                          it
     mint a put that it knows                      creates no version      `result_of_retry`

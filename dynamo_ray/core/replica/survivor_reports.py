@@ -1,4 +1,4 @@
-"""What a node reports when it merges a put without a context (rule overwrites).
+"""Builds a node's report when it merges a put without a context (rule overwrites).
 
 Such a put replaces only what its minter held. A node that has seen more replies with its state, in
 which the coordinator looks for survivors.

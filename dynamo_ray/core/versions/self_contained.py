@@ -36,7 +36,7 @@ _FIRST = (1).to_bytes(8, "big")
 
 
 class Lifetime(NamedTuple):
-    """When a new version expires (0: never), and whether all that it replaces expires by then."""
+    """A new version's expiry (0: never), and whether all that it replaces expires by then."""
 
     expiry_ms: int
     is_self_contained: bool

@@ -15,7 +15,7 @@ OnStep = Callable[[float], None]
 @dataclass(frozen=True, slots=True)
 class Request(Generic[T]):
     what: str
-    """What it does, for an error: "read gs://…"."""
+    """The request in words, for an error: "read gs://…"."""
     send: Callable[[OnStep], T]
     """Makes one attempt. Raises OutageError if another may succeed."""
     times_out: bool
