@@ -145,6 +145,8 @@ _MOVES = {
 # Renamed classes and functions, which a module also has under their old names once it has been
 # imported by an old path.
 _RENAMED = {"Call": "PreparedCall", "Charter": "ClusterConfig", "Door": "ListenerConfig"}
+_RENAMED |= {"SpareCapacity": "IdleTime", "SpareVotes": "RetainedVotes"}
+_RENAMED |= {"Spares": "Candidates", "SpareOrder": "CandidateOrder"}
 
 
 def _path(package: str, name: str) -> str:

@@ -155,3 +155,12 @@ def test_wire_package_provides_the_names_that_it_once_exported() -> None:
     """
     wire = importlib.import_module("dynamo_ray.wire")
     assert [name for name in names.split() if not hasattr(wire, name)] == []
+
+
+def test_classes_that_were_called_spare_keep_their_old_names() -> None:
+    from dynamo_ray.core.exact.spare_votes import SpareVotes
+    from dynamo_ray.core.membership.spares import SpareOrder, Spares
+    from dynamo_ray.core.repair.pace import SpareCapacity
+
+    names = [kind.__name__ for kind in (SpareVotes, SpareOrder, Spares, SpareCapacity)]
+    assert names == ["RetainedVotes", "CandidateOrder", "Candidates", "IdleTime"]
