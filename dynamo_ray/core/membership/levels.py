@@ -52,6 +52,8 @@ class Level(IntEnum):
     """Nodes compare fingerprints, and exchange what differs in blocks (since release 0.7)."""
     SURVIVORS = 13
     """Owners report what a put without a context has not replaced (since release 0.8)."""
+    DIGESTS = 14
+    """Nodes omit the large values that a coordinator does not need (since release 0.8)."""
 
 
 LATEST = max(Level)
