@@ -85,7 +85,9 @@ static inline PyObject *buffer_bytes(const Buffer *buffer) {
 static inline uint8_t *reserve(Buffer *buffer, size_t size) {
     if (buffer->failed) return NULL;
     if (buffer->cap - buffer->size < size) {
-        size_t cap = buffer->cap * 2 > buffer->size + size ? buffer->cap * 2 : buffer->size + size;
+        /* A few fields follow a large value, and must not double its buffer and copy it. */
+        size_t spare = size > LONG_BYTES ? 1024 : 0;
+        size_t cap = Py_MAX(buffer->cap * 2, buffer->size + size + spare);
         uint8_t *pos = PyMem_Realloc(buffer->ptr, cap);
         if (pos == NULL) {
             buffer->failed = true;
@@ -112,6 +114,25 @@ static inline bool append_bytes(Buffer *buffer, Slice bytes) {
     if (pos == NULL) return false;
     memcpy(pos, bytes.ptr, bytes.size);
     buffer->size += bytes.size;
+    return true;
+}
+
+static inline void swap_buffers(Buffer *a, Buffer *b) {
+    Buffer first = *a;
+    *a = *b;
+    *b = first;
+}
+
+/* Append the content of `from`, and empty it. An empty `to` takes over its memory instead of a
+ * copy. Returns false with an exception set if out of memory. */
+static inline bool move_bytes(Buffer *to, Buffer *from) {
+    if (to->size == 0 && from->size > LONG_BYTES) {
+        swap_buffers(to, from);
+        return true;
+    }
+    if (from->size && reserve_or_raise(to, from->size) == NULL) return false;
+    append_bytes(to, (Slice){from->ptr, from->size});
+    from->size = 0;
     return true;
 }
 

@@ -31,6 +31,18 @@ static inline size_t frame_size(const uint8_t *head) {
     return FRAME_HEAD + (size_t)read_u32(head + FRAME_LENGTH_AT);
 }
 
+/* C code waits for the rest of a frame up to this size, which any default batch fits into. */
+enum { MAX_FRAME_BYTES = 4 << 20 };
+
+/* Return how many bytes of a frame's header or payload are still to come, or 0 if the frame is
+ * complete or must be left to the event loop. */
+static inline size_t missing_bytes(const Buffer *in) {
+    if (in->size < FRAME_HEAD) return FRAME_HEAD - in->size;
+    size_t length = read_u32(in->ptr + FRAME_LENGTH_AT), held = in->size - FRAME_HEAD;
+    bool is_ours = read_u32(in->ptr) == FRAME_PREFIX;
+    return is_ours && length <= MAX_FRAME_BYTES && held < length ? length - held : 0;
+}
+
 /* Return the payload of the frame at `pos`. The result's `ptr` is NULL if Python must handle the
  * frame: it is incomplete, invalid, or so large that zlib computes its checksum faster. */
 static inline Slice frame_payload(const uint8_t *pos, size_t size) {
@@ -45,7 +57,7 @@ static inline Slice frame_payload(const uint8_t *pos, size_t size) {
 
 /* Empty a buffer, and free its memory if it has grown large. */
 static inline void clear_buffer(Buffer *buffer) {
-    enum { MAX_IDLE_BYTES = 1 << 20 };
+    enum { MAX_IDLE_BYTES = (1 << 20) + (1 << 17) }; /* room for a value at the default limit */
     buffer->size = 0;
     buffer->failed = false;
     if (buffer->cap > MAX_IDLE_BYTES) {

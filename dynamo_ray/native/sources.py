@@ -24,6 +24,7 @@ from dynamo_ray.core.versions import (
     context,
     dates,
     deltas,
+    digests,
     duplicate_puts,
     expiry,
     mint,
@@ -57,6 +58,7 @@ def formats_header() -> str:
         "KEEP_TTL": expiry.KEEP_TTL,
         "STATE_FORMAT": version.FORMAT,
         "DELTA_RECORD": deltas.DELTA[0],
+        "DIGEST_FORMAT": digests.DIGEST[0],
         **_offsets(version.HEAD, "{}_AT", "_ WRITERS EXTRA_DOTS VERSIONS"),
         **_offsets(version.VERSION, "{}_IN_VERSION", "_ COUNTER KIND WALL EXPIRY PUT_ID LENGTH"),
         # WRITER_AT to PAYLOAD_AT, which hold only for simple states.

@@ -15,6 +15,7 @@ from dynamo_ray.core.exact.content import ID_RETENTION_MS
 from dynamo_ray.core.exact.gc import BUSY_OPERATIONS
 from dynamo_ray.core.membership.levels import LATEST, Level
 from dynamo_ray.core.settings import Limits, Settings, Times
+from dynamo_ray.core.versions.digests import DIGEST_ABOVE
 from dynamo_ray.sim.virtual.network import DEFAULT_LINKS, LinkQuality
 from dynamo_ray.sim.virtual.times import MILLISECOND
 from dynamo_ray.sim.virtual.world import World
@@ -133,6 +134,8 @@ class Plan:
     """If True, a node that was cut off serves coordinators for a while before it can catch up."""
     cut_off_oust: bool = False
     """If True, a node is cut off, is replaced, and returns after tombstones may have left."""
+    digest_above: int = DIGEST_ABOVE
+    """The size above which nodes send digests of states. Simulated states have about 110 bytes."""
 
     @property
     def changes(self) -> bool:
@@ -228,6 +231,7 @@ def draw_plan(world: World) -> Plan:
     sessions = world.stream("sessions")
     if sessions.random() < SESSION_SHARE:
         plan = replace(plan, sessions=16, slow_return=sessions.random() < 0.5)
+    plan = replace(plan, digest_above=world.stream("digests").choice((1, 150, *[DIGEST_ABOVE] * 3)))
     plan = _with_rare_faults(plan, world.stream("rare faults"))
     if world.stream("room").random() < 0.2:
         return replace(plan, faults=plan.faults | {"crowded"}, fault_count=plan.fault_count + 2)

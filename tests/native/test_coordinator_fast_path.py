@@ -77,12 +77,16 @@ class Wire:
 class Cluster:
     """A coordinator and four nodes whose messages are queued until the test delivers them."""
 
-    def __init__(self, clock: Clock, with_fast_path: bool) -> None:
+    def __init__(self, clock: Clock, with_fast_path: bool, batches_late_work: bool = False) -> None:
         self.clock = clock
         self.nodes = {node: Served(node, ring=RING) for node in NODES}
         self.server = CoordinatorServer(CONFIG, [b"s" * 32], b"c" * 8, View())
         if not with_fast_path:
             self.server._fast_path = None
+        elif not batches_late_work:  # which only the fast path does; see test_late_work.py
+            self.server._fast_path._compiled.max_lingering = 0
+            self.server._fast_path._compiled.repairs_left = 1 << 30
+        self._batches_late_work = batches_late_work
         # The fast path counts requests and the slow path groups, so disable the concurrency limit.
         self.server.coordinator._limit.size = 1 << 40
         # The fast path reports latencies only at each tick, so keep the first estimate on both.
@@ -234,6 +238,8 @@ class Cluster:
     def tick(self) -> None:
         self.server.on_tick()
         if self.server._fast_path is not None:
+            if not self._batches_late_work:
+                self.server._fast_path._compiled.repairs_left = 1 << 30
             self.server._fast_path._late._due = self.clock.now
             self.server._fast_path._late._on_timer()
         self.server.ordinary._wake()

@@ -6,7 +6,7 @@ machine. These keep running after the client has its answer, to finish replicati
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Mapping, Sequence, Set
 from dataclasses import replace
 from math import inf
 
@@ -20,6 +20,7 @@ from dynamo_ray.core.coordination.fairness import (
 )
 from dynamo_ray.core.coordination.fallback_to_python import Allowance, FastPathRequest, InlineTotals
 from dynamo_ray.core.coordination.get import Get
+from dynamo_ray.core.coordination.late_copies import LateCopies, LateCopy, batches
 from dynamo_ray.core.coordination.operation import NodeCall, Operation, calls_of
 from dynamo_ray.core.coordination.owner_calls import (
     BaseCoordinator,
@@ -39,6 +40,7 @@ from dynamo_ray.core.messages.effects import Done, GetOutcome, OperationEffect, 
 from dynamo_ray.core.messages.exact import ClientExact
 from dynamo_ray.core.messages.messages import (
     ClientGet,
+    ClientPut,
     Code,
     Fetched,
     Merge,
@@ -48,9 +50,10 @@ from dynamo_ray.core.messages.messages import (
     Refused,
 )
 from dynamo_ray.core.messages.unions import DataRequest
+from dynamo_ray.core.versions.digests import DIGEST_ABOVE, is_digest, omitted_bytes
 
 OWNERS_CHANGED = Refused(Code.OTHER_EPOCH, "the owners of the keys have changed; retry the request")
-# The sender of the gets that a coordinator makes for delayed read repairs. Nobody awaits them.
+# The sender of a coordinator's own requests: delayed read repairs and late copies. Nobody waits.
 REPAIRER = "delayed repair"
 
 
@@ -80,7 +83,15 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         requests, small = most - self._unanswered, fairness.small_room(client)
         keys, backlog = self._limit.inline_keys, most * BACKLOG_FACTOR
         return Allowance(
-            weight, requests, LIGHT_BYTES, small, SMALL_WEIGHT, keys, backlog, exact_weight
+            weight,
+            requests,
+            LIGHT_BYTES,
+            small,
+            SMALL_WEIGHT,
+            keys,
+            backlog,
+            exact_weight,
+            self._limits.frame_bytes,
         )
 
     def on_inline_ended(self, gets: InlineTotals, puts: InlineTotals, exact: InlineTotals) -> None:
@@ -118,9 +129,38 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         for node in sorted(self.routing.suspected) if total != before else ():
             self.skipped.add(node, (slot // ring.copies for slot in ring.slots_of(node)))
 
-    def on_levels(self, has_reports: bool) -> None:
-        """Note whether the nodes have the feature level for reporting survivors."""
-        self.routing = replace(self.routing, has_reports=has_reports)
+    def on_late_copies(
+        self, copies: Sequence[LateCopy], now: float, wall_ms: int
+    ) -> list[CoordinatorEffect]:
+        """Continue the answered puts of the C code. Call this before the routing changes."""
+        self._now, self._wall_ms = now, wall_ms
+        routing = self.routing
+        no_results = PutRequest(ClientPut((), (), (), (), ()), routing)
+        for batch in batches(copies, routing.ring, self._limits.batch_bytes):
+            _, keys, partitions, states, deadlines = zip(*batch, strict=True)
+            route = routing.routes[routing.ring.route_key(partitions[0])]
+            epoch = routing.ring.epoch_of(partitions[0])
+            group = Group([], LateCopies(batch, route), route.owners, epoch, 0)
+            # Rule joint-removal: no copy may take effect later than its own put allows.
+            request = QueuedRequest(
+                REPAIRER, (), ClientPut(keys, states, (), (), ()), min(deadlines)
+            )
+            self._begin(Operation(request, no_results, group, routing))
+        return self._effects()
+
+    def on_lost_copies(self, copies: Sequence[LateCopy]) -> None:
+        """Note the owners that lack puts for which the C code has stopped waiting."""
+        for holders, partition in dict.fromkeys((x.holders, x.partition) for x in copies):
+            self._note_lacking(partition, holders)
+
+    def on_levels(self, has_reports: bool, has_digests: bool = False) -> None:
+        """Note whether the nodes have the feature levels for reporting survivors, and digests."""
+        digest_above = DIGEST_ABOVE if has_digests else 0
+        self.routing = replace(self.routing, has_reports=has_reports, digest_above=digest_above)
+
+    def on_ranks(self, ranks: Mapping[bytes, int]) -> None:
+        """Read large values at the owner with the lowest rank from now on."""
+        self.routing = replace(self.routing, ranks=ranks)
 
     def on_secrets(self, secrets: list[bytes]) -> None:
         """Sign contexts with the first of `secrets` from now on."""
@@ -167,7 +207,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         message, routing = request.message, self.routing
         assert not isinstance(message, ClientExact)
         if isinstance(message, ClientGet):
-            results: GetRequest | PutRequest = GetRequest(message, routing)
+            results: GetRequest | PutRequest = GetRequest(message, routing, self._slow)
         else:
             results = PutRequest(message, routing, self._slow)
         return results, [Operation(request, results, group, routing) for group in results.groups]
@@ -236,6 +276,8 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             # The caller's deadline may be near, so the remaining work gets a new one.
             self._on_answered(operation)
             operation.deadline = now + self._times.linger_s
+        elif operation.has_digests:
+            self._time_values(operation)
         for send in unsent:
             self._perform(operation, machine.on_unsent(send))
 
@@ -248,13 +290,16 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         super()._close(operation)
 
     def _note_skipped(self, operation: Operation, put: Put) -> None:
-        holders, ring = put.holders, self.routing.ring
+        holders = put.holders
         if holders is None or holders.issuperset(operation.owners):
             return
         for partition in set(put.partitions):
-            for owner in ring.owners(partition):
-                if owner not in holders:
-                    self.skipped.add(owner, (partition,))
+            self._note_lacking(partition, holders)
+
+    def _note_lacking(self, partition: int, holders: Set[bytes]) -> None:
+        for owner in self.routing.ring.owners(partition):
+            if owner not in holders:
+                self.skipped.add(owner, (partition,))
 
     def _send(self, operation: Operation, sent: NodeCall, is_awaited: bool = True) -> None:
         operation.on_sent(sent)
@@ -293,11 +338,34 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             speculation.hedge_no_sooner(call, self._now + drop_s + 0.001)  # nodes round to ms
         return drop_s
 
+    def _note_digests(self, operation: Operation, node: bytes, fetched: Fetched) -> None:
+        """Learn from a reply's digests, if any, how long the values may take."""
+        digests = [state for state in fetched.states if state and is_digest(state)]
+        if not digests:
+            return
+        request = operation.request
+        if not operation.has_digests:
+            operation.has_digests = True
+            request.size = self._size_of(request) + sum(map(omitted_bytes, digests))
+        if len(request.message.keys) <= MAX_KEYS:
+            took_s = self._now - operation.begun_at
+            self.speculation.lateness.on_answer(node, took_s, self._now, request.size)
+        # A suspected node that has just replied may be asked for its values.
+        operation.suspected |= self.routing.suspected & {node}
+
+    def _time_values(self, operation: Operation) -> None:
+        """Start the timer of each call whose values a get with digests waits for."""
+        get, speculation = operation.state_machine, self.speculation
+        assert isinstance(get, Get)
+        for call, sent in operation.calls.items():
+            if get.waits_for_values(sent.send.node) and not speculation.is_measured(call):
+                speculation.on_sent(call, sent.node, self._now, operation.request.size)
+                speculation.start_timer(call)
+
     def _on_late(
         self, operation: Operation, call: int, sent: NodeCall, silence_s: SilenceOf
     ) -> None:
         # A node with a slow disk is late without being silent.
-        assert isinstance(operation.state_machine, Put)
         if effects := operation.state_machine.on_late(sent.send.node):
             self.speculation.on_speculated(call, self._now)
             self._perform(operation, effects)
@@ -309,6 +377,8 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         # A mint that is asked for again adds load, as a hedge does. A slow node's was hedged.
         if is_dropped and isinstance(sent.part.message, Mint) and sent.node not in self._slow:
             self.speculation.budget.spend()
+        if isinstance(result, Fetched):
+            self._note_digests(operation, sent.node, result)
         if sent.node in self._removed and isinstance(result, Merged | Fetched):
             # The node was removed: its replacement gets the request.
             result = OWNERS_CHANGED

@@ -4,6 +4,9 @@ A get of a busy key often overtakes a put whose copies are still in flight, so a
 redundant. The coordinator instead reads the key again one or two ticks later, and repairs whatever
 differs then. A busy key thus costs at most one more read per tick.
 
+The C code also delays all but the first few repairs of a tick. An owner that has been away is stale
+for many gets at once, and Python repairs a batch of keys far more cheaply than each by itself.
+
 The age comes from system clocks, which may be wrong. That changes only when a repair is made.
 """
 
@@ -16,6 +19,7 @@ from dynamo_ray.core.versions.version import decode, put_ids_of
 
 RECENT_MS = 100
 BATCH_KEYS = 1000
+IMMEDIATE_REPAIRS = 4  # the gets per tick that leave the C code to repair at once
 
 
 def age_ms(state: bytes, wall_ms: int) -> int | None:

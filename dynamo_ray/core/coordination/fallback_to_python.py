@@ -50,6 +50,10 @@ class Allowance(NamedTuple):
     exact_weight    the most bytes in flight in linearizable writes
     all_small_keys  the most keys in flight in small requests; single-key requests are exempt
     backlog_keys    the most keys in the backlog
+    reply_bytes     the largest answer; after a larger one, Python weighs the client's next reads
+    lone_bytes      the same for a single key, if its client has no other in flight
+
+    A put of one key may exceed `weight` if no other request counts against it.
     """
 
     weight: int
@@ -60,6 +64,7 @@ class Allowance(NamedTuple):
     all_small_keys: int = 0
     backlog_keys: int = 0
     exact_weight: int = 0
+    lone_bytes: int = 0
 
 
 class InlineTotals(NamedTuple):

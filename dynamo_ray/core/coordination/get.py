@@ -5,6 +5,10 @@ fails. A sloppy get then reads from stand-ins too, and flags the values as possi
 ("degraded"). In a degraded read, a missing key is an error, because it may exist on another node.
 See Dynamo §4.5 and §5.
 
+Only the nearest owner sends large values. The others send digests, which count once the values
+are at hand. If that owner is late, fails or is stale, an owner that has sent a digest is asked for
+its values (digest_replies.py).
+
 What a stand-in returns goes only into a degraded answer, and never into a repair. It may have been
 replaced, which changes no partition's epoch, and hold deleted values (rule joint-removal).
 """
@@ -13,10 +17,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from dynamo_ray.core.coordination.digest_replies import DigestReplies
 from dynamo_ray.core.coordination.minted_keys import OVERLOADED_TEXT
 from dynamo_ray.core.coordination.routing import Route, StandIns
 from dynamo_ray.core.messages.effects import Done, GetOutcome, OperationEffect, Send
-from dynamo_ray.core.messages.messages import BUSY, Code, Failure, Fetch, Fetched, Merge
+from dynamo_ray.core.messages.messages import BUSY, Code, Failure, Fetch, Fetched, Merge, is_too_new
 from dynamo_ray.core.messages.unions import DataRequest
 from dynamo_ray.core.versions.merge import merge
 
@@ -31,12 +36,18 @@ class Get:
     A node that is asked is in `_pending` until it replies or fails. Its reply goes into `_answers`,
     and an owner that has all its writes also enters `_counted`. The answer does not wait for the
     suspected nodes in `_not_awaited`, but uses their replies. Closing sends the read repairs.
+    An owner whose reply is held in `_digests` is still `_pending`.
 
     Like a put, a healthy get runs in C (native/coordinator/gets.c).
     """
 
-    def __init__(self, fetch: Fetch, route: Route, r: int, strict: bool = False) -> None:
-        self._fetch = fetch
+    def __init__(
+        self, fetch: Fetch, route: Route, r: int, strict: bool = False, nearest: bytes = b""
+    ) -> None:
+        self._fetch = Fetch(fetch.keys, fetch.partitions)
+        self._fetch_digests = fetch
+        self._nearest = nearest
+        self._digests = DigestReplies()
         self._route = route
         self._r = r
         self._strict = strict
@@ -56,7 +67,7 @@ class Get:
         assert self._r > 0 and not self._pending
         suspected = self._route.suspected
         healthy = [owner for owner in self._route.owners if owner not in suspected]
-        effects = [effect for owner in healthy for effect in self._fetch_from(owner)]
+        effects = [x for owner in healthy for x in self._fetch_from(owner, owner == self._nearest)]
         if len(healthy) < self._r:
             for owner in self._route.owners:
                 if owner in suspected:
@@ -71,6 +82,13 @@ class Get:
     def on_fetched(self, node: bytes, fetched: Fetched) -> list[OperationEffect]:
         if self.closed or node in self._answers:
             return []
+        if self._digests.hold(node, fetched):
+            self._pending.add(node)
+            self._not_awaited.discard(node)
+            return self._check()
+        return self._accept(node, fetched) + self._check()
+
+    def _accept(self, node: bytes, fetched: Fetched) -> list[OperationEffect]:
         self._pending.discard(node)
         self._answers[node] = fetched.states
         effects: list[OperationEffect] = []
@@ -83,13 +101,26 @@ class Get:
             self._merged = merge_columns([self._merged, fetched.states])
             pairs = zip(before, self._merged, strict=True)
             self.missed += [state for was, state in pairs if state is not None and state != was]
-        return effects + self._check()
+        return effects
+
+    def on_late(self, node: bytes) -> list[OperationEffect]:
+        """Ask another owner for the values that `node` is late with."""
+        if not self.waits_for_values(node):
+            return []
+        self._digests.senders.discard(node)
+        return self._check()
+
+    def waits_for_values(self, node: bytes) -> bool:
+        """Return whether the answer waits for values from `node` that another owner could send."""
+        return bool(self._digests.held) and node in self._digests.senders and not self.answered
 
     def on_refused(
         self, node: bytes, code: int, request: DataRequest | None = None, text: str = ""
     ) -> list[OperationEffect]:
         if code == Code.TOO_LONG and not self.answered:
             return self._give_up(Code.TOO_LONG)
+        if is_too_new(code, request) and node in self._pending:
+            return self._fetch_from(node)
         if code in BUSY and node in self._pending.intersection(self._route.owners):
             self._busy += 1
         return self.on_failure(node)
@@ -100,6 +131,7 @@ class Get:
         if self.closed or node not in self._pending:
             return []
         self._pending.discard(node)
+        self._digests.forget(node)
         return self._replace(node) + self._check()
 
     def on_unsent(self, send: Send[DataRequest]) -> list[OperationEffect]:
@@ -110,6 +142,7 @@ class Get:
         if self.answered or node not in self._pending - self._not_awaited:
             return self.on_failure(node)
         self._not_awaited.add(node)
+        self._digests.senders.discard(node)
         effects = self._replace(node)
         others = self._pending.intersection(self._route.owners) - self._not_awaited
         if not effects and len(self._counted) + len(others) < self._r:
@@ -119,9 +152,14 @@ class Get:
     def on_removed(self, nodes: frozenset[bytes]) -> list[OperationEffect]:
         """Discard the replies of nodes that left the cluster, and read from their replacements."""
         effects: list[OperationEffect] = []
-        for node in sorted(nodes.intersection(self._answers)) if not self.answered else ():
+        void = nodes.intersection([*self._answers, *self._digests.held])
+        if not void or self.answered:
+            return effects
+        # Digests may have been resolved with the values of a node that has left.
+        for node in sorted(void | self._digests.resolved):
             self._counted.discard(node)
-            del self._answers[node]
+            self._answers.pop(node, None)
+            self._digests.forget(node)
             if node in self._route.owners:
                 effects += self._fetch_from(node)
         return effects
@@ -129,6 +167,7 @@ class Get:
     def on_deadline(self) -> list[OperationEffect]:
         if self.answered:
             self._pending.clear()
+            self._digests.held.clear()
             return self._check()
         return self._finish(in_time=False)
 
@@ -140,9 +179,23 @@ class Get:
         failures = tuple(Failure(i, code, self._r, len(self._counted)) for i in range(keys))
         return [Done(GetOutcome([None] * keys, False, failures))]
 
-    def _fetch_from(self, node: bytes) -> list[OperationEffect]:
+    def _fetch_from(self, node: bytes, wants_values: bool = True) -> list[OperationEffect]:
         self._pending.add(node)
-        return [Send(node, self._fetch)]
+        if wants_values and node in self._route.owners and node not in self._route.suspected:
+            self._digests.senders.add(node)
+        return [Send(node, self._fetch if wants_values else self._fetch_digests)]
+
+    def _resolve_digests(self) -> list[OperationEffect]:
+        """Accept the held replies whose values are at hand, and see that the others' will come."""
+        effects: list[OperationEffect] = []
+        for node in list(self._digests.held) if self._of_owners() else ():
+            if (
+                fetched := self._digests.resolve(node, merge_columns(self._of_owners()))
+            ) is not None:
+                effects += self._accept(node, fetched)
+        if (sender := self._digests.next_sender(self._pending)) is not None:
+            effects += self._fetch_from(sender)
+        return effects
 
     def _replace(self, node: bytes) -> list[OperationEffect]:
         if self.answered or node not in self._route.owners:
@@ -165,11 +218,11 @@ class Get:
     def _check(self) -> list[OperationEffect]:
         if self.closed:
             return []
-        effects: list[OperationEffect] = []
+        effects = self._resolve_digests() if self._digests.held else []
         if not self.answered:
             if len(self._counted) < self._r and self._pending - self._not_awaited:
-                return []
-            effects = self._finish()
+                return effects
+            effects += self._finish()
         if not self._pending:
             self.closed = True
             effects += self._repair()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 from dynamo_ray.core.coordination.combined_reply import CallResult, CombinedReply, Failed
@@ -16,6 +17,7 @@ from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import OperationEffect, Send
 from dynamo_ray.core.messages.messages import Code, Fetched, Merge, Merged, Mint, Minted, Refused
 from dynamo_ray.core.messages.unions import DataRequest
+from dynamo_ray.core.versions.digests import with_value
 from dynamo_ray.core.versions.version import siblings
 
 
@@ -43,6 +45,7 @@ class Operation(KeyGroup):
         "begun_ms",
         "end",
         "group",
+        "has_digests",
         "has_siblings",
         "reached",
         "ring",
@@ -75,6 +78,7 @@ class Operation(KeyGroup):
         self.reached: dict[bytes, set[bytes]] = {}
         # Whether a node has answered the mint with the key's other versions, as for a retry.
         self.has_siblings = False
+        self.has_digests = False  # whether a node has answered the get with a digest
 
     def is_obsolete(self, send: Send[DataRequest]) -> bool:
         if not isinstance(send.message, Mint):
@@ -120,6 +124,8 @@ class Operation(KeyGroup):
             if isinstance(reply, Merged):
                 return machine.on_merged(node, reply, message)
             if isinstance(reply, Minted):
+                if isinstance(message, Mint) and message.digest_above:
+                    reply = replace(reply, states=[*map(with_value, reply.states, message.values)])
                 if reply.contexts:
                     self.has_siblings |= any(siblings(x) > 1 for x in reply.states if x)
                 return machine.on_minted(node, reply)

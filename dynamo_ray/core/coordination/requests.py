@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, NamedTuple, cast
 
@@ -51,10 +51,17 @@ class RoutingContext:
     contexts: ContextKeys
     suspected: frozenset[bytes] = frozenset()
     has_reports: bool = False  # all nodes have Level.SURVIVORS
+    digest_above: int = 0  # as in Fetch; 0 until all nodes have Level.DIGESTS
+    ranks: Mapping[bytes, int] = field(default_factory=dict)  # see nearness.py
 
     @cached_property
     def routes(self) -> tuple[Route, ...]:
         return routes(self.ring, self.suspected)
+
+    def nearest_owner(self, route: Route, slow: frozenset[bytes]) -> bytes:
+        """Return the healthy owner at which to read large values, or b"" if there is none."""
+        owners = route.healthy_owners
+        return min(owners, key=lambda node: (node in slow, self.ranks.get(node, 0)), default=b"")
 
 
 class Group(NamedTuple):
@@ -184,13 +191,18 @@ class PutRequest(RowResults):
         keys, values, clocks, put_ids, ttls_ms = columns
         again = message.options.again
         overwrites = self._routing.has_reports and (None in clocks or any(ttls_ms))
-        return Mint(keys, partitions, values, clocks, put_ids, ttls_ms, b"", again, overwrites)
+        mint = Mint(keys, partitions, values, clocks, put_ids, ttls_ms, b"", again, overwrites)
+        above = self._routing.digest_above
+        has_large = 0 < above < max(map(len, filter(None, values)), default=0)
+        return replace(mint, digest_above=above) if has_large else mint
 
 
 class GetRequest(RowResults):
     """Collects the results of a client's get request. The reply omits expired values."""
 
-    def __init__(self, message: ClientGet, routing: RoutingContext) -> None:
+    def __init__(
+        self, message: ClientGet, routing: RoutingContext, slow: frozenset[bytes] = frozenset()
+    ) -> None:
         super().__init__(message, routing.settings.limits)
         self._message = message
         self._routing = routing
@@ -202,7 +214,8 @@ class GetRequest(RowResults):
         for rows, partitions, route in _split_by_route(message.keys, sorted(self.left), routing):
             is_whole = len(rows) == len(message.keys)
             keys = message.keys if is_whole else [message.keys[row] for row in rows]
-            get = Get(Fetch(keys, partitions), route, r, message.options.strict)
+            fetch = Fetch(keys, partitions, routing.digest_above)
+            get = Get(fetch, route, r, message.options.strict, routing.nearest_owner(route, slow))
             epoch = routing.ring.epoch_of(partitions[0])
             self.groups.append(Group(rows, get, route.owners, epoch, KEY_COST * len(rows)))
 

@@ -52,6 +52,9 @@ class Speculation:
         """Begin to measure a call of `size` bytes."""
         self._open[call] = _Call(node, now, size)
 
+    def is_measured(self, call: int) -> bool:
+        return call in self._open
+
     def start_timer(self, call: int, factor: int = 1) -> float:
         """Make `late` return a measured call once it is late. Return the seconds until then."""
         node, sent_at, size, _ = self._open[call]

@@ -16,6 +16,7 @@ from dynamo_ray.core.messages.exact import FetchedExact
 from dynamo_ray.core.messages.messages import Code, Fetched, Minted, Refused
 from dynamo_ray.core.messages.read_replies import has_value
 from dynamo_ray.core.messages.unions import CoordinatorRequest
+from dynamo_ray.core.versions.digests import emptied
 
 # How long after the answer the trace waits for late replies, stand-ins and read repairs. This is
 # long enough to suspect a node that hangs and to send its copy to a stand-in.
@@ -107,7 +108,7 @@ class TraceRecorder:
         if isinstance(call.result, Refused):
             row["why"] = call.result.text or Code(call.result.code).name.lower().replace("_", " ")
         if isinstance(call.result, Fetched):
-            pairs = list(zip(call.result.states, latest[call.group], strict=True))
+            pairs = list(zip(_comparable(call.result), latest[call.group], strict=True))
             row["found"] = sum(state is not None for state, _ in pairs)
             row["behind"] = sum(state != newest for state, newest in pairs)
         if isinstance(call.result, FetchedExact):
@@ -118,11 +119,15 @@ class TraceRecorder:
         columns: dict[Hashable, list[States]] = {}
         for call in self._all_calls:
             if isinstance(call.result, Fetched):
-                columns.setdefault(call.group, []).append(call.result.states)
+                columns.setdefault(call.group, []).append(_comparable(call.result))
         return {group: merge_columns(some) for group, some in columns.items()}
 
     def _ms(self, at: float) -> float:
         return round(1000 * (at - self._began), 3)
+
+
+def _comparable(fetched: Fetched) -> States:
+    return [state and emptied(state) for state in fetched.states]
 
 
 def _outcome(call: TracedCall) -> str:

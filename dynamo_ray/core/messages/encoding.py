@@ -21,6 +21,7 @@ from dynamo_ray.core.messages.messages import (
     ClientPut,
     Code,
     Failure,
+    Fetch,
     GetDone,
     Merge,
     Merged,
@@ -31,7 +32,14 @@ from dynamo_ray.core.messages.messages import (
 )
 from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.core.messages.ranges import Ranged
-from dynamo_ray.core.messages.repair import Confirm, Confirmed, MergeBlock, Reap, RestoreMerge
+from dynamo_ray.core.messages.repair import (
+    Confirm,
+    Confirmed,
+    MergeBlock,
+    Reap,
+    RestoreFetch,
+    RestoreMerge,
+)
 from dynamo_ray.core.messages.unions import Message
 
 _CLASSES = get_args(Message)
@@ -115,9 +123,10 @@ def _getter_with_options(cls: Any) -> Callable[[Any], tuple[Any, ...]]:
 _GETTERS = {cls: _getter(cls) for cls in _CLASSES}
 _GETTERS |= {cls: _getter_with_optional_end(cls) for cls in (Operate, Ranged, Reap)}
 _GETTERS |= {cls: _getter_with_optional_end(cls) for cls in (Merge, MergeBlock, RestoreMerge)}
-_GETTERS |= {cls: _getter_with_optional_end(cls, 2) for cls in (Mint, Minted, Confirm, Confirmed)}
+_GETTERS |= {cls: _getter_with_optional_end(cls) for cls in (Fetch, RestoreFetch)}
+_GETTERS |= {cls: _getter_with_optional_end(cls, 2) for cls in (Minted, Confirm, Confirmed)}
 _GETTERS |= {PutDone: _getter_with_optional_end(PutDone, 2)}
-_GETTERS |= {Merged: _getter_with_optional_end(Merged, 3)}
+_GETTERS |= {cls: _getter_with_optional_end(cls, 3) for cls in (Mint, Merged)}
 _GETTERS |= {cls: _done_getter(_GETTERS[cls]) for cls in (PutDone, GetDone)}
 # The number of columns before the RequestOptions.
 _COLUMNS = {cls: len(fields(cls)) - 1 for cls in (ClientPut, ClientGet)}

@@ -58,7 +58,8 @@ class Mint:
     causal contexts) overwrites whatever the node holds. If the node is a fallback replica,
     `hint_for` names the owner that it replaces. `again` is True if another node may already have
     applied these puts. `overwrites` is True if a put has no context or has a TTL, and asks for the
-    optional fields of the reply.
+    optional fields of the reply. Unless `digest_above` is 0, the reply omits a put's own value from
+    a state of more bytes (core/versions/digests.py).
     """
 
     KIND: ClassVar[int] = 10
@@ -71,6 +72,7 @@ class Mint:
     hint_for: bytes = b""
     again: bool = False  # nodes before release 0.6 refuse a Mint with this flag
     overwrites: bool = False  # only for nodes of Level.SURVIVORS
+    digest_above: int = 0  # only for nodes of Level.DIGESTS
 
 
 @value
@@ -93,9 +95,12 @@ class Merge:
 
 @value
 class Fetch:
+    """A request for keys' states. Unless `digest_above` is 0, larger ones come as digests."""
+
     KIND: ClassVar[int] = 12
     keys: Sequence[bytes]
     partitions: Sequence[int]
+    digest_above: int = 0  # only for nodes of Level.DIGESTS
 
 
 COLUMNS: dict[type, tuple[str, ...]] = {
@@ -217,6 +222,8 @@ def is_too_new(code: int, request: object) -> bool:
         return False
     if isinstance(request, ClientPut | ClientGet):
         return not request.options.is_basic
+    if isinstance(request, Mint | Fetch) and request.digest_above:
+        return True
     if isinstance(request, Mint):
         return request.again or request.overwrites
     return isinstance(request, Merge) and bool(request.overwrites)
@@ -226,6 +233,8 @@ def without_newest_option(request: Mint | Merge) -> Mint | Merge:
     """Return a request that `is_too_new` as the release before its newest option would send it."""
     if isinstance(request, Merge):
         return replace(request, overwrites=())
+    if request.digest_above:
+        return replace(request, digest_above=0)
     return replace(request, again=request.again and request.overwrites, overwrites=False)
 
 

@@ -49,6 +49,7 @@ from dynamo_ray.core.replica.unpersisted import Changes, WriteQueue
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.clock import Dot
 from dynamo_ray.core.versions.dates import has_old_date
+from dynamo_ray.core.versions.digests import with_digests, without_value
 from dynamo_ray.core.versions.duplicate_puts import (
     mark_in,
     mark_of,
@@ -170,6 +171,9 @@ class Replica:
             # Only a retried put can have been dated by another node.
             if self.recognised > recognised_before and self._finds_old(minted.states, now_ms):
                 minted = replace(minted, now_ms=now_ms)
+        if above := message.digest_above:
+            pairs = zip(minted.states, message.values, strict=True)
+            minted = replace(minted, states=[without_value(*pair, above) for pair in pairs])
         return self._persist(to, minted, changes, message.keys)
 
     def on_merge(self, to: ReplyTo, message: Merge, now_ms: int = 0) -> list[Effect]:
@@ -206,6 +210,8 @@ class Replica:
         ]
         if len(states) > 1 and _size(states) > self._limits.batch_bytes:
             return [Reply(to, TOO_LONG)]
+        if message.digest_above:
+            states = with_digests(states, message.digest_above)
         complete = self._has_all_data(message.partitions)
         return [Reply(to, Fetched(states, complete), self.queue.pending_at(message.keys))]
 

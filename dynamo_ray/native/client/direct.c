@@ -15,7 +15,7 @@
 #include "frames.h"
 #include "loop/caller_thread.h"
 
-enum { READ_BYTES = 2 * RECORD_BYTES, MAX_REPLY_BYTES = 1 << 22, MAX_SOCKETS = 64 };
+enum { READ_BYTES = 2 * RECORD_BYTES, MAX_SOCKETS = 64 };
 /* More concurrent exact writes are faster in the event loop's batches, which share Paxos rounds. */
 enum { MAX_EXACT_WRITES = 4 };
 /* After a pause of this length, check that the connection is still open before sending. */
@@ -29,15 +29,6 @@ static SocketState peek(int fd) {
     char byte;
     ssize_t got = recv(fd, &byte, 1, MSG_PEEK);
     return got > 0 ? HAS_DATA : got < 0 && would_block() ? QUIET : CLOSED;
-}
-
-/* Return how many bytes of a frame's header or payload are still to come, or 0 if the frame is
- * complete or must be left to the event loop. */
-static size_t missing_bytes(const Buffer *in) {
-    if (in->size < FRAME_HEAD) return FRAME_HEAD - in->size;
-    size_t length = read_u32(in->ptr + FRAME_LENGTH_AT), held = in->size - FRAME_HEAD;
-    bool is_ours = read_u32(in->ptr) == FRAME_PREFIX;
-    return is_ours && length <= MAX_REPLY_BYTES && held < length ? length - held : 0;
 }
 
 /* Append the socket's input to `sender->in`. */
@@ -103,8 +94,7 @@ static bool read_as_coordinator(Sender *sender, const struct pollfd *fds, int co
     int rc = 1;
     for (int i = 0; i < count && rc == 1; i++)
         if (fds[i].revents) rc = caller_receive(local, fds[i].fd);
-    if (rc < 0 || !append_bytes(&sender->in, (Slice){local->input.ptr, local->input.size}))
-        return false;
+    if (rc < 0 || !move_bytes(&sender->in, &local->input)) return false;
     clear_buffer(&local->input);
     return rc == 1;
 }
@@ -117,7 +107,10 @@ static bool hand_out_replies(Sender *sender, double now) {
     int was_collecting = PyGC_Disable();
     while (missing_bytes(&rest) == 0) {
         size_t at;
-        Slice payload = frame_payload(rest.ptr, rest.size);
+        /* A frame from this process is whole, and has crossed no network. */
+        Slice payload = sender->local != NULL
+                            ? (Slice){rest.ptr + FRAME_HEAD, frame_size(rest.ptr) - FRAME_HEAD}
+                            : frame_payload(rest.ptr, rest.size);
         PyObject *result = payload.ptr == NULL ? NULL : decode_reply(sender, payload, &at);
         /* A caller that has left waits for the event loop, which must therefore get its reply. */
         if (result != NULL && sender->requests[at].caller == NULL) Py_CLEAR(result);
@@ -175,7 +168,7 @@ static void pass_lead(Sender *sender) {
 static void await_reply(Sender *sender, Caller *caller, double now) {
     Callers *callers = &sender->callers;
     struct pollfd fds[MAX_SOCKETS + 1];
-    double late_at = now + sender->late_s;
+    double late_at = now + sender->late_s + (double)sender->out.size * LATE_S_PER_BYTE;
     do {
         int count = sockets_of(sender, fds);
         if (count < 0) return;

@@ -136,12 +136,12 @@ static int coord_init(Coordinator *coord, PyObject *args, PyObject *Py_UNUSED(kw
 
 /* Requests in flight refer to their callers, which may refer to this object. */
 static int coord_traverse(Coordinator *coord, visitproc visit, void *arg) {
-    const List *lists[] = {&coord->open, &coord->fallback};
+    const List *lists[] = {&coord->open, &coord->lingering, &coord->fallback};
     for (size_t i = 0; i < coord->peer_count; i++) {
         Py_VISIT(coord->peers[i].connection);
         Py_VISIT(coord->peers[i].conn);
     }
-    for (int i = 0; i < 2; i++)
+    for (int i = 0; i < 3; i++)
         for (Pending *req = lists[i]->first; req != NULL; req = req->next) {
             Py_VISIT(req->handle);
             Py_VISIT(req->client);
@@ -159,6 +159,7 @@ static int coord_traverse(Coordinator *coord, visitproc visit, void *arg) {
 
 static int coord_clear(Coordinator *coord) {
     free_list(coord, &coord->open);
+    free_list(coord, &coord->lingering);
     free_list(coord, &coord->fallback);
     while (coord->backlog.count) free_waiting(backlog_pop(&coord->backlog));
     while (coord->for_python.count) free_waiting(backlog_pop(&coord->for_python));
@@ -221,7 +222,9 @@ static PyMethodDef coord_methods[] = {
     {"fall_back_if_late", (PyCFunction)coord_fall_back_if_late, METH_VARARGS,
      "Fall back to Python for requests that need a retry or time-out before the next tick."},
     {"fall_back_if_answered", (PyCFunction)coord_fall_back_if_answered, METH_VARARGS,
-     "Fall back to Python for requests that were answered by the given time, but lack a reply."},
+     "Let the requests that were answered by the given time linger, or else fall back to Python."},
+    {"take_lingering", (PyCFunction)coord_take_lingering, METH_VARARGS,
+     "End the lingering requests that were answered by the given time. Return their late copies."},
     {"set_hedging", (PyCFunction)coord_set_hedging, METH_VARARGS,
      "Set when the writes of one kind of keys are late, and which nodes they avoid."},
     {"late_at", (PyCFunction)coord_late_at, METH_NOARGS,
@@ -270,6 +273,14 @@ static PyMemberDef coord_members[] = {
      "Whether all members understand a put with an absolute expiry time."},
     {"has_reports", T_BOOL, offsetof(Coordinator, has_reports), 0,
      "Whether all nodes can report what a put without a context has not replaced."},
+    {"digest_above", T_UINT, offsetof(Coordinator, digest_above), 0,
+     "The size above which nodes send digests in place of states, or 0."},
+    {"repairs_left", T_INT, offsetof(Coordinator, repairs_left), 0,
+     "The number of further gets that may fall back to Python, to repair without delay."},
+    {"lingering", T_PYSSIZET, offsetof(Coordinator, lingering_keys), READONLY,
+     "The keys of the answered requests that have waited for a node for over a tick."},
+    {"max_lingering", T_PYSSIZET, offsetof(Coordinator, max_lingering), 0,
+     "The limit of `lingering`."},
     {"allows_exact_writes", T_BOOL, offsetof(Coordinator, allows_exact_writes), 0,
      "Whether all nodes understand every kind of exact write."},
     {"exact_margin_s", T_DOUBLE, offsetof(Coordinator, exact_margin_s), 0,

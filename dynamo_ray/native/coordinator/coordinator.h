@@ -6,6 +6,7 @@
 #include "frames.h"
 #include "functions.h"
 #include "loop/inline_server.h"
+#include "versions/digests.h"
 #include "versions/merges.h"
 #include "timing.h"
 
@@ -31,6 +32,7 @@ typedef struct {
     long long clock_ms;      /* the node's current time */
     bool is_open;
     double distance_s, replied_at;
+    int rank; /* see core/coordination/nearness.py */
     struct {
         bool is_slow;     /* another owner should be asked first */
         uint32_t answers; /* to writes, since the last report */
@@ -76,27 +78,31 @@ struct Group {
     size_t body_at;    /* the offset in `reply` of a Fetched's states */
     MergedKey *merged; /* one for each key, or NULL while all replies to a get are equal */
     uint32_t sent, replies, counted; /* `counted` replies count towards the quorum */
-    bool has_quorum;
+    uint32_t nearest; /* the index in the route of the owner that sends a get's large values */
+    uint32_t doubted; /* the replies to a get from owners that may lack writes */
+    double held_at;   /* since when digests have waited for the nearest owner's values, or 0 */
+    bool has_digests, has_quorum;
     bool overwrites;    /* as in Mint */
     bool lacks_context; /* a put has no context, and the nodes report what it has left */
     double replied_at;  /* the time of the last reply */
     struct {
         uint64_t call;
-        double replied_at;  /* 0 until the reply arrives */
-        PyObject *reply;    /* the payload of a reply that may differ from the usual one */
-    } messages[MAX_COPIES]; /* by the node's index in the route */
+        double replied_at;   /* 0 until the reply arrives */
+        PyObject *reply;     /* the payload of a reply that may differ from the usual one */
+        size_t held_body_at; /* the offset in `reply` of states whose digests wait, or 0 */
+    } messages[MAX_COPIES];  /* by the node's index in the route */
 };
 
 struct Pending {
     Pending *prev, *next;
     PyObject *handle, *source; /* caller's handle for the request; owner of the rows' bytes */
-    PyObject *slow;            /* Hedging.slow at the start of a write */
+    PyObject *slow;            /* Hedging.slow at its start */
     InlineConnection *client;  /* set if it began inline; `handle` may then be NULL */
     uint64_t weight, wall_ms;  /* the weight is 0 for a small request that began inline */
     uint64_t call;             /* the client's call id, or 0 if the request was not a frame */
     Slice payload;             /* the request's encoded payload, if it came as a frame */
     double start_time, deadline, answered_at;
-    double size_s; /* the time that is allowed for the size of a write */
+    double size_s; /* the time that is allowed for the size of its values */
     double drop_s; /* the longest time that a node has to begin one of its mints; 0 if none */
     uint64_t kind; /* as in ClientRequest */
     struct {
@@ -105,7 +111,7 @@ struct Pending {
         ExactResult *results;       /* one for each row; NULL until the first reply */
         size_t value_bytes;         /* in `results` */
     } exact;                        /* only for exact writes */
-    bool is_strict, is_answered, has_fallen_back;
+    bool is_strict, is_answered, is_lingering, has_fallen_back;
     bool has_stale_copies; /* the owners' replies to a get differ */
     Buffer missed_ms;      /* the ages of writes that the answer has missed, as int64_t */
     Allocation *allocations;
@@ -209,9 +215,13 @@ typedef struct {
     long long recent_ms;           /* see RECENT_MS in delayed_repair.py */
     char allows_absolute_ttl;      /* all members understand an absolute expiry time */
     char has_reports;              /* as in RoutingContext */
+    unsigned int digest_above;     /* likewise */
+    int repairs_left;              /* see IMMEDIATE_REPAIRS in delayed_repair.py */
     double linger_s, now;
     uint64_t wall_ms;
     List open, fallback;
+    List lingering; /* answered requests that have waited for a node for over a tick */
+    Py_ssize_t lingering_keys, max_lingering;
     Hedging hedging[KEY_KINDS];
     /* These have one bit for each kind of keys. */
     unsigned char has_timer;   /* Python will call `late_at` before a new request can be late */
@@ -251,6 +261,9 @@ uint32_t first_owner(const Coordinator *coord, const Route *route, int kind);
 
 /* Put that owner first in the route of each group of a write. Returns false on error. */
 bool avoid_slow(Coordinator *coord, Pending *req);
+
+/* Return the index in a route of the owner at which a get reads large values. */
+uint32_t nearest_owner(const Coordinator *coord, const Route *route);
 
 /* Begin to time a group's mint or exact writes. Returns the seconds after which they are late, or
  * infinity if they cannot be hedged. */
@@ -355,7 +368,7 @@ int on_fetched(Coordinator *coord, Group *group, uint32_t owner, Reader *reader,
 int hide_expired(const Coordinator *coord, Pending *req);
 
 /* Return whether a group that has all its replies must repair a copy without delay. */
-bool needs_repair_now(const Coordinator *coord, const Group *group);
+bool needs_repair_now(Coordinator *coord, const Group *group);
 
 /* Keep the stale copies of a finished get for `stale_reads`. Returns false on error. */
 bool delay_repairs(Coordinator *coord, const Pending *req);
@@ -368,10 +381,7 @@ PyObject *coord_stale_reads(Coordinator *coord, PyObject *unused);
 /* Allocate memory that lives as long as a request. Returns NULL on error. */
 void *allocate_for(Pending *req, size_t size);
 
-/* Remove a request from a list. */
-void list_remove(List *list, Pending *req);
-
-/* Free a request, and stop waiting for its calls. */
+/* Remove a request from its list, free it, and stop waiting for its calls. */
 void free_pending(Coordinator *coord, Pending *req);
 
 /* Queue a request for fallback to the slow path, which happens at the next `end`. */
@@ -391,6 +401,7 @@ void free_list(Coordinator *coord, List *list);
 /* Methods of the Python type. */
 PyObject *coord_fall_back(Coordinator *coord, PyObject *unused);
 PyObject *coord_fall_back_if_answered(Coordinator *coord, PyObject *args);
+PyObject *coord_take_lingering(Coordinator *coord, PyObject *args);
 PyObject *coord_fall_back_if_late(Coordinator *coord, PyObject *args);
 
 /* ---- answers.c */

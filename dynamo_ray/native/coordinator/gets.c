@@ -2,7 +2,8 @@
  * read repair must be delayed (core/coordination/delayed_repair.py).
  *
  * While a group's replies are equal, its rows point into the first one. Once they differ, the group
- * gets an array with the merge of all replies so far. */
+ * gets an array with the merge of all replies so far. A reply with digests is held until the
+ * nearest owner has sent the values. If they differ, the slow path continues. */
 #include "coordinator/coordinator.h"
 
 /* ---- replies */
@@ -15,9 +16,12 @@ static Reader first_states(const Group *group) {
     return reader;
 }
 
-/* Read the end of a Fetched. Its flag is false if the node may lack some of the data. */
-static bool is_complete(Reader *reader) {
-    return read_bool(reader) && !reader->failed && reader->ptr == reader->end;
+/* Count a Fetched by its last field, which is false if the node may lack some of the data. Returns
+ * false if the reply is malformed, or if too few owners can still count. */
+static bool count_reply(Group *group, Reader *reader) {
+    ++*(read_bool(reader) ? &group->counted : &group->doubted);
+    return !reader->failed && reader->ptr == reader->end &&
+           group->sent - group->doubted >= group->req->quorum;
 }
 
 static int on_first_reply(Group *group, Reader *reader, Slice payload) {
@@ -27,7 +31,7 @@ static int on_first_reply(Group *group, Reader *reader, Slice payload) {
         Slice state = row_at(group, i)->value = read_bytes(reader);
         if (state.ptr != NULL && clock_end(state.ptr, state.size) == 0) return 0;
     }
-    if (!is_complete(reader)) return 0;
+    if (!count_reply(group, reader)) return 0;
     return save_reply(group, payload) ? 1 : -1;
 }
 
@@ -78,7 +82,8 @@ static int on_other_reply(Coordinator *coord, Group *group, Reader *reader) {
     for (size_t i = 0; i < group->count; i++) {
         MergedKey *key = &group->merged[i];
         Slice before = key->state, state = read_bytes(reader);
-        if (are_equal(before, state)) continue;
+        /* Rule digest-reads: any other digest is no state, so its merge needs the slow path. */
+        if (is_digest(state) ? is_digest_of(state, before) : are_equal(before, state)) continue;
         key->has_stale_copy = req->has_stale_copies = true;
         int rc = merge_reply(coord, req, &key->state, state);
         if (rc != 1) return rc;
@@ -90,34 +95,87 @@ static int on_other_reply(Coordinator *coord, Group *group, Reader *reader) {
             if (!append_or_raise(&req->missed_ms, &missed_ms, sizeof missed_ms)) return -1;
         }
     }
-    return is_complete(reader);
+    return count_reply(group, reader);
 }
 
-int on_fetched(Coordinator *coord, Group *group, uint32_t owner, Reader *reader, Slice payload) {
+/* Process a reply that need not wait for another. */
+static int accept_reply(Coordinator *coord, Group *group, uint32_t owner, Reader *reader,
+                        Slice payload) {
     if (group->reply == NULL) return on_first_reply(group, reader, payload);
     Slice first = slice_of(group->reply), body = {reader->ptr, remaining(reader)};
     first = (Slice){first.ptr + group->body_at, first.size - group->body_at};
-    if (group->merged == NULL && are_equal(first, body)) return 1;
+    if (group->merged == NULL && are_equal(first, body))
+        return count_reply(group, &(Reader){reader->end - 1, reader->end, false});
     PyObject *copy = group->messages[owner].reply = to_bytes(payload);
     if (copy == NULL) return -1;
     const uint8_t *end = slice_of(copy).ptr + payload.size;
     return on_other_reply(coord, group, &(Reader){end - body.size, end, false});
 }
 
-/* ---- read repair */
-
-static bool may_be_in_flight(const Coordinator *coord, const Pending *req, Slice bytes) {
-    if (age_ms(req, bytes) >= coord->recent_ms) return false;
-    State state = state_of(bytes);
-    FOR_EACH_VERSION(version, &state)
-        if (has_mark(&state, put_id_of(&version))) return false;
+/* Return whether a reply has digests. If so, learn from it how long their values may take. */
+static bool note_digests(Coordinator *coord, Group *group, uint32_t owner, Reader states) {
+    Pending *req = group->req;
+    size_t digests = 0, size = req->size_s == 0 ? req->count * KEY_COST : 0;
+    for (size_t i = read_array(&states); i && !states.failed; i--) {
+        Slice state = read_bytes(&states);
+        if (!is_digest(state)) continue;
+        digests++;
+        size += omitted_bytes(state);
+    }
+    if (digests == 0) return false;
+    if (!group->has_digests) {
+        req->size_s += (double)size * LATE_S_PER_BYTE;
+        coord->hedging[ORDINARY].requests++;
+    }
+    group->has_digests = true;
+    record_write(coord, group, owner);
     return true;
 }
 
-bool needs_repair_now(const Coordinator *coord, const Group *group) {
+static int accept_held(Coordinator *coord, Group *group) {
+    int rc = 1;
+    group->held_at = 0;
+    for (uint32_t i = 0; rc == 1 && i < group->sent; i++) {
+        size_t body_at = group->messages[i].held_body_at;
+        if (body_at == 0) continue;
+        Slice reply = slice_of(group->messages[i].reply);
+        rc = on_other_reply(coord, group,
+                            &(Reader){reply.ptr + body_at, reply.ptr + reply.size, false});
+    }
+    return rc;
+}
+
+int on_fetched(Coordinator *coord, Group *group, uint32_t owner, Reader *reader, Slice payload) {
+    bool has_digests = owner != group->nearest && note_digests(coord, group, owner, *reader);
+    if (has_digests && group->reply == NULL) {
+        if ((group->messages[owner].reply = to_bytes(payload)) == NULL) return -1;
+        group->messages[owner].held_body_at = (size_t)(reader->ptr - payload.ptr);
+        if (group->held_at == 0) group->held_at = coord->now;
+        request_timer(coord, ORDINARY);
+        return 1;
+    }
+    int rc = accept_reply(coord, group, owner, reader, payload);
+    return rc == 1 && group->held_at ? accept_held(coord, group) : rc;
+}
+
+/* ---- read repair */
+
+static bool has_marked_version(Slice bytes) {
+    State state = state_of(bytes);
+    FOR_EACH_VERSION(version, &state)
+        if (has_mark(&state, put_id_of(&version))) return true;
+    return false;
+}
+
+bool needs_repair_now(Coordinator *coord, const Group *group) {
     for (size_t i = 0; group->merged != NULL && i < group->count; i++) {
         const MergedKey *key = &group->merged[i];
-        if (key->has_stale_copy && !may_be_in_flight(coord, group->req, key->state)) return true;
+        if (!key->has_stale_copy) continue;
+        int64_t age = age_ms(group->req, key->state);
+        if (age == INT64_MAX || has_marked_version(key->state)) return true;
+        if (age < coord->recent_ms || coord->repairs_left <= 0) continue;
+        coord->repairs_left--;
+        return true;
     }
     return false;
 }

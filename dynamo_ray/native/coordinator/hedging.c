@@ -11,8 +11,8 @@ uint32_t first_owner(const Coordinator *coord, const Route *route, int kind) {
 }
 
 bool avoid_slow(Coordinator *coord, Pending *req) {
-    req->slow = is_write(req) ? Py_XNewRef(coord->hedging[key_kind(req)].slow) : NULL;
-    for (size_t g = 0; req->slow != NULL && g < req->group_count; g++) {
+    req->slow = req->kind != CLIENT_EXACT ? Py_XNewRef(coord->hedging[key_kind(req)].slow) : NULL;
+    for (size_t g = 0; req->slow != NULL && is_write(req) && g < req->group_count; g++) {
         Group *group = &req->groups[g];
         uint32_t first = first_owner(coord, group->route, key_kind(req));
         if (first == 0) continue;
@@ -24,6 +24,18 @@ bool avoid_slow(Coordinator *coord, Pending *req) {
         group->route = route;
     }
     return true;
+}
+
+uint32_t nearest_owner(const Coordinator *coord, const Route *route) {
+    uint32_t nearest = first_owner(coord, route, ORDINARY);
+    for (uint32_t i = nearest + 1; i < route->owners; i++) {
+        const Peer *peer = &coord->peers[route->nodes[i]],
+                   *best = &coord->peers[route->nodes[nearest]];
+        if (peer->writes[ORDINARY].is_slow == best->writes[ORDINARY].is_slow &&
+            peer->rank < best->rank)
+            nearest = i;
+    }
+    return nearest;
 }
 
 void request_timer(Coordinator *coord, int kind) {
@@ -47,9 +59,10 @@ double time_write(Coordinator *coord, Group *group) {
     return late_s(coord, group, 0);
 }
 
-/* Return the age of a write's message, less the time that is allowed for its size. */
+/* Return the age of a message, less the time that is allowed for its size. */
 static double waited_s(const Group *group, uint32_t owner, double now) {
-    double sent_at = owner == 0 ? group->req->start_time : group->messages[0].replied_at;
+    bool is_merge = owner != 0 && is_put(group->req);
+    double sent_at = is_merge ? group->messages[0].replied_at : group->req->start_time;
     return now - sent_at - group->req->size_s;
 }
 
@@ -65,6 +78,7 @@ void record_write(Coordinator *coord, const Group *group, uint32_t owner) {
 /* Return when the slow path would hedge a group, or infinity. */
 static double group_late_at(const Coordinator *coord, const Group *group) {
     const Pending *req = group->req;
+    if (group->held_at) return group->held_at + late_s(coord, group, group->nearest);
     double at = INFINITY;
     for (uint32_t i = 0; is_disputed(group) && i < group->sent; i++)
         if (group->messages[i].replied_at == 0)

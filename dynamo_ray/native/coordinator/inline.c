@@ -50,10 +50,10 @@ static bool read_allowance(InlineConnection *conn) {
     if (to->is_known) return true;
     CHECK(!conn->server->has_callers);
     PyObject *result = PyObject_CallMethod(conn->handler, "allowance", NULL);
-    to->is_known =
-        result != NULL && PyArg_Parse(result, "(LLLLLLLL)", &to->weight, &to->requests,
-                                      &to->reply_bytes, &to->small_keys, &to->small_weight,
-                                      &to->all_small_keys, &to->backlog_keys, &to->exact_weight);
+    to->is_known = result != NULL &&
+                   PyArg_Parse(result, "(LLLLLLLLL)", &to->weight, &to->requests, &to->reply_bytes,
+                               &to->small_keys, &to->small_weight, &to->all_small_keys,
+                               &to->backlog_keys, &to->exact_weight, &to->lone_bytes);
     Py_XDECREF(result);
     return to->is_known;
 }
@@ -99,9 +99,11 @@ static int start_request(Coordinator *coord, InlineConnection *conn, Slice paylo
                               : allowance->weight - coord->unreported_weight;
     bool is_small = !is_operate && weight <= keys * allowance->small_weight &&
                     conn->small_keys + keys <= allowance->small_keys;
+    bool is_lone =
+        request->kind == CLIENT_PUT && keys == 1 && room > 0 && !coord->unreported_weight;
     bool has_room =
         is_small ? !is_full(coord, allowance, keys) && (!is_new || may_go_first(coord, conn, keys))
-                 : coord->unreported < allowance->requests && weight <= room;
+                 : coord->unreported < allowance->requests && (weight <= room || is_lone);
     if (!has_room && is_small && !conn->is_local && coord->backlog.keys < allowance->backlog_keys) {
         Waiting *waiting = new_waiting(conn, payload, keys, coord->now);
         if (waiting != NULL) backlog_append(&coord->backlog, waiting);
@@ -165,16 +167,20 @@ static bool send_answers(Coordinator *coord, bool ok) {
         Buffer answers = client->answers;
         client->answers = (Buffer){0};
         coord->serving.answered = client->next_answered;
-        ok = ok && conn_send(client, (Slice){answers.ptr, answers.size});
+        ok = ok && (client->is_local ? move_bytes(&client->input, &answers)
+                                     : conn_send(client, (Slice){answers.ptr, answers.size}));
+        /* The larger buffer serves the next answer, because new memory is slow to write. */
+        clear_buffer(&answers);
+        if (answers.cap > coord->body.cap) swap_buffers(&answers, &coord->body);
         PyMem_Free(answers.ptr);
     }
     return ok;
 }
 
-/* Buffer an answer, so that those for one client share a write. */
-static bool queue_answer(Coordinator *coord, InlineConnection *client, Slice frame) {
+/* Buffer the encoded answer, so that those for one client share a write. */
+static bool queue_answer(Coordinator *coord, InlineConnection *client) {
     bool is_first = client->answers.size == 0;
-    if (!append_or_raise(&client->answers, frame.ptr, frame.size)) return false;
+    if (!move_bytes(&client->answers, &coord->body)) return false;
     if (is_first) {
         client->next_answered = coord->serving.answered;
         coord->serving.answered = client;
@@ -189,10 +195,12 @@ int answer_inline(Coordinator *coord, Pending *req) {
     int is_borrowed = borrow_conn(client);
     if (is_borrowed != 1) return is_borrowed;
     if (!read_allowance(client)) return -1;
-    if ((int64_t)found_bytes(req) > client->allowance.reply_bytes) return 0; /* saves encoding it */
+    bool is_lone = req->count == 1 && client->small_keys == 1;
+    int64_t most = is_lone ? client->allowance.lone_bytes : client->allowance.reply_bytes;
+    if ((int64_t)found_bytes(req) > most) return 0; /* saves encoding it */
     if (!encode_answer(coord, req)) return -1;
-    if ((int64_t)coord->body.size > client->allowance.reply_bytes) return 0;
-    if (!queue_answer(coord, client, (Slice){coord->body.ptr, coord->body.size})) return -1;
+    if ((int64_t)coord->body.size > most) return 0;
+    if (!queue_answer(coord, client)) return -1;
     Totals *totals = &serving->totals[kind_index(req)];
     double took_s = coord->now - req->start_time;
     if (totals->requests++ == 0 || took_s < totals->quickest_s) totals->quickest_s = took_s;

@@ -35,13 +35,23 @@ static void put_keys(Buffer *out, const Group *group) {
     for (size_t i = 0; i < group->count; i++) put_uint(out, rows[group->rows[i]].partition);
 }
 
-/* Write each row's `value`, which is a state for a Merge. */
 static void put_values(Buffer *out, const Group *group) {
     const Row *rows = group->req->rows;
     put_array(out, group->count);
     for (size_t i = 0; i < group->count; i++) {
         const Slice *value = &rows[group->rows[i]].value;
         put_bytes(out, value->ptr, value->size);
+    }
+}
+
+/* Write the states of a minted group. */
+static void put_states(Buffer *out, const Group *group) {
+    put_array(out, group->count);
+    for (size_t i = 0; i < group->count; i++) {
+        const Row *row = row_at(group, i);
+        put_bytes_head(out, row->value.size + row->omitted.size);
+        append_bytes(out, row->value);
+        append_bytes(out, row->omitted);
     }
 }
 
@@ -70,7 +80,10 @@ static bool send_mint(Coordinator *coord, Group *group) {
         group->lacks_context = row_at(group, i)->context.ptr == NULL;
         group->overwrites |= group->lacks_context || row_at(group, i)->ttl_ms;
     }
-    size_t start = begin_message(peer, group, group->overwrites ? 13 : 11, MINT, left_s);
+    for (size_t i = 0; coord->digest_above && i < group->count; i++)
+        group->has_digests |= row_at(group, i)->value.size > coord->digest_above;
+    size_t fields = group->has_digests ? 14 : group->overwrites ? 13 : 11;
+    size_t start = begin_message(peer, group, fields, MINT, left_s);
     Buffer *out = &peer->out;
     put_keys(out, group);
     put_values(out, group);
@@ -82,10 +95,11 @@ static bool send_mint(Coordinator *coord, Group *group) {
     put_ids(out, group);
     put_ttls(out, group);
     put_bytes_head(out, 0); /* no hint */
-    if (group->overwrites) {
+    if (group->overwrites || group->has_digests) {
         put_bool(out, false); /* no other node has applied the puts */
-        put_bool(out, true);
+        put_bool(out, group->overwrites);
     }
+    if (group->has_digests) put_uint(out, coord->digest_above);
     return end_message(peer, group, 0, start);
 }
 
@@ -105,7 +119,7 @@ bool send_merges(Coordinator *coord, Group *group) {
         size_t columns_at = out->size;
         if (columns.ptr == NULL) {
             put_keys(out, group);
-            put_values(out, group);
+            put_states(out, group);
         } else {
             append_bytes(out, columns);
         }
@@ -151,10 +165,14 @@ int message_kind(const Pending *req, uint32_t owner) {
 
 static bool send_fetches(Coordinator *coord, Group *group) {
     double left_s = group->req->deadline - coord->now;
+    group->nearest = nearest_owner(coord, group->route);
     for (uint32_t i = 0; i < group->route->owners; i++) {
         Peer *peer = &coord->peers[group->route->nodes[i]];
-        size_t start = begin_message(peer, group, 6, message_kind(group->req, i), left_s);
+        bool wants_digests = coord->digest_above && !is_exact(group->req) && i != group->nearest;
+        size_t start =
+            begin_message(peer, group, 6 + wants_digests, message_kind(group->req, i), left_s);
         put_keys(&peer->out, group);
+        if (wants_digests) put_uint(&peer->out, coord->digest_above);
         if (!end_message(peer, group, i, start)) return false;
     }
     return true;

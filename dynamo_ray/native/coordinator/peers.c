@@ -39,12 +39,14 @@ bool flush_peers(Coordinator *coord) {
     return ok;
 }
 
-/* connect(index, connection or None, distance_s, conn=None): see Peer. */
+/* connect(index, connection or None, distance_s, conn=None, rank=0): see Peer. */
 PyObject *coord_connect(Coordinator *coord, PyObject *args) {
     unsigned int pos;
     PyObject *connection, *conn = Py_None;
     double distance_s;
-    if (!PyArg_ParseTuple(args, "IOd|O", &pos, &connection, &distance_s, &conn)) return NULL;
+    int rank = 0;
+    if (!PyArg_ParseTuple(args, "IOd|Oi", &pos, &connection, &distance_s, &conn, &rank))
+        return NULL;
     if (pos >= 1 << 16)
         return PyErr_Format(PyExc_ValueError, "the connection index must be below 65536");
     if (pos >= coord->peer_count) {
@@ -63,6 +65,7 @@ PyObject *coord_connect(Coordinator *coord, PyObject *args) {
                                ? (InlineConnection *)Py_NewRef(conn)
                                : NULL);
     peer->distance_s = distance_s;
+    peer->rank = rank;
     Py_RETURN_NONE;
 }
 
@@ -113,7 +116,7 @@ PyObject *coord_set_routes(Coordinator *coord, PyObject *args) {
     PyObject *route_ids, *routes;
     if (!PyArg_ParseTuple(args, "O!O!", &PyTuple_Type, &route_ids, &PyTuple_Type, &routes))
         return NULL;
-    if (coord->open.first != NULL || coord->fallback.first != NULL)
+    if (coord->in_flight)
         return PyErr_Format(PyExc_RuntimeError,
                             "cannot change routes while requests are in flight");
     size_t partitions = (size_t)PyTuple_GET_SIZE(route_ids),

@@ -8,7 +8,11 @@ static void list_append(List *list, Pending *req) {
     list->last = req;
 }
 
-void list_remove(List *list, Pending *req) {
+static void list_remove(Coordinator *coord, Pending *req) {
+    List *list = req->has_fallen_back ? &coord->fallback
+                 : req->is_lingering  ? &coord->lingering
+                                      : &coord->open;
+    if (list == &coord->lingering) coord->lingering_keys -= (Py_ssize_t)req->count;
     *(req->prev != NULL ? &req->prev->next : &list->first) = req->next;
     *(req->next != NULL ? &req->next->prev : &list->last) = req->prev;
 }
@@ -22,6 +26,7 @@ void *allocate_for(Pending *req, size_t size) {
 }
 
 void free_pending(Coordinator *coord, Pending *req) {
+    list_remove(coord, req);
     coord->in_flight--;
     if (!req->is_answered) coord->unanswered--;
     for (size_t g = 0; g < req->group_count; g++) {
@@ -46,8 +51,8 @@ void free_pending(Coordinator *coord, Pending *req) {
 }
 
 void fall_back(Coordinator *coord, Pending *req) {
+    list_remove(coord, req);
     req->has_fallen_back = true;
-    list_remove(&coord->open, req);
     list_append(&coord->fallback, req);
 }
 
@@ -81,6 +86,7 @@ PyObject *messages_of(const Pending *req) {
 }
 
 PyObject *coord_fall_back(Coordinator *coord, PyObject *Py_UNUSED(unused)) {
+    while (coord->lingering.first != NULL) fall_back(coord, coord->lingering.first);
     while (coord->open.first != NULL) fall_back(coord, coord->open.first);
     Py_RETURN_NONE;
 }
@@ -112,14 +118,55 @@ PyObject *coord_fall_back_if_answered(Coordinator *coord, PyObject *args) {
     for (Pending *req = coord->open.first, *next; req && req->start_time <= before; req = next) {
         next = req->next;
         if (!req->is_answered || req->answered_at > before) continue;
+        bool has_room = coord->lingering_keys + (Py_ssize_t)req->count <= coord->max_lingering;
         if (may_drop(coord, req)) {
-            list_remove(&coord->open, req);
             free_pending(coord, req);
+        } else if (has_room && !req->has_stale_copies) {
+            list_remove(coord, req);
+            list_append(&coord->lingering, req);
+            req->is_lingering = true;
+            coord->lingering_keys += (Py_ssize_t)req->count;
         } else {
             fall_back(coord, req);
         }
     }
     return PyBool_FromLong(coord->fallback.first != NULL);
+}
+
+/* Append the fields of a LateCopy for each put of a group. Returns false on error. */
+static bool list_copies(PyObject *copies, const Group *group) {
+    PyObject *holders = PyList_New(0);
+    for (uint32_t i = 0; holders != NULL && i < group->sent; i++)
+        if (group->messages[i].replied_at &&
+            !append_new(holders, PyLong_FromUnsignedLong(group->route->nodes[i])))
+            Py_CLEAR(holders);
+    if (holders != NULL) Py_SETREF(holders, PyList_AsTuple(holders));
+    bool ok = holders != NULL;
+    for (size_t i = 0; ok && i < group->count; i++) {
+        const Row *row = row_at(group, i);
+        PyObject *state = to_bytes(row->value);
+        if (row->omitted.size) PyBytes_ConcatAndDel(&state, to_bytes(row->omitted));
+        ok = append_new(copies,
+                        Py_BuildValue("Oy#INd", holders, row->key.ptr, (Py_ssize_t)row->key.size,
+                                      row->partition, state, group->req->deadline));
+    }
+    Py_XDECREF(holders);
+    return ok;
+}
+
+/* take_lingering(before): see core/coordination/late_copies.py. */
+PyObject *coord_take_lingering(Coordinator *coord, PyObject *args) {
+    double before;
+    PyObject *copies = PyArg_ParseTuple(args, "d", &before) ? PyList_New(0) : NULL;
+    const Pending *req = coord->lingering.first;
+    for (; copies != NULL && req != NULL && req->answered_at <= before; req = req->next)
+        for (size_t g = 0; copies != NULL && is_put(req) && g < req->group_count; g++) {
+            const Group *group = &req->groups[g];
+            if (group->replies < group->sent && !list_copies(copies, group)) Py_CLEAR(copies);
+        }
+    while (copies != NULL && coord->lingering.first != req)
+        free_pending(coord, coord->lingering.first);
+    return copies;
 }
 
 /* fall_back_if_late(now, tick_s): requests that are merely slow stay on the fast path, because
@@ -137,9 +184,5 @@ PyObject *coord_fall_back_if_late(Coordinator *coord, PyObject *args) {
 }
 
 void free_list(Coordinator *coord, List *list) {
-    while (list->first != NULL) {
-        Pending *req = list->first;
-        list_remove(list, req);
-        free_pending(coord, req);
-    }
+    while (list->first != NULL) free_pending(coord, list->first);
 }

@@ -13,6 +13,17 @@ bool save_reply(Group *group, Slice payload) {
     return true;
 }
 
+/* Turn the digest in a minted row into the part of its state that precedes the put's value. */
+static int restore_head(Pending *req, Row *row) {
+    size_t size = row->value.size;
+    uint8_t *head = allocate_for(req, size);
+    if (head == NULL) return -1;
+    memcpy(head, row->value.ptr, size);
+    head[0] = STATE_FORMAT;
+    row->value.ptr = head;
+    return clock_end(head, size) != 0;
+}
+
 static int on_minted(Coordinator *coord, Group *group, bool is_doubted, Reader *reader,
                      Slice payload) {
     /* Rule joint-removal: the slow path limits when late copies may still take effect. */
@@ -20,8 +31,11 @@ static int on_minted(Coordinator *coord, Group *group, bool is_doubted, Reader *
     if (read_array(reader) != group->count) return 0;
     for (size_t i = 0; i < group->count; i++) {
         Slice state = read_bytes(reader);
-        if (reader->failed || state.ptr == NULL || clock_end(state.ptr, state.size) == 0) return 0;
-        row_at(group, i)->value = state;
+        Row *row = row_at(group, i);
+        bool is_cut = group->has_digests && is_digest(state);
+        if (reader->failed || (!is_cut && clock_end(state.ptr, state.size) == 0)) return 0;
+        row->omitted = is_cut ? row->value : (Slice){NULL, 0};
+        row->value = state;
     }
     /* Expect no contexts (each equals its state's clock) and no refused keys. */
     if (read_array(reader) != 0 || read_array(reader) != 0) return 0;
@@ -30,7 +44,10 @@ static int on_minted(Coordinator *coord, Group *group, bool is_doubted, Reader *
     for (uint32_t i = 1; i < group->route->copies; i++)
         if (!open_peer(coord, &coord->peers[group->route->nodes[i]]))
             return PyErr_Occurred() ? -1 : 0;
-    return save_reply(group, payload) ? 1 : -1;
+    int rc = save_reply(group, payload) ? 1 : -1;
+    for (size_t i = 0; rc == 1 && group->has_digests && i < group->count; i++)
+        if (is_digest(row_at(group, i)->value)) rc = restore_head(group->req, row_at(group, i));
+    return rc;
 }
 
 /* Process a Merged without reports. */
@@ -43,11 +60,10 @@ static int on_merged(Group *group, uint32_t owner, bool is_doubted, Reader *read
 /* Finish a group that has all its replies. Returns false if the slow path must continue. */
 static bool complete(Coordinator *coord, Group *group) {
     Pending *req = group->req;
-    if ((is_put(req) && !group->has_quorum) || needs_repair_now(coord, group)) return false;
+    if (!group->has_quorum || needs_repair_now(coord, group)) return false;
     if (--req->incomplete) return true;
     if (req->has_stale_copies && !delay_repairs(coord, req)) return false;
     CHECK(req->is_answered);
-    list_remove(&coord->open, req);
     free_pending(coord, req);
     return true;
 }
@@ -80,7 +96,8 @@ static int on_reply(Coordinator *coord, Peer *peer, Call call, size_t fields, Re
     /* Rule distinct-copies: each stand-in of a route replaces a different owner. Rule
      * overwrites: an owner that doubts its data may lack a value that the put must replace. */
     bool may_lack = is_doubted && group->lacks_context;
-    group->counted += !may_lack && (call.owner < group->route->owners || !req->is_strict);
+    if (req->kind != CLIENT_GET)
+        group->counted += !may_lack && (call.owner < group->route->owners || !req->is_strict);
     if (req->kind != CLIENT_EXACT) group->has_quorum = group->counted >= req->quorum;
     peer->replied_at = coord->now;
     if (is_write(req)) record_write(coord, group, call.owner);

@@ -7,6 +7,8 @@
 #include <sys/epoll.h>
 #endif
 
+#include "frames.h"
+
 enum { READ_BYTES = 1 << 16 };
 
 void mute_conn(InlineConnection *conn, bool is_muted) {
@@ -82,16 +84,20 @@ static InlineConnection *conn_of(const InlineServer *server, int fd) {
 int caller_receive(InlineConnection *local, int fd) {
     InlineServer *server = local->server;
     InlineConnection *conn = conn_of(server, fd);
-    uint8_t *chunk = conn == NULL || server->must_end ? NULL : reserve(&conn->input, READ_BYTES);
+    if (conn == NULL || server->must_end) return 0;
+    Buffer *input = &conn->input;
+    uint8_t *chunk = reserve(input, missing_bytes(input) + READ_BYTES);
     if (chunk == NULL) return 0;
-    ssize_t got = receive_plain(fd, conn->sock.cipher, chunk, READ_BYTES);
+    ssize_t got = receive_plain(fd, conn->sock.cipher, chunk, input->cap - input->size);
     if (got < 0 && (errno == EAGAIN || errno == EINTR)) return 1;
-    Py_ssize_t handled = got > 0 ? handle(conn, (Slice){chunk, (size_t)got}) : 0;
-    if (got > 0 && handled >= 0) { /* keep the rest for the end of inline serving */
-        conn->input.size = (size_t)(got - handled);
-        memmove(chunk, chunk + handled, conn->input.size);
+    if (got > 0) input->size += (size_t)got;
+    Py_ssize_t handled = got > 0 ? handle(conn, (Slice){input->ptr, input->size}) : 0;
+    /* The rest waits for the next read, or for the end of inline serving. */
+    if (handled > 0) memmove(input->ptr, input->ptr + handled, input->size -= (size_t)handled);
+    if (handled < 0) { /* input was lost */
+        input->size = 0;
+        shutdown(fd, SHUT_RDWR);
     }
-    if (handled < 0) shutdown(fd, SHUT_RDWR); /* input was lost */
-    if (got <= 0 || handled != got) server->must_end = true;
+    if (got <= 0 || handled < 0 || missing_bytes(input) == 0) server->must_end = true;
     return handled < 0 ? -1 : !server->must_end;
 }

@@ -69,7 +69,6 @@ int acquire_path(InlineConnection *conn) {
 
 bool conn_send(InlineConnection *conn, Slice bytes) {
     CHECK(conn->sock.is_active);
-    if (conn->is_local) return append_bytes(&conn->input, bytes) || PyErr_NoMemory() != NULL;
     if (conn->server->has_callers) mute_conn(conn, true);
     bool ok = send_on_socket(&conn->sock, bytes);
     if (conn->sock.unsent.size) conn->server->must_end = true;

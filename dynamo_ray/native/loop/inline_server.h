@@ -17,7 +17,7 @@ typedef struct FastPath FastPath;
 typedef struct {
     bool is_known;
     long long weight, requests, reply_bytes, small_keys, small_weight, all_small_keys, backlog_keys,
-        exact_weight;
+        exact_weight, lone_bytes;
 } Allowance;
 
 /* A connection, as the inline server sees it. */

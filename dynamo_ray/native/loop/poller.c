@@ -15,8 +15,6 @@
 #include "loop/inline_server.h"
 
 enum { CHUNK_BYTES = 256 * 1024, MAX_EVENTS = 128, MAX_WAIT_MS = 3600 * 1000 };
-/* `wait` waits for the rest of a frame up to this size, which any default batch fits into. */
-enum { MAX_FRAME_BYTES = 4 << 20 };
 enum { EVENT_READ = 1, EVENT_WRITE = 2 }; /* as in Python's module `selectors` */
 
 typedef struct {

@@ -58,7 +58,11 @@ void read_put_columns(Reader *reader, Row *rows, size_t count) {
 
 /* Read the optional fields of a Mint or Merge. Returns false for a retried mint. */
 static bool read_overwrites(Request *request, Reader *reader) {
-    if (request->kind == MINT) return !read_bool(reader) && read_bool(reader);
+    if (request->kind == MINT) {
+        bool is_again = read_bool(reader);
+        request->has_overwrites = read_bool(reader);
+        return !is_again;
+    }
     if (!begin_column(reader, request->count)) return false;
     for (size_t i = 0; i < request->count; i++) request->rows[i].overwrites = read_bool(reader);
     return true;
@@ -72,6 +76,8 @@ bool read_request(Request *request, const uint8_t *payload, size_t size) {
     if (reader.failed) return false;
     bool is_mint = request->kind == MINT, is_merge = request->kind == MERGE;
     bool is_fetch = request->kind == FETCH || request->kind == FETCH_EXACT;
+    bool has_digests = (is_mint && fields == 14) || (request->kind == FETCH && fields == 7);
+    fields -= has_digests;
     request->has_overwrites = (is_mint && fields == 13) || (is_merge && fields == 10);
     if (!request->has_overwrites && fields != (is_mint ? 11 : is_merge ? 9 : is_fetch ? 6 : 0))
         return false;
@@ -87,5 +93,6 @@ bool read_request(Request *request, const uint8_t *payload, size_t size) {
         if (is_merge && read_bool(&reader)) return false; /* the merge requests an fsync */
         if (request->has_overwrites && !read_overwrites(request, &reader)) return false;
     }
-    return !reader.failed && reader.ptr == reader.end;
+    request->digest_above = has_digests ? read_uint(&reader) : UINT64_MAX;
+    return !reader.failed && reader.ptr == reader.end && request->digest_above;
 }

@@ -8,7 +8,11 @@
 enum { EPOCH_SIZE = 8 };
 
 typedef struct {
-    Slice key, put_id;
+    Slice key;
+    union {
+        Slice put_id;
+        Slice omitted; /* at a coordinator after the mint: the payload that must follow `value` */
+    };
     Slice value;   /* the value to mint, which is absent for a delete, or the state to merge */
     Slice context; /* a put's context: a token at a coordinator, and a clock at a node */
     union {
@@ -25,6 +29,7 @@ typedef struct {
 
 typedef struct {
     uint64_t call, kind, expires_ms;
+    uint64_t digest_above; /* of a mint or fetch; UINT64_MAX if it asks for no digests */
     Slice epoch;
     Slice hint_for;      /* the owner for which a merge makes this node a stand-in, or empty */
     bool has_overwrites; /* of a mint or merge: the sender asks for the optional reply fields */

@@ -2,6 +2,7 @@
 #include "node/node.h"
 
 #include "table/column.h"
+#include "versions/digests.h"
 
 /* Hash each row's key and prefetch its state. A lookup follows three pointers, so taking each step
  * for all rows at once overlaps their cache misses. */
@@ -142,7 +143,10 @@ int fetch(Node *node, Request *request) {
             read_state(block, &view);
             size += state_size(&view);
             if (size > node->limits.batch_bytes) return 0;
-            put_state(replies, &view);
+            State state;
+            if (state_size(&view) <= request->digest_above) put_state(replies, &view);
+            else if (parse_stored_state(&state, &view)) put_digest(replies, &state);
+            else return 0;
         } else {
             put_bytes(replies, NULL, 0);
         }

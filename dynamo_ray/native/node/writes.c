@@ -2,6 +2,7 @@
  * int return 1 if done, 0 if the slow path is needed, and -1 on error. */
 #include "versions/mints.h"
 #include "node/node.h"
+#include "versions/digests.h"
 #include "versions/self_contained.h"
 
 /* What a node holds for a key. Do not copy the struct, because `state` may point into `view`. */
@@ -181,7 +182,9 @@ static int mint_row(Node *node, const Row *row, const StoredId *id, size_t first
     if (!is_same_writer(latest_own(node, &node->merge.clock), version.writer)) return 0;
     if (node->merge.result == EQUALS_HELD || may_have_too_many_siblings(node)) return 0;
     if (would_be_combined(node, row, &held, first)) return 0;
-    put_bytes(&node->writes, encoded.ptr, encoded.size);
+    bool is_large = row->value.ptr != NULL && encoded.size > node->request.digest_above;
+    if (is_large) put_digest(&node->writes, &delta);
+    else put_bytes(&node->writes, encoded.ptr, encoded.size);
     return apply_merge(node, row, held.entry, encoded, (Slice){NULL, 0});
 }
 

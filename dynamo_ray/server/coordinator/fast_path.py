@@ -12,14 +12,14 @@ import logging
 import math
 from collections.abc import Callable, Hashable
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
 import msgpack
 
 from dynamo_ray.core.coordination import coordinator as coordination
 from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
-from dynamo_ray.core.coordination.delayed_repair import RECENT_MS
+from dynamo_ray.core.coordination.delayed_repair import IMMEDIATE_REPAIRS, RECENT_MS
 from dynamo_ray.core.coordination.exact_requests import MARGIN_S, MIN_TICKS_TO_WAIT, ExactRequests
 from dynamo_ray.core.coordination.fallback_to_python import (
     WRITES,
@@ -29,6 +29,7 @@ from dynamo_ray.core.coordination.fallback_to_python import (
     SentCall,
     SentCalls,
 )
+from dynamo_ray.core.coordination.late_copies import LateCopy
 from dynamo_ray.core.coordination.put import MERGED
 from dynamo_ray.core.coordination.requests import RoutingContext
 from dynamo_ray.core.coordination.routing import Route, stand_ins_of
@@ -65,6 +66,7 @@ _log = logging.getLogger("dynamo_ray.server")
 # tick. A refusal must arrive within the client's GRACE_S, however short the request's time-out is.
 MAX_BACKLOG_S = 0.12
 NO_ROOM = Refused(Code.OVERLOADED, "the request timed out in an overloaded coordinator's queue")
+MAX_LINGERING = 16_384  # keys of answered requests that wait in C; more fall back to Python
 RESTART_S = 0.002  # the time between attempts to restart a backlog that is not served inline
 ANSWERS = {
     ClientGet.KIND: GetDone,
@@ -112,6 +114,8 @@ class CoordinatorFastPath:
         self._restarting: asyncio.Task[None] | None = None
         compiled.set_callbacks(runtime.monotonic, server.time.wall_ms, self._finish)
         compiled.recent_ms, compiled.exact_margin_s = RECENT_MS, MARGIN_S
+        compiled.repairs_left = IMMEDIATE_REPAIRS
+        compiled.max_lingering = MAX_LINGERING
 
     @property
     def in_flight(self) -> int:
@@ -361,12 +365,29 @@ class CoordinatorFastPath:
             # soon as it gets a reply, and that request would use the outdated routes.
             self._is_draining = True
             try:
-                self._compiled.fall_back()
-                self.end()
+                self._pass_all_to_python()
             finally:
                 self._is_draining = False
         self._has_routes = False
         self._count_puts()
+
+    def _pass_all_to_python(self) -> None:
+        compiled, server = self._compiled, self._server
+        effects = []
+        if compiled.lingering:  # a node is silent, so the latest requests wait for it too
+            compiled.fall_back_if_answered(math.inf)
+            copies, now = self._late_copies(math.inf), runtime.monotonic()
+            effects = server.coordinator.on_late_copies(copies, now, server.time.wall_ms())
+        compiled.fall_back()
+        self.end()
+        server.ordinary.perform(effects)
+
+    def _late_copies(self, before: float) -> list[LateCopy]:
+        """End the lingering requests that were answered by `before`, and return their puts."""
+        holders = cache(lambda indexes: frozenset(self._nodes[index] for index in indexes))
+        return [
+            LateCopy(holders(row[0]), *row[1:]) for row in self._compiled.take_lingering(before)
+        ]
 
     def _count_puts(self) -> None:
         _, (puts, _), *_ = self.stats()
@@ -380,6 +401,10 @@ class CoordinatorFastPath:
             self._compiled.fall_back_if_answered(now - tick_s)
             self._compiled.fall_back_if_late(now, tick_s)
             self.end()
+        if self._compiled.lingering:
+            linger_s = self._server.settings.times.linger_s
+            self._server.coordinator.on_lost_copies(self._late_copies(now - linger_s))
+        self._compiled.repairs_left = IMMEDIATE_REPAIRS
         while self._admit_waiting(now - MAX_BACKLOG_S):
             pass
         self._server.coordinator.on_stale_reads(*self._compiled.stale_reads())
@@ -419,6 +444,7 @@ class CoordinatorFastPath:
         compiled.min_timeout_to_wait_s = MIN_TICKS_TO_WAIT * routing.settings.times.tick_s
         compiled.allows_absolute_ttl = server.allows_absolute_ttl
         compiled.has_reports = routing.has_reports
+        compiled.digest_above = routing.digest_above
         compiled.allows_exact_writes = server.has_more_exact
         self._has_routes = True
 
@@ -426,7 +452,8 @@ class CoordinatorFastPath:
         node, connection = self._nodes[index], self._connections[index]
         distance_s = self._server.coordinator.speculation.lateness.distance_s(node)
         inline = None if connection is None else connection.inline
-        self._compiled.connect(index, connection, distance_s, inline)
+        rank = self._server.coordinator.routing.ranks.get(node, 0)
+        self._compiled.connect(index, connection, distance_s, inline, rank)
 
     def _encode_route(self, route: Route, epoch: bytes) -> tuple[bytes, tuple[int, ...], bytes]:
         """Encode a partition's preference list for the C code (native/coordinator/peers.c)."""
@@ -512,8 +539,8 @@ class ClientFrames:
             return Allowance(0, 0, 0)
         connection, exact_room = self._connection, self._server.exact_requests.inline_room
         allowed = self._server.coordinator.allowance(connection, runtime.monotonic(), exact_room)
-        if allowed.reply_bytes > connection.max_frame_bytes:
-            return allowed._replace(reply_bytes=connection.max_frame_bytes)
+        if max(allowed.reply_bytes, allowed.lone_bytes) > (most := connection.max_frame_bytes):
+            return allowed._replace(reply_bytes=min(most, allowed.reply_bytes), lone_bytes=most)
         return allowed
 
 

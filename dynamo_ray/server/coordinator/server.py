@@ -15,6 +15,7 @@ from typing import Any
 
 from dynamo_ray.core.coordination.coordinator import Coordinator
 from dynamo_ray.core.coordination.exact_requests import ExactRequests
+from dynamo_ray.core.coordination.nearness import node_ranks
 from dynamo_ray.core.coordination.requests import RoutingContext
 from dynamo_ray.core.coordination.steps import TraceRecorder
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
@@ -91,6 +92,7 @@ class CoordinatorServer(SlowPath):
         self.answers = ClientMetrics()
         self.extra_status: Callable[[], dict[str, Any]] = lambda: {}  # set by the actor
         self._fast_path = fast_path_for(self)
+        self._must_rank = True  # the nodes' places or distances have changed since the last tick
         self._check_level()
 
     def on_message(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
@@ -216,6 +218,7 @@ class CoordinatorServer(SlowPath):
         took_s = self.peers[node].round_trip_s if node in self.peers else None
         for speculation in self._speculations:
             is_nearer = speculation.on_heard(node, at, took_s)
+            self._must_rank |= is_nearer
             if is_nearer and self._fast_path is not None:
                 self._fast_path.update_distance(node)
 
@@ -228,6 +231,7 @@ class CoordinatorServer(SlowPath):
     def on_view(self, ring_changed: bool) -> None:
         """Apply a new membership view. Refuse requests if it shows this coordinator as removed."""
         self._check_level()
+        self._must_rank = True
         if ring_changed:
             self._reset_fast_path()
             # An answer may cause a request, for which the fast path loads `ordinary`'s routes.
@@ -261,6 +265,8 @@ class CoordinatorServer(SlowPath):
         now = runtime.monotonic()
         if self._fast_path is not None:
             self._fast_path.on_tick(now)
+        if self._must_rank:
+            self._rank_nodes()
         self.ordinary.on_tick(now)
         self.exact.on_tick(now)
         self.watches.on_tick(now)
@@ -350,9 +356,26 @@ class CoordinatorServer(SlowPath):
             has_quorum_reads, self.has_more_exact, self.allows_absolute_ttl = levels
             exact.on_levels(has_quorum_reads)
         has_reports = features.announced_by_nodes(Level.SURVIVORS)
-        if has_reports != self.coordinator.routing.has_reports:
+        has_digests = features.announced_by_nodes(Level.DIGESTS)
+        routing = self.coordinator.routing
+        if (has_reports, has_digests) != (routing.has_reports, routing.digest_above > 0):
             self._reset_fast_path()
-            self.coordinator.on_levels(has_reports)
+            self.coordinator.on_levels(has_reports, has_digests)
+
+    def _rank_nodes(self) -> None:
+        self._must_rank = False
+        if self.record is not None:
+            host, zone = self.record.host, self.record.zone
+        else:
+            connections = filter(None, (peer.connection for peer in self.peers.values()))
+            host, zone = next((connection.own_host for connection in connections), ""), ""
+        distance_s = self.coordinator.speculation.lateness.distance_s
+        ranks = node_ranks(self.view.nodes().values(), host, zone, distance_s)
+        if ranks != self.coordinator.routing.ranks:
+            self.coordinator.on_ranks(ranks)
+            if self._fast_path is not None:
+                for node in ranks:
+                    self._fast_path.update_distance(node)
 
     def _reset_fast_path(self) -> None:
         if self._fast_path is not None:

@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any
 
 from dynamo_ray.core.client import locality
+from dynamo_ray.core.coordination import coordinator
 from dynamo_ray.core.exact import gc
 from dynamo_ray.core.exact.registers import Registers
 from dynamo_ray.core.membership.levels import LATEST
@@ -70,6 +71,7 @@ def install(patches: Patches, cluster: Hosts) -> None:
     # Simulated states are small, so lower the size threshold to exercise delta records.
     patches.set(replicas, DELTA_THRESHOLD=0)
     patches.set(features, DELTA_THRESHOLD=0)
+    patches.set(coordinator, DIGEST_ABOVE=plan.digest_above)
     patches.set(gc, ID_RETENTION_MS=plan.tombstone_ms, BUSY_OPERATIONS=plan.busy_operations)
     # Without the files' overhead, snapshots also start on a nearly full disk, and then fail.
     patches.set(register_store, snapshot_bytes=lambda maps, data_bytes: data_bytes)

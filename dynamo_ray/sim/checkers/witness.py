@@ -27,6 +27,7 @@ from dynamo_ray.core.messages.repair import (
 from dynamo_ray.core.replica.fast_path import FastChanges
 from dynamo_ray.core.versions.clock import EMPTY, Clock, clock, join
 from dynamo_ray.core.versions.deltas import apply_record, is_delta, state_in
+from dynamo_ray.core.versions.digests import emptied, is_digest
 from dynamo_ray.core.versions.duplicate_puts import is_mark
 from dynamo_ray.core.versions.pruning import entries_of
 from dynamo_ray.core.versions.self_contained import is_droppable
@@ -380,8 +381,10 @@ class Witness:
             host.history.on_zombie_read(keys, host.now_us)
         if not level.survives_process and not durable:
             return
+        states: Sequence[bytes | None]
         if isinstance(message, Minted | Fetched):
-            keys, states = request.keys, message.states
+            keys = request.keys
+            states = [emptied(x) if x and is_digest(x) else x for x in message.states]
         elif isinstance(message, Merged) and isinstance(request, Merge):
             keys, states = request.keys, request.states
         elif isinstance(message, Copied) or (isinstance(message, Ranged) and not request.exact):
@@ -402,15 +405,15 @@ class Witness:
 
     def check_request(self, sender: str, kind: int, fields: Sequence[Any]) -> None:
         """Record a violation if this node's release is too old to understand a received message."""
-        # Prefix queries, operations on exact keys, options of puts and reports of missed copies are
-        # exempt, because coordinators expect that an old node may refuse them.
+        # Prefix queries, operations on exact keys, options of puts and gets, and reports of missed
+        # copies are exempt, because coordinators expect that an old node may refuse them.
         host = self._host
         to = f"{host.name} (level {host.level})"
         if kind in (NEWS, KNOWN):
             if not is_old_format(fields[-1]):
                 host.violation("level", f"{sender} sent {to} a view that it cannot read")
         elif refusal(host.level, kind, fields) is not None:
-            expected = Range.KIND, Operate.KIND, Mint.KIND, Merge.KIND, MISSED
+            expected = Range.KIND, Operate.KIND, Mint.KIND, Merge.KIND, Fetch.KIND, MISSED
             if kind not in (*expected, *CHECKED_AT_SENDER):
                 host.violation("level", f"{sender} sent {to} the unsupported message kind {kind}")
 

@@ -14,7 +14,7 @@ from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.encoding import to_fields, unknown_kind
 from dynamo_ray.core.messages.exact import ClientExact, FetchExact, Kind, Operate, level_of
 from dynamo_ray.core.messages.kinds import BOOKMARKS, MISSED
-from dynamo_ray.core.messages.messages import ClientPut, Code, Merge, Mint, Refused
+from dynamo_ray.core.messages.messages import ClientPut, Code, Fetch, Merge, Mint, Refused
 from dynamo_ray.core.messages.paxos import (
     Accept,
     Forget,
@@ -75,6 +75,9 @@ def refusal(level: int, kind: int, fields: Sequence[Any]) -> Refused | None:
         message = message_of(kind, fields)
         if message is not None and level < level_of(message.kinds):
             return Refused(Code.BAD_REQUEST, "this release does not know one of the operations")
+    if level < Level.DIGESTS and kind in (Mint.KIND, Fetch.KIND):
+        if getattr(message_of(kind, fields), "digest_above", 0):
+            return UNKNOWN_FIELD
     if level < Level.SURVIVORS and kind in (Mint.KIND, Merge.KIND):
         if getattr(message_of(kind, fields), "overwrites", False):
             return UNKNOWN_FIELD
