@@ -67,4 +67,4 @@ def test_table_compares_the_throughput_of_each_round() -> None:
 def test_worker_saturates_a_real_cluster(load) -> None:
     with worker_of(sys.executable, f"{loads.__package__}.worker", "5") as ask:
         [turn] = measure([ask], [load], rounds=1, seconds=5)[0][load]
-    assert turn.counts["puts"] and turn.afterwards.puts_s and not turn.afterwards.lost
+    assert turn.counts["puts"] and turn.light.puts_s and not turn.light.lost

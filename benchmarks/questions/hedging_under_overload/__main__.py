@@ -5,7 +5,9 @@
 
 Several client processes saturate the nodes: steadily, beside CPU hogs, and in bursts. Right after
 each turn, a light load shows whether the latency has recovered. With `--against`, the clusters of
-both checkouts get their load at once. benchmarks/README.md has the method.
+both checkouts get their load at once. The loads "full key" press one key against its limit of
+siblings, one checkout at a time, and time other keys meanwhile.
+benchmarks/README.md has the method.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ from __future__ import annotations
 import argparse
 import sys
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack
 
 from benchmarks.harness.checkout import Ask, worker_of
@@ -34,7 +36,11 @@ def measure(
     # At the same time, because a shared machine's speed changes by more than hedging costs.
     with ThreadPoolExecutor(len(workers)) as threads:
         for load in [*loads] * rounds:
-            running = [threads.submit(ask, load, seconds) for ask in workers]
+            running = []
+            for ask in workers:
+                running.append(threads.submit(ask, load, seconds))
+                if load.full_key:  # one checkout's load would add to the other's latency
+                    wait(running)
             for taken, one in zip(turns, running, strict=True):
                 taken[load].append(one.result())
     return turns

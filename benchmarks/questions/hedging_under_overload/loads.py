@@ -22,14 +22,20 @@ BURST_CALLERS, BURST_S, BURST_PERIOD_S, LIGHT_GAP_S = 64, 0.5, 2.5, 0.02
 
 
 class Load(NamedTuple):
-    """The calls that the clients make, and whether CPU hogs run beside them."""
+    """The calls that the clients make, and whether CPU hogs run beside them.
+
+    With `full_key`, they only put one key, with the context that it names (full_key.py).
+    """
 
     is_exact: bool
     has_hogs: bool = False
     has_clients: bool = True
     in_bursts: bool = False
+    full_key: str = ""
 
     def __str__(self) -> str:
+        if self.full_key:
+            return f"full key, {self.full_key}"
         calls = "exact put" if self.is_exact else "get and put"
         calls += ", in bursts" if self.in_bursts else ""
         return calls + (", with hogs" if self.has_hogs else "" if self.has_clients else ", no load")
@@ -45,14 +51,20 @@ LOADS = [
         Load(is_exact, in_bursts=True),
     )
 ]
+OLD_CONTEXT = "old context"
+LOADS += [Load(False, full_key=context) for context in ("CONCURRENT", OLD_CONTEXT)]
 
 
 class Turn(NamedTuple):
-    """The result of one timed load. `counts` has "puts", "failed", "siblings" and "hedged"."""
+    """The result of one timed load. `counts` has "puts", "failed", "siblings" and "hedged".
+
+    `light` is the light load after the turn. Beside a full key it runs during the turn, and
+    `counts` has "refused", "unknown" and "unknown, not applied" too.
+    """
 
     seconds: float
     counts: Counter[str]
-    afterwards: Run
+    light: Run
 
 
 def run_client(

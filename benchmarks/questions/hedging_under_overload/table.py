@@ -1,4 +1,4 @@
-"""Formats the results as a Markdown table, with one row for each load and checkout."""
+"""Formats the results as Markdown tables, with one row for each load and checkout."""
 
 from __future__ import annotations
 
@@ -19,17 +19,34 @@ HEADS = (
     "failed",
     "afterwards: p50 / p99, ms",
 )
+FULL_KEY_HEADS = (
+    "load",
+    "checkout",
+    "refused/s",
+    "unknown",
+    "unknown, not applied",
+    "failed",
+    "other keys' p99: median / worst round, ms",
+)
 Turns = Mapping[Load, Sequence[Turn]]
 
 
 def table(ours: Turns, theirs: Turns | None = None) -> list[str]:
-    rows: list[Sequence[str]] = [HEADS]
+    rows: list[Sequence[str]] = []
+    full_key_rows: list[Sequence[str]] = []
     for load, turns in ours.items():
-        rows.append(_row(load, "this", turns, _ratio(turns, theirs[load]) if theirs else ""))
-        if theirs:
-            rows.append(_row(load, "other", theirs[load], ""))
-    head, *lines = (f"| {' | '.join(row)} |" for row in rows)
-    return [head, "|---" * len(HEADS) + "|", *lines]
+        if load.full_key:
+            full_key_rows.append(_full_key_row(load, "this", turns))
+            full_key_rows += [_full_key_row(load, "other", theirs[load])] if theirs else []
+        else:
+            rows.append(_row(load, "this", turns, _ratio(turns, theirs[load]) if theirs else ""))
+            rows += [_row(load, "other", theirs[load], "")] if theirs else []
+    return [*_lines(HEADS, rows), *_lines(FULL_KEY_HEADS, full_key_rows)]
+
+
+def _lines(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
+    head, *lines = (f"| {' | '.join(row)} |" for row in (heads, *rows))
+    return [head, "|---" * len(heads) + "|", *lines, ""] if rows else []
 
 
 def _rate(turn: Turn) -> float:
@@ -46,7 +63,7 @@ def _ratio(ours: Sequence[Turn], theirs: Sequence[Turn]) -> str:
 
 def _row(load: Load, checkout: str, turns: Sequence[Turn], ratio: str) -> list[str]:
     counts = sum((turn.counts for turn in turns), Counter[str]())
-    light = [turn.afterwards for turn in turns]
+    light = [turn.light for turn in turns]
     puts = counts["puts"] + sum(len(run.puts_s) for run in light)
     latencies_ms = [1000 * one for run in light for one in (*run.gets_s, *run.puts_s)]
     return [
@@ -58,4 +75,19 @@ def _row(load: Load, checkout: str, turns: Sequence[Turn], ratio: str) -> list[s
         "" if load.is_exact or not load.has_clients else f"{counts['siblings']:,}",
         f"{counts['failed'] + sum(run.failed for run in light):,}",
         " / ".join(number(percentile(latencies_ms, rank)) for rank in (500, 990)),
+    ]
+
+
+def _full_key_row(load: Load, checkout: str, turns: Sequence[Turn]) -> list[str]:
+    counts = sum((turn.counts for turn in turns), Counter[str]())
+    light = [turn.light for turn in turns]
+    p99s_ms = [1000 * percentile([*run.gets_s, *run.puts_s], 990) for run in light]
+    return [
+        str(load),
+        checkout,
+        number(median(turn.counts["refused"] / turn.seconds for turn in turns)),
+        f"{counts['unknown']:,}",
+        f"{counts['unknown, not applied']:,}",
+        f"{counts['failed'] + sum(run.failed for run in light):,}",
+        f"{number(median(p99s_ms))} / {number(max(p99s_ms))}",
     ]

@@ -17,7 +17,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from multiprocessing import get_context
 from multiprocessing.connection import Connection
 from pathlib import Path
-from time import perf_counter
+from time import perf_counter, sleep
 
 import dynamo_ray
 from benchmarks.harness.member_metrics import metrics_of
@@ -26,10 +26,12 @@ from benchmarks.harness.ray_cluster import own_ray
 from benchmarks.harness.schedule import EXACT_PERIOD_S, PERIOD_S, run_schedule
 from benchmarks.harness.scheduled_stores import Dynamo, ExactKeys
 from benchmarks.harness.workloads import VALUE, key_of
-from benchmarks.questions.hedging_under_overload.loads import Load, Turn, run_client
+from benchmarks.questions.hedging_under_overload.full_key import press
+from benchmarks.questions.hedging_under_overload.loads import OLD_CONTEXT, Load, Turn, run_client
 
 PROCESSES = 2 * (os.cpu_count() or 1)  # of clients, and of hogs
 CONNECT_S, AFTERWARDS_S, FINISH_S = 0.3, 1.0, 120.0
+BESIDE_PERIOD_S = 0.02  # of the light load beside a full key
 HEDGED = "dynamo_speculative_mints_total"
 KEYS = [key_of(b"light", number) for number in range(round(AFTERWARDS_S / PERIOD_S))]
 
@@ -40,7 +42,7 @@ class Worker:
     def __init__(self, folder: Path, nodes: int, closing: ExitStack) -> None:
         cluster = dynamo_ray.start("overload", nodes=nodes, data_dir=folder / "overload")
         self._cluster = closing.enter_context(cluster)
-        client = closing.enter_context(self._cluster.connect())
+        self._client = client = closing.enter_context(self._cluster.connect())
         self._stores = {
             False: Dynamo(self._cluster, client),
             True: ExactKeys(self._cluster, client),
@@ -56,6 +58,8 @@ class Worker:
     def take_turn(self, load: Load, seconds: float) -> Turn:
         store, counts = self._stores[load.is_exact], Counter[str]()
         store.wait_until_healthy()
+        if load.full_key:
+            return self._press(load, seconds)
         hedged = self._hedged()
         if load.has_clients:
             with _hogs(PROCESSES if load.has_hogs else 0):
@@ -70,6 +74,22 @@ class Worker:
         task = self._cluster.addresses, self._cluster.token, load, (begins, begins + seconds)
         running = [one.submit(run_client, at, *task) for at, one in enumerate(self._clients)]
         return sum((one.result(seconds + FINISH_S) for one in running), Counter[str]())
+
+    def _press(self, load: Load, seconds: float) -> Turn:
+        """Let writers fill a new key and go on, and time the calls for other keys meanwhile."""
+        store, key = self._stores[False], os.urandom(16)
+        others = [key_of(b"beside", number) for number in range(round(seconds / BESIDE_PERIOD_S))]
+        store.put_many(dict.fromkeys([key, *others], VALUE))
+        context = store.get(key) if load.full_key == OLD_CONTEXT else dynamo_ray.CONCURRENT
+        begins = perf_counter() + CONNECT_S
+        task = self._cluster.addresses, self._cluster.token, key, context
+        running = self._clients[0].submit(press, *task, (begins, begins + seconds))
+        sleep(CONNECT_S)
+        light = run_schedule(store, others, BESIDE_PERIOD_S)
+        counts, unknown = running.result(FINISH_S)
+        counts["unknown"] = len(unknown)
+        counts["unknown, not applied"] = len({*unknown} - {*self._client.get(key, r=3).values})
+        return Turn(seconds, counts, light)
 
     def _hedged(self) -> int:
         members = (metrics_of(one, self._cluster.token) for one in self._cluster.addresses)
