@@ -18,6 +18,7 @@ SMOOTHING_S = 0.3
 TRANSFER_SHARE = 1.0  # divided among the sources on one machine (repair/contention.py)
 BUSY_BLOCK_KEYS = 300  # with clients, whose requests wait for the block in hand
 SMALL_MESSAGE_MS, MIN_BYTES_PER_MS = 2, 4096
+MAX_WAIT_MS = 10  # a longer wait for a reply is due to other processes, a disk or the distance
 ROUNDING_MS = 1  # times are rounded down, so a timer may seem to fire this much early
 NEVER = -(1 << 62)
 
@@ -31,6 +32,13 @@ def work_ms(took_ms: int, size: int) -> int:
     """Return how much of the time of a repair's request, which moved `size` bytes, was work."""
     # A small message that waited behind clients' requests has given way to them already.
     return min(took_ms, SMALL_MESSAGE_MS + size // MIN_BYTES_PER_MS)
+
+
+def transfer_ms(took_ms: int, size: int) -> int:
+    """Return how much of the time of a transfer's request counts against its share."""
+    # A transfer is in no hurry, as all copies exist, so a wait counts too. But a busy machine both
+    # lengthens the waits and lowers the share, and the product of the two would all but stop it.
+    return min(took_ms, work_ms(took_ms, size) + MAX_WAIT_MS)
 
 
 def block_keys(most: int, share: float) -> int:

@@ -11,7 +11,7 @@ from typing import Any, Protocol
 
 from dynamo_ray.core.messages.effects import Effect, Send
 from dynamo_ray.core.messages.unions import NodeRequest, PeerResult
-from dynamo_ray.core.pace import NEVER, RateLimiter, work_ms
+from dynamo_ray.core.pace import NEVER, RateLimiter, transfer_ms, work_ms
 from dynamo_ray.core.repair.block_comparison import BlockComparison
 from dynamo_ray.core.repair.comparison import (
     Comparison,
@@ -109,8 +109,8 @@ class AntiEntropy:
         took_ms = self._now_ms - self._sent_ms
         is_urgent = self._schedule.is_urgent
         effects = self._resume(self.current, reply)
-        if self._direction is not Direction.PUSH:  # a transfer is in no hurry, as all copies exist
-            took_ms = work_ms(took_ms, self.traffic.bytes_moved - self._moved_before)
+        counted_ms = transfer_ms if self._direction is Direction.PUSH else work_ms
+        took_ms = counted_ms(took_ms, self.traffic.bytes_moved - self._moved_before)
         self._limiter.spend(0, 0 if is_urgent else took_ms)
         return self.advance() if effects is None else effects
 

@@ -31,7 +31,7 @@ from dynamo_ray.core.messages.messages import Code, Merge, Refused
 from dynamo_ray.core.messages.paxos import TransferRegisters
 from dynamo_ray.core.messages.repair import CommitTransfer, Offer, Offered, TransferCommitted
 from dynamo_ray.core.messages.unions import NodeRequest, PeerResult
-from dynamo_ray.core.pace import TRANSFER_SHARE, Pacer, RateLimiter
+from dynamo_ray.core.pace import TRANSFER_SHARE, Pacer, RateLimiter, transfer_ms
 from dynamo_ray.core.repair.comparison import Direction
 from dynamo_ray.core.repair.contention import competing_sources, in_sending_order
 from dynamo_ray.core.repair.release import Release
@@ -42,7 +42,9 @@ from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
 
 MAX_LAG_KEYS = 100  # few enough keys to hash and send while writes are blocked
-MAX_CLOSED_MS = 3000
+# How long writes may be blocked. The time doubles whenever it was too short, up to the second
+# limit. Otherwise a transfer between slow disks would block writes again and again, and never end.
+MAX_CLOSED_MS, MAX_RETRY_CLOSED_MS = 3000, 24_000
 SILENCE_MS = 1000  # a target that replied within this time cannot have restarted since
 
 
@@ -100,8 +102,10 @@ class SlotTransfer:
         self.is_unthrottled = False
         """Whether to skip throttling, because the partition changes faster than it is copied."""
         self.sync = AntiEntropy(replica, self, limiter, page_bytes, Direction.PUSH)
+        self.max_closed_ms = MAX_CLOSED_MS
+        """For how long this attempt may block writes."""
         self.settled_ms = 0
-        """The time at which the step became COMMITTED."""
+        """The time at which the step became READY, and later COMMITTED."""
         self._replica = replica
         self._limiter = limiter
         # The open request, unless `sync` has sent it.
@@ -144,20 +148,21 @@ class SlotTransfer:
     def should_abort(self, now_ms: int, unreachable: frozenset[bytes]) -> bool:
         """Return whether to abort the transfer, because the target is unreachable or too slow.
 
-        Too slow means that writes to the partition have been blocked for over `MAX_CLOSED_MS`.
+        Too slow means that writes to the partition have been blocked for over `max_closed_ms`.
         """
         if self.step in COMMITTED_STEPS:  # a committed transfer never times out
             return False
-        is_late = self.is_closed and now_ms - self._closed_ms > MAX_CLOSED_MS
+        is_late = self.is_closed and now_ms - self._closed_ms > self.max_closed_ms
         return is_late or self.request.target in unreachable
 
     def offer(self) -> list[Effect]:
         return self._send(Offer(self.partition, self.slot, self.request.generation + 1))
 
-    def close(self, now_ms: int) -> list[Effect]:
+    def close(self, now_ms: int, max_closed_ms: int) -> list[Effect]:
         assert self.step is Step.READY
         self.step = Step.CLOSING
         self._closed_ms = now_ms
+        self.max_closed_ms = max_closed_ms
         self._closed_at = self._replica.queue.last
         if now_ms - self._replied_ms <= SILENCE_MS:
             return self.advance(now_ms)
@@ -211,8 +216,9 @@ class SlotTransfer:
         if self.step is Step.SENDING_VOTES:
             if request.keys:
                 self._limiter.on_tick(now_ms)
-                self._limiter.spend(0, now_ms - self._votes_sent_ms)
-                self.sync.traffic.spend(sum(map(len, filter(None, request.registers))))
+                size = sum(map(len, filter(None, request.registers)))
+                self._limiter.spend(0, transfer_ms(now_ms - self._votes_sent_ms, size))
+                self.sync.traffic.spend(size)
             if votes.is_caught_up:
                 self._begin(Step.COPYING)
         return self.advance(now_ms)
@@ -275,6 +281,7 @@ class SlotTransfer:
         shrinks = self._last_sent is None or self._last_sent >= 2 * sent
         if self._is_caught_up(sent) or (self.is_unthrottled and not shrinks):
             self.step = Step.READY
+            self.settled_ms = self._replied_ms
             return
         self.is_unthrottled = self.is_unthrottled or not shrinks
         self._last_sent = sent if shrinks else None
@@ -300,6 +307,9 @@ MAX_CHANGED_KEYS = 300
 MAX_BATCH_EXACT_KEYS = 3000  # likewise, because the source deletes them in one step
 RETRY_MS = 1000
 EPOCH_RETRY_MS = 20  # after a refused epoch: time to exchange views. It doubles up to RETRY_MS.
+# How long a copied slot waits for others. It must begin again if the target is suspected meanwhile,
+# or forgets the offer, and on a busy machine that may happen before any batch is full.
+MAX_READY_MS = 5000
 MAX_COMMITTED_MS = 300  # how long a committed slot waits for others
 
 
@@ -344,6 +354,7 @@ class TransferSource:
         self._retry_at_ms: dict[int, int] = {}
         self._epoch_retry_ms: dict[int, int] = {}  # the delay after the next refused epoch
         self._unthrottled: set[int] = set()
+        self._max_closed_ms = MAX_CLOSED_MS  # for all slots, until none is left to give away
 
         # Totals of the transfers that have ended, for `status`
         self._completed = 0
@@ -388,6 +399,8 @@ class TransferSource:
         me = self._replica.node
         requested = placement.requested(me)
         self._transfer_requests = {slot: requested[slot] for slot in in_sending_order(requested)}
+        if not requested:
+            self._max_closed_ms = MAX_CLOSED_MS
         self._placement = placement
         self._sources = None
         self._cancellations = placement.cancellations(me)
@@ -426,6 +439,9 @@ class TransferSource:
         for transfer in self._transfers.values():
             if transfer.should_abort(now_ms, unreachable):
                 transfer.step = Step.FAILED
+                if transfer.request.target not in unreachable:  # so it was too slow
+                    longer_ms = min(2 * transfer.max_closed_ms, MAX_RETRY_CLOSED_MS)
+                    self._max_closed_ms = max(self._max_closed_ms, longer_ms)
             else:
                 out += transfer.advance(now_ms)
         return out + self._advance()
@@ -576,7 +592,11 @@ class TransferSource:
         ready = [transfer for transfer in self._transfers.values() if transfer.step is Step.READY]
         if not ready or not self._is_batch_due(ready):
             return []
-        out = [effect for transfer in ready for effect in transfer.close(self._now_ms)]
+        out = [
+            effect
+            for transfer in ready
+            for effect in transfer.close(self._now_ms, self._max_closed_ms)
+        ]
         self._update_closed()
         return out
 
@@ -584,6 +604,8 @@ class TransferSource:
         is_last = not any(transfer.is_copying for transfer in self._transfers.values())
         is_urgent = any(transfer.is_unthrottled for transfer in ready)
         if is_last or is_urgent or len(ready) >= self._batch_slots:
+            return True
+        if any(self._now_ms - transfer.settled_ms > MAX_READY_MS for transfer in ready):
             return True
         exact_keys = sum(transfer.votes.keys for transfer in ready if transfer.votes is not None)
         if exact_keys > MAX_BATCH_EXACT_KEYS:

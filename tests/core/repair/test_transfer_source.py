@@ -203,8 +203,8 @@ def spans(of: list[int]) -> float:
 def test_transfer_is_throttled_for_client_traffic_except_while_it_blocks_writes() -> None:
     """Clients have priority, except that a closed partition blocks their writes and must hurry."""
     at = World(ALONE, {A: [keys(8 * BLOCK_KEYS)]}, transfer_requests=TO_B)
-    sent = questions_of(at, others=4, asks=True)
-    assert spans(sent[False]) > 0.8 * 5 * 100 / TRANSFER_SHARE
+    sent = questions_of(at, others=14, asks=True)
+    assert 100 + 14 * 10 < spans(sent[False]) < 15 * 100 / 3, "only a part of a long wait counts"
     assert spans(sent[True]) < 100 + 2 * TICK_MS
 
 
@@ -593,6 +593,27 @@ def test_partition_accepts_writes_again_if_its_transfer_commit_is_not_answered()
     at.tick(A, passed_ms=3 * 100)
     assert isinstance(at.put(A, b"k"), Minted)
     assert at.owners() == {A} and not at.published
+
+
+def test_transfer_that_was_too_slow_may_block_writes_twice_as_long_up_to_a_limit() -> None:
+    at = closed(world())
+    source = at.nodes[A].background.source
+    for limit_ms in (3000, 6000, 12_000, 24_000, 24_000):
+        at.tick(A, passed_ms=limit_ms - 200)
+        assert source.closed
+        at.tick(A, passed_ms=300)
+        assert not source.closed
+        at.tick(A, passed_ms=RETRY_MS)
+    at.slow = set()
+    at.advance(B)
+    assert at.published
+
+
+def test_copied_slot_does_not_wait_long_for_its_batch() -> None:
+    """The target would forget the offer, so that a slow transfer would keep starting over."""
+    at = while_another_is_copied()
+    at.tick(A, passed_ms=5000)
+    assert at.published == [(A, {0: Slot(1, B)})]
 
 
 def test_late_transfer_confirmation_is_ignored_once_the_source_accepts_writes_again() -> None:
