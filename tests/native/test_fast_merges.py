@@ -190,10 +190,10 @@ def test_limits_on_siblings_hold_on_the_fast_path(size: int) -> None:
 
 def test_siblings_added_to_a_large_value_are_logged_alike_in_c_and_python() -> None:
     nodes = both()
-    assert ask_both(nodes, siblings_of(bytes(COMBINE_BYTES)))[1] == Minted.KIND
-    ask_both(nodes, siblings_of(b"one", first=1))
-    ask_both(nodes, siblings_of(b"two", b"three", first=2))
-    assert [len(record[1]) for record in nodes[1].log] == [1, 1, 1] and nodes[1].taken == 2
+    assert ask_both(nodes, siblings_of(bytes(COMBINE_BYTES // 32)))[1] == Minted.KIND
+    ask_both(nodes, siblings_of(*[b"v"] * 32, first=1))
+    ask_both(nodes, siblings_of(*[b"v"] * 33, first=33))
+    assert [len(record[1]) for record in nodes[1].log] == [1, 32, 32] and nodes[1].taken == 2
 
 
 @pytest.mark.extended

@@ -37,8 +37,10 @@ from dynamo_ray.core.replica.key_index import KeyIndex
 from dynamo_ray.core.replica.mint_results import (
     INVALID_CONTEXT,
     TOO_MANY_SIBLINGS,
+    FullKey,
     MintedRow,
     has_too_many_siblings,
+    lacks_room,
     minted_reply,
 )
 from dynamo_ray.core.replica.pruned_entries import PrunedEntries
@@ -56,7 +58,7 @@ from dynamo_ray.core.versions.duplicate_puts import (
     with_outdated_covered,
 )
 from dynamo_ray.core.versions.merge import merge_into, replaced
-from dynamo_ray.core.versions.mint import CONCURRENT, VersionBody, mint, operation_id
+from dynamo_ray.core.versions.mint import VersionBody, mint, operation_id
 from dynamo_ray.core.versions.self_contained import is_droppable, lifetime_of_write
 from dynamo_ray.core.versions.state_editing import RemovedVersion
 from dynamo_ray.core.versions.version import (
@@ -68,7 +70,6 @@ from dynamo_ray.core.versions.version import (
     decode_dot,
     dot_of,
     put_ids_of,
-    siblings,
 )
 
 # States up to this size are logged whole, which is faster to replay. Larger ones may log a delta.
@@ -161,7 +162,8 @@ class Replica:
         changes = Changes()
         recognised_before = self.recognised
         rows = range(len(message.keys))
-        minted = minted_reply([self._mint_one(message, row, now_ms, changes) for row in rows])
+        full: dict[bytes, FullKey] = {}
+        minted = minted_reply([self._mint_one(message, row, now_ms, changes, full) for row in rows])
         if message.hint_for:
             stored = [row for row in rows if minted.states[row] is not None]
             self._add_hints(message.hint_for, message, stored, changes)
@@ -228,8 +230,13 @@ class Replica:
 
     # Minting and merging one key
 
-    def _mint_one(self, message: Mint, row: int, now_ms: int, changes: Changes) -> MintedRow:
-        """Create and store the version of one put, unless it is a retry or exceeds a limit."""
+    def _mint_one(
+        self, message: Mint, row: int, now_ms: int, changes: Changes, full: dict[bytes, FullKey]
+    ) -> MintedRow:
+        """Create and store the version of one put, unless it is a retry or exceeds a limit.
+
+        `full` has the keys that earlier puts of the message have found at a limit, and left so.
+        """
         key = message.keys[row]
         partition = message.partitions[row]
         value = message.values[row]
@@ -238,13 +245,15 @@ class Replica:
         ttl_ms = message.ttls_ms[row]
         kind = Kind.TOMBSTONE if value is None else Kind.VALUE
         stored_id = operation_id(put_id, kind, value or b"", context, ttl_ms)
-        held = self.maps[partition].get(key)
+        held = full[key].state if key in full else self.maps[partition].get(key)
 
+        if held is not None and context is not None and lacks_room(held, value, self._limits):
+            full[key] = full.get(key) or FullKey(held)
+            if full[key].only_adds(stored_id, context) and self.puts.get(stored_id) is None:
+                return TOO_MANY_SIBLINGS
         if (earlier := self._minted_before(held, stored_id)) is not None:
             self.recognised += 1
             return result_of_retry(held, earlier, context)
-        if held is not None and context == CONCURRENT and siblings(held) >= self._limits.siblings:
-            return TOO_MANY_SIBLINGS  # checked early, since clients may keep sending such puts
 
         try:
             context = context and self._effective_context(key, held, context)
@@ -260,6 +269,7 @@ class Replica:
         if has_too_many_siblings(held, state, self._limits):
             return TOO_MANY_SIBLINGS
 
+        full.pop(key, None)
         self._store(key, partition, held, state, changes, removed, delta)
         self.dots.on_minted(key, dot, state, context is not None)
         return MintedRow(Code.OK, delta, minted.context)

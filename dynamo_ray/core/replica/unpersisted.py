@@ -18,9 +18,10 @@ from dynamo_ray.core.replica.recent_put_ids import RecentPuts
 from dynamo_ray.core.versions.deltas import as_delta, is_delta, state_in
 from dynamo_ray.core.versions.merge import merge_all, replaced
 
-# Siblings that one message adds to a larger state are combined into one change. Otherwise the queue
-# would hold a copy of that state for each of them.
-COMBINE_BYTES = 16 * 1024
+# The queue holds a copy of a key's state for each sibling that a message adds. Once a state's size
+# times the message's changes exceeds this, further siblings are combined into one change. Only the
+# slow path does that, so the bound leaves room for a usual batch.
+COMBINE_BYTES = 16 * 1024 * 1024
 
 
 class Changes:
@@ -107,7 +108,7 @@ class Changes:
         logged instead of `after`. `keeps_all` is True if the change removed no version.
         """
         row = self._last_row.get(key, -1)
-        is_large = len(before or b"") > COMBINE_BYTES
+        is_large = len(before or b"") * len(self.keys) > COMBINE_BYTES
         if row >= 0 and keeps_all and is_large and self.after[row] == before:
             self.after[row] = after
             if delta is not None and row in self.deltas:

@@ -32,6 +32,7 @@ from dynamo_ray.core.versions.version import (
     encode_clock,
     hide_expired,
     hide_puts,
+    put_ids_of,
 )
 
 # A mark is encoded as an entry of the version vector, so that older releases preserve it:
@@ -215,8 +216,8 @@ def normalize_marks(state: bytes) -> bytes:
     Markers can make reads hide a version. If they would hide every version, they are overridden,
     so that the key does not appear empty.
     """
-    before = decode(state)
-    held = {version.put_id for version in before.versions}
+    before = decode(clock_of(state))  # decoding many siblings is slow, and seldom needed
+    held = set(put_ids_of(state))
     vector = dict(before.clock.vector)
     if held and held <= replaced_puts(before.clock):
         vector |= _shown_marks(held, before.clock)
@@ -225,4 +226,4 @@ def normalize_marks(state: bytes) -> bytes:
         del vector[one]
     if vector == before.clock.vector:
         return state
-    return encode(State(Clock(vector, before.clock.beyond), before.versions))
+    return encode(State(Clock(vector, before.clock.beyond), decode(state).versions))

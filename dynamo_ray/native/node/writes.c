@@ -40,8 +40,8 @@ static bool is_same_writer(const uint8_t *a, const uint8_t *b) {
 /* Return whether the slow path would combine the merge with an earlier change of this request,
  * whose changes start at row `first`; see `Changes.merge`. */
 static bool would_be_combined(const Node *node, const Row *row, const Held *held, size_t first) {
-    if (held->state == NULL || held->state->size <= COMBINE_BYTES || node->merge.removed_count)
-        return false;
+    if (held->state == NULL || node->merge.removed_count) return false;
+    if (held->state->size * (node->changes->count - first) <= COMBINE_BYTES) return false;
     for (size_t i = first; i < node->changes->count; i++)
         if (node->changes->rows[i].hash == row->hash) return true;
     return false;

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from typing import Any
+from unittest import mock
 
 import pytest
 from hypothesis import given
@@ -11,8 +12,8 @@ from hypothesis import strategies as st
 
 from dynamo_ray.core.messages.effects import Effect, Persist, Renew, Reply, Send
 from dynamo_ray.core.messages.messages import Code, Fetch, Fetched, Merge, Merged, Mint, Minted
+from dynamo_ray.core.replica import unpersisted
 from dynamo_ray.core.replica.replica import Replica
-from dynamo_ray.core.replica.unpersisted import COMBINE_BYTES
 from dynamo_ray.core.settings import Limits, Settings
 from dynamo_ray.core.versions.clock import Dot
 from dynamo_ray.core.versions.deltas import apply_record, is_delta
@@ -184,13 +185,14 @@ def test_put_over_the_sibling_limit_is_refused_unless_it_replaces_a_sibling() ->
     assert len(shown(put(node, b"l", b"r", None, b"5"))) == 1
 
 
-def test_siblings_added_by_one_message_are_persisted_together() -> None:
+def test_siblings_added_by_one_message_are_persisted_together(monkeypatch) -> None:
     """Otherwise, n new siblings would queue n large states, each with all earlier siblings."""
+    monkeypatch.setattr(unpersisted, "COMBINE_BYTES", 16_000)
     node, other = replica(), replica(B)
     put(node, b"k", b"0", CONCURRENT, b"0")
     ids = [bytes([i]) * 16 for i in range(1, 6)]
     contexts = [CONCURRENT, CONCURRENT, None, CONCURRENT, CONCURRENT]
-    batch = Mint([b"k"] * 5, [OWNED] * 5, [bytes(COMBINE_BYTES)] * 5, contexts, ids, [0] * 5)
+    batch = Mint([b"k"] * 5, [OWNED] * 5, [bytes(16_000)] * 5, contexts, ids, [0] * 5)
     persist, reply = node.on_mint("co", batch, NOW)
     assert [len(shown(state)) for state in reply.message.states] == [1] * 5
     assert [len(shown(state)) for state in persist.states] == [3, 3]
@@ -594,3 +596,23 @@ def test_acknowledged_writes_survive_any_sequence_of_events(steps: list[tuple[An
     for at in three.acked:
         assert clock.covers(at), f"{at} was acknowledged, but no node has it"
     assert digest(together) == digest(merge(together, together))
+
+
+@pytest.mark.parametrize(
+    "limits", [Limits(siblings=3), Limits(sibling_bytes=3500, value_bytes=1000)]
+)
+def test_full_key_refuses_without_a_merge_but_takes_retries_and_replacements(limits) -> None:
+    node, value = replica(settings=replace(SETTINGS, limits=limits)), bytes(1000)
+
+    def ask(*puts: tuple[bytes, bytes]) -> Minted:
+        rows = [(b"k", OWNED, value, context, name * 16, 0) for name, context in puts]
+        return minted(node.on_mint("co", Mint(*zip(*rows, strict=True)), NOW))
+
+    (old,) = ask((b"a", CONCURRENT)).contexts
+    first, second, _ = ask((b"b", old), (b"c", old), (b"d", old)).contexts
+    full = Code.TOO_MANY_SIBLINGS
+    with mock.patch("dynamo_ray.core.replica.replica.mint", side_effect=AssertionError):
+        assert ask((b"e", old), (b"f", CONCURRENT)).codes == [full, full]
+        assert not ask((b"a", CONCURRENT), (b"c", old)).codes, "both were applied before"
+    reply = ask((b"e", old), (b"g", first), (b"h", first), (b"i", second), (b"j", b"corrupt"))
+    assert reply.codes == [full, Code.OK, full, Code.OK, Code.INVALID_CONTEXT]
