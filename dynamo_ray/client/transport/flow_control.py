@@ -38,6 +38,7 @@ MIN_RETRY_S = 0.1
 MAX_QUEUED_BYTES = 2_000_000_000  # bytes; a million small operations, with their tasks
 NOT_SENT = "not sent: earlier requests from this client are still unanswered"
 
+CONGESTED = BUSY | {Code.UNKNOWN}
 ABANDONED = Refused(
     Code.OVERLOADED,
     "the operation was rejected because of overload, and was not retried because its caller had "
@@ -318,13 +319,11 @@ class TrackedRequest:
 def _is_answer(reply: Any) -> bool:
     if not reply.failures:
         return True
-    indefinite = [f for f in reply.failures if f.code in (Code.UNKNOWN, Code.OVERLOADED)]
+    indefinite = [f for f in reply.failures if f.code in CONGESTED]
     return len(indefinite) < count_of(reply)
 
 
 def _shows_congestion(reply: Any) -> bool:
     if isinstance(reply, Refused):
-        return reply.code in BUSY or reply.code == Code.UNKNOWN
-    return bool(reply.failures) and any(
-        failure.code in (Code.UNKNOWN, Code.OVERLOADED) for failure in reply.failures
-    )
+        return reply.code in CONGESTED
+    return bool(reply.failures) and any(failure.code in CONGESTED for failure in reply.failures)

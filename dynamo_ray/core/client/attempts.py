@@ -17,10 +17,11 @@ Retries are limited, so that they do not multiply the load during an outage:
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import Generic, TypeVar
 
+from dynamo_ray.core.client.exact import OUTCOME_UNKNOWN
 from dynamo_ray.core.client.replies import (
     failed_rows,
     has_writes,
@@ -92,8 +93,8 @@ class Attempts(Generic[C]):
     While trying, a refusal, a failure or silence starts the next attempt in `_left`, which goes
     through the coordinators `ROUNDS` times. Only silence leaves the earlier attempt pending.
 
-    Once `_maybe_applied` is set, it stays set. Writes are then flagged as retries (`again`), and
-    their failures become "unknown", except those that every attempt would have had.
+    Once `_maybe_applied` is set, it stays set. Writes are then flagged as retries (`again`). A
+    write's failure becomes "unknown", unless every attempt has refused it, or would have.
     """
 
     def __init__(self, message: ClientRequest, coordinators: Sequence[C]) -> None:
@@ -106,6 +107,7 @@ class Attempts(Generic[C]):
         self._retried_rows: list[int] | None = None  # the keys of that retry, if it runs alone
         self._pending = 0  # attempts that have neither a reply nor a failure
         self._maybe_applied = False  # an attempt without a reply may have taken effect
+        self._unrefused: set[int] = set()  # the keys that an ended attempt may have written
         self._known_options = len(RequestOptions._fields)  # how many options are safe to send
         self._busy = 0  # refusals because of overload
         self._refusal: Refused | None = None  # the answer if no coordinator starts the request
@@ -155,6 +157,8 @@ class Attempts(Generic[C]):
         if self.answered:
             return []
         self._pending -= 1
+        if self._maybe_applied:
+            self._note_unrefused(reply)
         if self._unflagged is not None:
             is_as_good = is_stored(reply) and failed_rows(reply) <= failed_rows(self._unflagged)
             return self._answer(reply if is_as_good else self._unflagged)
@@ -180,6 +184,8 @@ class Attempts(Generic[C]):
         if self.answered:
             return []
         self._pending -= 1
+        if maybe_applied:
+            self._unrefused.update(self.rows)
         if self._unflagged is not None:
             return self._answer(self._unflagged)
         if self._retried_rows is not None:
@@ -255,6 +261,19 @@ class Attempts(Generic[C]):
         elif isinstance(self._message, ClientPut):
             self._set_options(again=True)
 
+    def _note_unrefused(self, reply: ClientReply) -> None:
+        if not isinstance(reply, Refused):
+            final = {one.index for one in reply.failures if one.code not in OUTCOME_UNKNOWN}
+            self._unrefused.update(row for at, row in enumerate(self.rows) if at not in final)
+        elif reply.code not in NOT_STARTED | ALWAYS_REFUSED:
+            self._unrefused.update(self.rows)
+
+    def _uncertain_rows(self) -> Collection[int]:
+        """Return the keys that another attempt may have written, or may still write."""
+        if not self._maybe_applied or not has_writes(self._message):
+            return ()
+        return range(len(self._message.keys)) if self._pending else self._unrefused
+
     def _set_options(self, **changes: bool) -> None:
         assert not isinstance(self._message, ClientExact)
         options = self._message.options._replace(**changes).first(self._known_options)
@@ -326,20 +345,20 @@ class Attempts(Generic[C]):
 
     def _give_up(self) -> Effects[C]:
         text = "no coordinator could be reached"
-        if self._maybe_applied and has_writes(self._message):
+        if self._uncertain_rows():
             return self._answer(Refused(Code.UNKNOWN, text))
         return self._answer(self._refusal or Refused(Code.UNAVAILABLE, text))
 
     def _mask_failures(self, reply: ClientReply) -> ClientReply:
         # If an earlier attempt got no reply, it may have applied the write. Failures are then
         # reported as "outcome unknown" (rule known-outcomes).
-        if not self._maybe_applied or not has_writes(self._message):
+        if not (rows := self._uncertain_rows()):
             return reply
         if isinstance(reply, Refused) and reply.code not in REFUSED_EVERYWHERE:
             return Refused(Code.UNKNOWN, reply.text)
         if isinstance(reply, PutDone | ExactDone):
             uncertain = [f.index for f in reply.failures if f.code not in REFUSED_EVERYWHERE]
-            return mark_unknown(reply, uncertain)
+            return mark_unknown(reply, [row for row in uncertain if row in rows])
         return reply
 
     def _answer(self, reply: ClientReply) -> Effects[C]:

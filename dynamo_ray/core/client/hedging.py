@@ -14,7 +14,7 @@ from typing import Generic, TypeVar
 from dynamo_ray.core.lateness import FACTOR, MAX_KEYS, MIN_LATE_S, HedgeBudget, Lateness, load_s
 from dynamo_ray.core.messages.exact import ClientExact
 from dynamo_ray.core.messages.messages import ClientGet, ClientPut
-from dynamo_ray.core.messages.sizes import size_of
+from dynamo_ray.core.messages.sizes import adds_many_siblings, size_of
 from dynamo_ray.core.messages.unions import ClientRequest
 
 BURST = 64  # keys
@@ -27,6 +27,8 @@ C = TypeVar("C")  # what identifies a coordinator
 def small_size(request: ClientRequest) -> int:
     """Return the size of a request that may be hedged as soon as it is late, and otherwise 0."""
     if type(request) not in (ClientGet, ClientPut, ClientExact) or len(request.keys) > MAX_KEYS:
+        return 0
+    if isinstance(request, ClientPut) and adds_many_siblings(request):
         return 0
     return size_of(request)
 

@@ -412,7 +412,11 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         is_over = operation.is_waited_for and operation.deadline <= self._now
         if is_expired and is_over and not operation.is_obsolete(sent.send):
             # The operation's own deadline has passed, so this refusal does not indicate overload.
-            effects = operation.state_machine.on_deadline()
+            machine = operation.state_machine
+            if isinstance(machine, Put):
+                effects = machine.on_expired(sent.send.node, sent.send.message)
+            else:
+                effects = machine.on_deadline()
         else:
             effects = operation.on_end(sent.send, result)
             if isinstance(operation.state_machine, Get) and operation.state_machine.missed:

@@ -22,6 +22,8 @@ READ_ONLY_TEXT = (
     " `dynamo-ray status` says which"
 )
 OVERLOADED_TEXT = "the storage nodes are overloaded"
+# A node's codes for a put that it has minted, now or earlier.
+APPLIED = frozenset({Code.OK, Code.UNKNOWN})
 
 
 class MintedKeys:
@@ -32,7 +34,7 @@ class MintedKeys:
     """
 
     # Class-level defaults save time, because most puts change few of them.
-    _failures: Sequence[Failure] = ()
+    _refused: Sequence[tuple[int, int]] = ()  # the rows that are not live, each with its code
     _contexts: Sequence[bytes | None] = ()
     _merge = Merge((), (), ())
     _replies: tuple[Minted, ...] = ()  # of all nodes that have minted or recognised the puts
@@ -44,10 +46,10 @@ class MintedKeys:
         self._mint = mint
         self.live: Sequence[int] = range(len(mint.keys))
 
-    def on_minted(self, minted: Minted, w: int, may_repeat: bool) -> bool:
+    def on_minted(self, minted: Minted, may_repeat: bool) -> bool:
         """Prepare to replicate the versions that a node created for a batch of puts.
 
-        `w` is the write quorum. `may_repeat` means that a second node may have applied the puts.
+        `may_repeat` means that a second node may have applied the puts.
         In that case, or on a retry, deduplication markers are added to the versions. Returns True
         if this changed any version, which must then also be sent back to the node that created it.
         """
@@ -61,14 +63,7 @@ class MintedKeys:
         if minted.codes:
             codes = minted.codes
             self.live = [row for row, code in enumerate(codes) if code == Code.OK]
-            # A refusal is not final if another node may have applied the put (rule known-outcomes).
-            self._failures = [
-                _failure(
-                    row, Code.UNKNOWN if may_repeat and code not in ALWAYS_REFUSED else code, w
-                )
-                for row, code in enumerate(codes)
-                if code != Code.OK
-            ]
+            self._refused = [(row, code) for row, code in enumerate(codes) if code != Code.OK]
         self._merge = self._merge_of(states)
         if self._mint.overwrites:
             overwrites = [self._mint.contexts[row] is None for row in self.live]
@@ -83,6 +78,10 @@ class MintedKeys:
         states, contexts = list(self._merge.states), list(self._contexts)
         late_contexts = minted.clocks
         self._replies += (minted,)
+        self._refused = [
+            (row, code if minted.codes and minted.codes[row] not in APPLIED else Code.UNKNOWN)
+            for row, code in self._refused
+        ]
         at = {key: position for position, key in enumerate(self._merge.keys)}
         for row in self.live:
             if late_context := late_contexts[row]:
@@ -95,6 +94,11 @@ class MintedKeys:
         self._contexts = contexts
         self._merge = replace(self._merge, states=states)
         return True
+
+    @property
+    def has_open_refusal(self) -> bool:
+        """Whether some put was refused for a reason that need not hold at another node."""
+        return any(_depends_on_node(code) for _, code in self._refused)
 
     @property
     def awaits_reports(self) -> bool:
@@ -148,12 +152,20 @@ class MintedKeys:
     def merge_for(self, owner: bytes | None) -> Merge:
         return self._merge if owner is None else replace(self._merge, hint_for=owner)
 
-    def outcome(self, code: Code, w: int, received: int, reason: str) -> PutOutcome:
+    def outcome(
+        self, code: Code, w: int, received: int, reason: str, may_repeat: bool
+    ) -> PutOutcome:
+        """Return the puts' results. `code` is that of the live ones."""
+        # A refusal is not final if another node may apply the put (rule known-outcomes).
+        refusals = [
+            _failure(row, Code.UNKNOWN if may_repeat and _depends_on_node(why) else why, w)
+            for row, why in self._refused
+        ]
         if code == Code.OK:
             ages_ms = self._ages_ms() if self._now_ms else ()
-            return PutOutcome(self._contexts, tuple(self._failures), self._unfinished, ages_ms)
+            return PutOutcome(self._contexts, tuple(refusals), self._unfinished, ages_ms)
         failures = [Failure(row, code, w, received, reason) for row in self.live]
-        failures += self._failures
+        failures += refusals
         return PutOutcome([None] * len(self._mint.keys), tuple(sorted(failures)))
 
     def _ages_ms(self) -> list[int]:
@@ -175,6 +187,15 @@ class MintedKeys:
             [partitions[row] for row in rows],
             [states[row] or b"" for row in rows],
         )
+
+
+def may_succeed_elsewhere(minted: Minted) -> bool:
+    """Return whether a node has applied none of the puts, but another node might."""
+    return APPLIED.isdisjoint(minted.codes) and any(map(_depends_on_node, minted.codes))
+
+
+def _depends_on_node(code: int) -> bool:
+    return code not in APPLIED and code not in ALWAYS_REFUSED
 
 
 def _marks(mint: Mint) -> list[Dot]:

@@ -26,11 +26,13 @@ coordinator.py passes in these events and all others.
                 version is merged and sent to all.
     deadline    With no version: "unknown".          With fewer than W copies: "unknown".
 
-- Hedges have a budget. A batch of over 64 keys gets none, and waits for the suspicion.
-  A put without a context is hedged only once the first owner would drop it.
+- Hedges have a budget. A batch of over 64 keys, or of many siblings, gets none, and waits for the
+  suspicion. A put without a context is hedged only once the first owner would drop it.
 - Once another node has minted, the hung owner is due a copy like any other. If it has become
-  suspected, `on_unsent` gives that copy to a free stand-in, and not even a strict put waits for it.
-  If none is free, the copy is retried until the put is answered.
+  suspected, `on_unsent` gives that copy to a free stand-in. If none is free, or the put is strict,
+  the owner's copy is retried until the put is answered.
+- If one node refuses a key, the other may still mint it. So the answer waits for the other's reply.
+  The key is "unknown" if that node becomes suspected first.
 - A copy gets a stand-in only if one is free, at most `times.linger_s` after the answer.
 - Clients show the two versions of one put as one value (core/versions/duplicate_puts.py).
 - After the put has closed, hints and anti-entropy bring the owner up to date.
@@ -51,7 +53,12 @@ from dataclasses import replace
 from enum import Enum
 from itertools import islice
 
-from dynamo_ray.core.coordination.minted_keys import OVERLOADED_TEXT, READ_ONLY_TEXT, MintedKeys
+from dynamo_ray.core.coordination.minted_keys import (
+    OVERLOADED_TEXT,
+    READ_ONLY_TEXT,
+    MintedKeys,
+    may_succeed_elsewhere,
+)
 from dynamo_ray.core.coordination.minting import MintAttempts
 from dynamo_ray.core.coordination.routing import Route, StandIns
 from dynamo_ray.core.messages.effects import Done, OperationEffect, Send
@@ -65,6 +72,7 @@ from dynamo_ray.core.messages.messages import (
     is_too_new,
     without_newest_option,
 )
+from dynamo_ray.core.messages.sizes import adds_many_siblings
 from dynamo_ray.core.messages.unions import DataRequest
 
 NO_MEMORY = "the nodes' memory is full"
@@ -74,7 +82,7 @@ TOO_FEW_REPORTS = (
 )
 MERGED = Merged()
 # Outcomes for which no node has applied the put.
-NOT_APPLIED = frozenset({Code.UNAVAILABLE, Code.NO_MEMORY, Code.OVERLOADED})
+NOT_APPLIED = frozenset({Code.UNAVAILABLE, Code.NO_MEMORY, Code.OVERLOADED, Code.EXPIRED})
 
 
 class Phase(Enum):
@@ -98,7 +106,7 @@ class Put:
 
         _pending ─┬─ Merged ─────► _acks
                   ├─ suspected* ─► _silent ── Merged ──► _acks
-                  ├─ busy* ──────► _deferred, if no stand-in is free ── a tick ──► _pending
+                  ├─ busy* ──────► _deferred, if no stand-in counts ── a tick ──► _pending
                   └─ failed* ────► forgotten
 
         * A stand-in enters `_pending` and `_hint_for`. If none is free, the owner is `_uncovered`.
@@ -116,6 +124,7 @@ class Put:
     answered = False
     _reason = ""  # the text of a failure
     _failure_code = Code.UNAVAILABLE  # the outcome if no node has applied the put
+    _refusal: tuple[bytes, Minted] | None = None  # of all keys, by a node; no further one is asked
     _uncovered: tuple[bytes, ...] = ()  # owners for which no stand-in was free
     _skipped: tuple[bytes, ...] = ()  # suspected owners, which a strict put may still need
     _was_resent = False  # a late mint or a report has made the nodes get a second state
@@ -159,9 +168,13 @@ class Put:
         self._minting.on_end(node)
         if minted.now_ms:
             self._results.on_time(minted.now_ms)
-        if self._phase is Phase.MINTING:
-            return self._first_minted(node, minted)
-        return self._late_minted(node, minted)
+        if self._phase is not Phase.MINTING:
+            return self._late_minted(node, minted) or self._check_quorum()
+        self._silent.discard(node)
+        if self._minting.in_progress and may_succeed_elsewhere(minted):
+            self._refusal = node, minted
+            return []
+        return self._first_minted(node, minted)
 
     def on_merged(
         self, node: bytes, merged: Merged = MERGED, request: DataRequest | None = None
@@ -187,8 +200,9 @@ class Put:
 
     def on_late(self, node: bytes) -> list[OperationEffect]:
         """Hedge a late mint: ask the next healthy owner too, if all that were asked are late."""
-        is_due = self._phase is Phase.MINTING and self._minting.on_late(node)
-        return self._mint_at_next() if is_due else []
+        if self._phase is not Phase.MINTING or adds_many_siblings(self._mint):
+            return []
+        return self._mint_at_next() if self._minting.on_late(node) else []
 
     def on_suspected(self, node: bytes) -> list[OperationEffect]:
         """Send the put to another node in place of `node`, which is now suspected to be down.
@@ -198,8 +212,11 @@ class Put:
         if self._phase is Phase.MINTING and self._minting.on_end(node):
             self._silent.add(node)
             return self._mint_at_next() if self._minting.is_stuck else []
-        if self._phase is not Phase.REPLICATING or node not in self._pending:
+        if self._phase is not Phase.REPLICATING:
             return []
+        self._maybe_applied |= node in self._minting.in_progress
+        if node not in self._pending:
+            return self._check_quorum()
         effects = self._replace(node) or []
         self._silent.add(node)
         return effects + self._check_quorum()
@@ -211,6 +228,7 @@ class Put:
         if self._phase is Phase.MINTING:
             return self._not_minted(node, maybe_applied)
         if isinstance(request, Mint) and self._minting.on_end(node):
+            self._maybe_applied |= maybe_applied
             return self._check_quorum()
         is_over = self._phase is Phase.CLOSED or isinstance(request, Mint)
         effects = None if is_over else self._replace(node)
@@ -225,7 +243,7 @@ class Put:
             if is_awaited:  # the node runs an earlier release
                 return [Send(node, without_newest_option(request))]
         if isinstance(request, Mint) and code == Code.EXPIRED and self.mints_at(node):
-            if self._minting.on_dropped(node):
+            if self._minting.on_dropped(node) and self._refusal is None:
                 return [Send(node, request)]
         self._note_refusal(code, text)
         if code in BUSY and self._phase is Phase.REPLICATING and not isinstance(request, Mint):
@@ -243,7 +261,7 @@ class Put:
         effects = self._replace(node) if self._phase is Phase.REPLICATING else None
         if effects is None:
             return []
-        if not effects:
+        if not effects or (self._strict and node in self._route.owners):
             self._deferred.add(node)
         return effects + self._check_quorum()
 
@@ -277,11 +295,23 @@ class Put:
         self._acks -= gone
         return [effect for node in held for effect in self._send(node)]
 
+    def on_expired(self, node: bytes, request: DataRequest) -> list[OperationEffect]:
+        """Answer, because `node` has refused a request for which the client's deadline is over."""
+        if isinstance(request, Mint) and self._phase is Phase.MINTING:
+            self._minting.on_end(node)
+            self._silent.discard(node)
+            if not self._may_have_unseen_version:
+                return self._mint_at_next() if self._refusal else self._end(Code.EXPIRED, 0)
+        return self.on_deadline()
+
     def on_deadline(self) -> list[OperationEffect]:
         """Answer at the client's deadline, or close when the time for late copies is over."""
         if self.answered:
             self._phase = Phase.CLOSED
             return []
+        self._maybe_applied = self._may_have_unseen_version
+        if self._is_enough(self._acks):  # it waited only for a second node's refusal
+            return self._on_quorum(self._counted(self._acks))
         if self._counted(self._acks) >= self._w:  # it waited only because an owner doubts its data
             return self._end_without_reports()
         return self._end(Code.UNKNOWN, self._counted(self._acks), self._phase is Phase.MINTING)
@@ -298,7 +328,9 @@ class Put:
     def _mint_at_next(self) -> list[OperationEffect]:
         """Ask the next node to mint. If none is left, wait for open calls, or else give up."""
         assert self._phase is Phase.MINTING
-        is_again = self._mint.again or self.maybe_applied or self._minting.in_progress != ()
+        if self._refusal is not None:
+            return [] if self._minting.in_progress else self._first_minted(*self._refusal)
+        is_again = self._mint.again or self._may_have_unseen_version
         minter = self._minting.next()
         if minter is None:
             return [] if self._minting.in_progress or self._silent else self._give_up(0)
@@ -310,6 +342,11 @@ class Put:
             self._hint_for[minter] = owner
             message = replace(message, hint_for=owner)
         return [Send(minter, message)]
+
+    @property
+    def _may_have_unseen_version(self) -> bool:
+        """Whether a node that has not replied may have minted the put, or may yet do so."""
+        return self.maybe_applied or self._minting.in_progress != ()
 
     def _owner_without_copy(self) -> bytes:
         taken = set(self._hint_for.values())
@@ -326,15 +363,14 @@ class Put:
     def _first_minted(self, node: bytes, minted: Minted) -> list[OperationEffect]:
         """Make `node` the minter, and send its version to the other owners."""
         assert not self._acks and not self.answered
-        self._silent.discard(node)
-        maybe_applied = self.maybe_applied or self._minting.in_progress != ()
+        self._maybe_applied = self.maybe_applied
         self._phase = Phase.REPLICATING
         self.minter = node
         self._silent = set()
         if minted.doubted:
             self._doubted = frozenset({node})
         # A mark in the key's clock says that this put may have a second version.
-        lacks_marks = self._results.on_minted(minted, self._w, maybe_applied)
+        lacks_marks = self._results.on_minted(minted, self._may_have_unseen_version)
         if not self._results.live:
             return self._end(Code.OK, 0, close=True)
         if node in self._removed:
@@ -382,8 +418,8 @@ class Put:
         if node not in self._pending:
             return None
         self._pending.discard(node)
-        if node in self._route.suspected and node in self._hint_for.values():
-            return []  # a skipped owner, which already has a stand-in
+        if (self._strict or node in self._route.suspected) and node in self._hint_for.values():
+            return []  # a skipped or deferred owner, which already has a stand-in
         return self._stand_in_for(self._hint_for.get(node, node))
 
     def _stand_in_for(self, owner: bytes) -> list[OperationEffect]:
@@ -471,7 +507,7 @@ class Put:
         A *report* is a node's state of a key that is put without a context (minted_keys.py).
         """
         if not self._results.awaits_reports or not self._results.find_survivors():
-            return self._end(Code.OK, received)
+            return self._succeed(received)
         self._stores_reports = True
         self._was_resent = True
         nodes = sorted(self._acks | self._pending)
@@ -484,7 +520,13 @@ class Put:
             self._reason = TOO_FEW_REPORTS
             return self._end(Code.UNKNOWN, self._counted(self._acks - self._doubted))
         self._results.find_survivors()
-        return self._end(Code.OK, self._counted(self._acks))
+        return self._succeed(self._counted(self._acks))
+
+    def _succeed(self, received: int) -> list[OperationEffect]:
+        """Answer with success, unless an open mint can still show that refused keys are final."""
+        if self._minting.in_progress and not self._maybe_applied and self._results.has_open_refusal:
+            return []
+        return self._end(Code.OK, received)
 
     def _note_refusal(self, code: int, text: str) -> None:
         """Remember what to tell the client if the put fails."""
@@ -509,12 +551,13 @@ class Put:
     def _end(self, code: Code, received: int, close: bool = False) -> list[OperationEffect]:
         assert code not in NOT_APPLIED or not (self._acks or self._maybe_applied)
         assert code != Code.OK or received >= self._w or not self._results.live
+        may_repeat = self._may_have_unseen_version
         if close or code in NOT_APPLIED:
             self._phase = Phase.CLOSED
         if self.answered:
             return []
         self.answered = True
-        return [Done(self._results.outcome(code, self._w, received, self._reason))]
+        return [Done(self._results.outcome(code, self._w, received, self._reason, may_repeat))]
 
     # ---- what the coordinator asks
 

@@ -2,13 +2,27 @@
 
 from __future__ import annotations
 
+from dynamo_ray.core.messages.messages import ClientPut, Mint
 from dynamo_ray.core.messages.unions import ClientRequest
 
 # Handling one key costs the cluster as much as handling this many bytes of a value (measured).
 KEY_COST = 1024
+MAX_HEDGED_SIBLINGS = 8
 
 
 def size_of(request: ClientRequest) -> int:
     """Return the size in bytes by which a request is given more time."""
     values = getattr(request, "values", ())
     return KEY_COST * len(request.keys) + sum(map(len, filter(None, values)))
+
+
+def adds_many_siblings(puts: ClientPut | Mint) -> bool:
+    """Return whether a batch has many puts with a context for the same keys.
+
+    Such a batch is not hedged. It is slow at any member, and its duplicates would fill those keys.
+    """
+    if len(puts.keys) <= MAX_HEDGED_SIBLINGS:
+        return False
+    rows = zip(puts.keys, puts.contexts, strict=True)
+    keys = [key for key, context in rows if context is not None]
+    return len(keys) - len(set(keys)) > MAX_HEDGED_SIBLINGS

@@ -235,6 +235,18 @@ def test_put_whose_retry_failed_still_waits_for_the_slow_first_coordinator() -> 
         assert out == [Answered(end or unknown)]
 
 
+@pytest.mark.parametrize("first", [Code.TOO_MANY_SIBLINGS, Code.UNKNOWN])
+def test_hedged_put_has_failed_if_both_coordinators_refuse_it(first: Code) -> None:
+    def failed(code: Code) -> PutDone:
+        return PutDone([None], (Failure(0, code, 2, 0),))
+
+    attempts = Attempts(PUT, ["c1", "c2"])
+    attempts.start()
+    attempts.on_silence("c1")
+    assert attempts.on_reply(failed(first), PUT) == []
+    assert attempts.on_reply(failed(Code.TOO_MANY_SIBLINGS), PUT_AGAIN) == [Answered(failed(first))]
+
+
 def test_permanent_error_of_a_retry_is_returned_without_awaiting_the_first_coordinator() -> None:
     attempts = Attempts(PUT, ["c1", "c2"])
     attempts.start()
@@ -300,9 +312,7 @@ def test_put_that_may_have_been_applied_is_never_reported_as_a_definite_failure(
             out += attempts.on_deadline()
             maybe_applied = True
         elif event == "silent":
-            request = attempts.on_silence(last_asked(out))
-            maybe_applied = maybe_applied or bool(request)
-            out += request
+            out += attempts.on_silence(last_asked(out))
         elif event in ("lost", "unsent"):
             ended += 1
             maybe_applied = maybe_applied or event == "lost"
@@ -312,7 +322,8 @@ def test_put_that_may_have_been_applied_is_never_reported_as_a_definite_failure(
             out += attempts.on_reply(event)
     answers = [one.reply for one in out if isinstance(one, Answered)]
     assert len(answers) == 1
-    if maybe_applied and answers[0] != DONE:
+    is_open = sum(isinstance(one, Attempt) for one in out) > ended
+    if (maybe_applied or is_open) and answers[0] != DONE:
         failure = answers[0] if isinstance(answers[0], Refused) else answers[0].failures[0]
         assert failure.code == Code.UNKNOWN
     assert len([one for one in out if isinstance(one, Attempt)]) <= ROUNDS * max(count, 1)
@@ -453,7 +464,6 @@ def test_batch_put_never_reports_a_definite_failure_for_a_key_that_it_may_have_w
             out = attempts.on_deadline()
         elif turn == "silent":
             if working:
-                perhaps.update(working[-1].message.keys)
                 out = attempts.on_silence(working[-1].coordinator)
         elif working:
             attempt = working.pop(chance.randrange(len(working)))
@@ -472,6 +482,7 @@ def test_batch_put_never_reports_a_definite_failure_for_a_key_that_it_may_have_w
         else:
             out = []
     for answered in (one for one in out if isinstance(one, Answered)):
+        perhaps.update(*(attempt.message.keys for attempt in working))
         _judge(answered.reply, keys, stored, perhaps)
 
 

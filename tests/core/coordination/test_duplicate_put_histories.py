@@ -132,7 +132,7 @@ class World:
         """Handle a mint's answer as a coordinator would, by sending copies to the owners."""
         if not hasattr(keys, "is_told"):
             keys.is_told = True
-            lacks = keys.on_minted(minted, 2, maybe_applied)
+            lacks = keys.on_minted(minted, maybe_applied)
             to = [node for node in self.nodes if lacks or node is not minter]
         else:
             to = self.nodes if keys.on_late(minted) else []

@@ -26,7 +26,7 @@ ELSE = int(Code.NO_MEMORY)
 
 def made(minted: Minted, maybe_applied: bool = False) -> MintedKeys:
     it = MintedKeys(MINT)
-    it.on_minted(minted, 2, maybe_applied)
+    it.on_minted(minted, maybe_applied)
     return it
 
 
@@ -34,7 +34,7 @@ def test_new_versions_go_to_the_other_owners_and_causal_contexts_to_the_caller()
     it = made(Minted(STATES, CLOCKS))
     assert it.merge_for(None) == Merge(KEYS, [0, 1, 0], STATES)
     assert it.merge_for(b"owner").hint_for == b"owner"
-    assert it.outcome(Code.OK, 2, 2, "") == PutOutcome(CLOCKS, ())
+    assert it.outcome(Code.OK, 2, 2, "", False) == PutOutcome(CLOCKS, ())
 
 
 @pytest.mark.parametrize(
@@ -54,9 +54,9 @@ def test_key_that_a_node_refuses_fails_without_failing_the_rest_of_the_batch_put
         clocks = [clock_of(kept[0]), None, clock_of(kept[1])]
     assert it.merge_for(None) == Merge([b"a", b"c"], [0, 0], kept)
     refused = Failure(1, told, 2, 0)
-    assert it.outcome(Code.OK, 2, 2, "") == PutOutcome(clocks, (refused,))
+    assert it.outcome(Code.OK, 2, 2, "", maybe_applied) == PutOutcome(clocks, (refused,))
     others = [Failure(row, Code.UNAVAILABLE, 2, 1, "why") for row in (0, 2)]
-    ended = it.outcome(Code.UNAVAILABLE, 2, 1, "why")
+    ended = it.outcome(Code.UNAVAILABLE, 2, 1, "why", maybe_applied)
     assert ended.contexts == [None] * 3
     assert list(ended.failures) == [others[0], refused, others[1]]
 
@@ -68,7 +68,10 @@ def test_put_merges_the_versions_created_by_two_replicas_if_the_second_one_repli
     assert it.on_late(Minted([late, None, None], [clock_of(late), None, None]))
     both = merge(STATES[0], late)
     assert it.merge_for(None).states == [both, *STATES[1:]]
-    assert it.outcome(Code.OK, 2, 2, "").contexts == [merge(CLOCKS[0], clock_of(late)), *CLOCKS[1:]]
+    assert it.outcome(Code.OK, 2, 2, "", False).contexts == [
+        merge(CLOCKS[0], clock_of(late)),
+        *CLOCKS[1:],
+    ]
 
 
 def test_both_replies_to_a_hedged_batch_put_are_merged_key_by_key() -> None:
@@ -77,13 +80,13 @@ def test_both_replies_to_a_hedged_batch_put_are_merged_key_by_key() -> None:
     late = state(version(dot("b", 1), b"v"))
     assert it.on_late(Minted([None, late, None], [None, clock_of(late), None]))
     assert it.merge_for(None).states == [merge(STATES[1], late), STATES[2]]
-    contexts = it.outcome(Code.OK, 2, 2, "").contexts
+    contexts = it.outcome(Code.OK, 2, 2, "", False).contexts
     assert contexts == [None, merge(CLOCKS[1], clock_of(late)), CLOCKS[2]]
 
 
 def test_key_refused_for_a_full_disk_reports_that_cause() -> None:
     it = made(Minted([STATES[0], None, STATES[2]], CLOCKS, [0, int(Code.READ_ONLY), 0]), False)
-    (failure,) = it.outcome(Code.OK, 2, 2, "").failures
+    (failure,) = it.outcome(Code.OK, 2, 2, "", False).failures
     assert failure.code == Code.UNAVAILABLE and "disks" in failure.text
 
 
@@ -91,6 +94,6 @@ def test_overload_error_becomes_outcome_unknown_if_an_earlier_attempt_may_have_w
     busy = [0, int(Code.OVERLOADED), 0]
     for maybe_applied, code in ((False, Code.OVERLOADED), (True, Code.UNKNOWN)):
         it = made(Minted([STATES[0], None, STATES[2]], CLOCKS, busy), maybe_applied)
-        (failure,) = it.outcome(Code.OK, 2, 2, "").failures
+        (failure,) = it.outcome(Code.OK, 2, 2, "", maybe_applied).failures
         assert failure.code == code
         assert maybe_applied or failure.text == OVERLOADED_TEXT

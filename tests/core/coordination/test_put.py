@@ -167,14 +167,83 @@ def test_put_waits_for_a_slow_owner_if_all_other_nodes_have_refused() -> None:
     assert put.on_refused(A, Code.EXPIRED, MINT) == [ended(Code.OVERLOADED, text=OVERLOADED_TEXT)]
 
 
-def test_put_has_an_unknown_outcome_if_one_owner_refuses_it_while_another_may_yet_apply_it() -> (
-    None
-):
-    put = new_put()
+FULL = Code.TOO_MANY_SIBLINGS
+REFUSED = Minted([None], [None], [FULL])
+# How the mint at A can end, and what a key that B has refused is then reported as.
+ENDS = {
+    "refused": (lambda put, reply: put.on_minted(A, reply), FULL),
+    "dropped": (lambda put, _: put.on_refused(A, Code.EXPIRED, MINT), FULL),
+    "unsent": (lambda put, _: put.on_failure(A, False, MINT), FULL),
+    "lost": (lambda put, _: put.on_failure(A, True, MINT), Code.UNKNOWN),
+    "suspected": (lambda put, _: put.on_suspected(A), Code.UNKNOWN),
+    "deadline": (lambda put, _: put.on_deadline(), Code.UNKNOWN),
+}
+
+
+def hedged(mint: Mint = MINT) -> Put:
+    put = Put(mint, Route((A, B, C), ()), 2, strict=True)
     put.start()
     put.on_late(A)
-    refused = Minted([None], [None], [Code.TOO_MANY_SIBLINGS])
-    assert put.on_minted(B, refused) == [ended(Code.UNKNOWN)]
+    return put
+
+
+@pytest.mark.parametrize(("end", "code"), ENDS.values(), ids=list(ENDS))
+def test_refusal_of_a_hedged_put_is_final_only_once_no_node_can_mint_it(end, code) -> None:
+    put = hedged()
+    assert put.on_minted(B, REFUSED) == [] == put.on_late(A)
+    assert end(put, REFUSED) == [ended(code)] and put.closed
+
+
+def test_hedged_put_succeeds_if_only_one_node_refuses_it() -> None:
+    put = hedged()
+    put.on_minted(B, REFUSED)
+    assert put.on_minted(A, MINTED) == [Send(B, MERGE), Send(C, MERGE)]
+    assert put.on_merged(C) == [OK]
+
+
+@pytest.mark.parametrize(
+    ("end", "code"),
+    [*ENDS.values(), (lambda put, _: put.on_minted(A, Minted([HELD, HELD], ())), Code.UNKNOWN)],
+    ids=[*ENDS, "minted"],
+)
+def test_hedged_batch_with_a_refused_key_waits_for_the_other_node(end, code) -> None:
+    put = hedged(Mint([b"x", b"y"], [7, 7], [b"v"] * 2, [None] * 2, [b"i" * 16] * 2, [0] * 2))
+    reply = Minted([MARKED, None], [clock_of(MARKED), None], [Code.OK, FULL])
+    put.on_minted(B, reply)
+    assert put.on_merged(C) == []
+    assert end(put, reply) == [Done(PutOutcome(reply.contexts, (Failure(1, code, 2, 0),)))]
+
+
+def test_put_that_its_only_node_drops_at_the_deadline_was_not_applied() -> None:
+    put = new_put()
+    put.start()
+    assert put.on_expired(A, MINT) == [ended(Code.EXPIRED)] and put.closed
+    assert hedged().on_expired(A, MINT) == [ended(Code.UNKNOWN)]
+
+
+@pytest.mark.parametrize(
+    ("count", "context", "is_hedged"), [(9, b"c", True), (10, b"c", False), (10, None, True)]
+)
+def test_batch_of_many_siblings_is_not_hedged(count, context, is_hedged) -> None:
+    mint = Mint(*([one] * count for one in (b"k", 7, b"v", context, b"i" * 16, 0)))
+    assert hedged(mint).mints_at(B) == is_hedged
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_strict_put_returns_to_an_owner_whose_copy_a_stand_in_took(is_busy: bool) -> None:
+    put = new_put(strict=True)
+    put.start()
+    put.on_suspected(A)
+    to_a, to_c = put.on_minted(B, SECOND_MINTED)
+
+    def miss() -> list[Any]:
+        return put.on_refused(A, Code.OVERLOADED, to_a.message) if is_busy else put.on_unsent(to_a)
+
+    assert miss() == [Send(D, hinted(to_a.message, A))]
+    assert put.retry_deferred() == [to_a] and miss() == [], "one stand-in is enough"
+    assert put.on_failure(C, True, to_c.message) == [Send(E, hinted(to_c.message, C))]
+    assert put.retry_deferred() == [to_a]
+    assert put.on_merged(A) == [Done(PutOutcome([clock_of(SECOND)]))]
 
 
 def test_replica_that_first_rejects_a_put_as_expired_but_later_stores_it_counts_toward_w() -> None:
@@ -598,7 +667,10 @@ class Driver:
         codes = {failure.code for failure in outcome.failures}
         if not codes:
             assert len(counted) >= self.w, "acknowledged without W copies"
-        if codes & {Code.UNAVAILABLE, Code.OVERLOADED}:
+        elif codes == {Code.UNKNOWN}:
+            is_open = any(isinstance(message, Mint) for _, message in self.open)
+            assert self.maybe_applied or is_open, "a put that had no effect was reported as unknown"
+        else:
             assert not self.maybe_applied, "a put that may be applied was reported as failed"
             assert not any(isinstance(message, Mint) for _, message in self.open)
 
@@ -619,11 +691,15 @@ class Driver:
             node, message = self.open[which % len(self.open)]
             if isinstance(message, Mint):
                 self.take(lambda: put.on_late(node))
-        elif self.open and what in ("ok", "lost", "unsent", "refuse", "busy"):
+        elif self.open and what in ("ok", "lost", "unsent", "refuse", "busy", "full", "expired"):
             node, message = self.open.pop(which % len(self.open))
             if what == "ok":
                 self.over.append((node, message))
                 self.answer(node, message)
+            elif what == "full" and isinstance(message, Mint):
+                self.take(lambda: put.on_minted(node, REFUSED))
+            elif what == "expired":
+                self.take(lambda: put.on_expired(node, message))
             elif what in ("refuse", "busy"):
                 code = Code.NOT_READY if what == "refuse" else Code.OVERLOADED
                 self.take(lambda: put.on_refused(node, code, message))
@@ -646,7 +722,8 @@ class Driver:
 _steps = st.lists(
     st.tuples(
         st.sampled_from(
-            "ok ok ok lost unsent refuse busy suspect late pause again deadline".split()
+            ["ok"] * 3
+            + "lost unsent refuse busy full expired suspect late pause again deadline".split()
         ),
         st.integers(0, 4),
     ),
