@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from math import nan
 from statistics import median
 
 from benchmarks.harness.report import number, percentile, times
@@ -81,7 +82,7 @@ def _row(load: Load, checkout: str, turns: Sequence[Turn], ratio: str) -> list[s
 def _full_key_row(load: Load, checkout: str, turns: Sequence[Turn]) -> list[str]:
     counts = sum((turn.counts for turn in turns), Counter[str]())
     light = [turn.light for turn in turns]
-    p99s_ms = [1000 * percentile([*run.gets_s, *run.puts_s], 990) for run in light]
+    p99s_ms = [1000 * (percentile([*run.gets_s, *run.puts_s], 990) or nan) for run in light]
     return [
         str(load),
         checkout,
