@@ -19,6 +19,8 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
+from itertools import compress
+from operator import ne
 
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.ballots import (
@@ -50,6 +52,8 @@ from dynamo_ray.core.messages.effects import Effect, PersistVotes, ReplyTo, Wake
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.paxos import RecoveredRegisters, RecoverRegisters
 from dynamo_ray.core.messages.unions import NodeReply, PeerResult
+from dynamo_ray.core.pace import block_keys
+from dynamo_ray.core.replica.blocks import read_block
 
 MAX_RECOVERIES = 8
 RETRY_MS = 500
@@ -108,14 +112,22 @@ class Recovery:
                     removed_below = max(removed_below, watermark.promised)
         return removed_below
 
+    def is_valid(self, page: RecoveredRegisters) -> bool:
+        """Return whether a page is well-formed. What another owner has sent was checked then."""
+        are_new = map(ne, map(self.registers.get, page.keys), page.registers)
+        is_even = len(page.keys) == len(page.registers)
+        return is_even and is_valid_page(compress(page.registers, are_new), page.meta)
+
     def add_page(self, node: bytes, after: bytes, page: RecoveredRegisters) -> None:
+        registers, holders = self.registers, self._holders
         for key, register in zip(page.keys, page.registers, strict=True):
-            held = self.registers.get(key)
-            latest = accepted_in(held) if held is not None else NO_BALLOT
-            if (accepted := latest if held == register else accepted_in(register)) > latest:
-                self.registers[key], self._holders[key] = register, 1
-            elif accepted == latest and held is not None:
-                self._holders[key] += 1
+            held = registers.get(key)
+            if held == register:
+                holders[key] += 1
+            elif (accepted := accepted_in(register)) > (accepted_in(held) if held else NO_BALLOT):
+                registers[key], holders[key] = register, 1
+            elif held and accepted == accepted_in(held):
+                holders[key] += 1
         meta = decode_meta(page.meta)
         before = self.meta or PartitionMeta(self.acceptor_ids)
         # A node that has lost votes may lack a register for another reason than a compaction.
@@ -270,7 +282,8 @@ class VoteRecovery:
             return [self._begin_voting(partition, recovery)]
         # The metadata says that the votes are incomplete, in case the node restarts now.
         rows, size = [acceptor.store(partition, acceptor.meta(partition))], 0
-        while unlogged and len(rows) <= PAGE_KEYS and size <= self._page_bytes:
+        most = block_keys(PAGE_KEYS, self.pace.share)
+        while unlogged and len(rows) <= most and size <= self._page_bytes:
             register = recovery.registers[key := unlogged.pop()]
             rows.append(_recovered_row(partition, key, register))
             size += len(register)
@@ -306,7 +319,7 @@ class VoteRecovery:
     ) -> list[Effect]:
         partition, recovery = request.partition, self._recoveries[request.partition]
         del recovery.open_requests[node]
-        if not isinstance(reply, Page) or not is_valid_page(reply.registers, reply.meta):
+        if not isinstance(reply, Page) or not recovery.is_valid(reply):
             return []
         rows = self._acceptor.merge_acceptor_ids(partition, reply.acceptor_ids)
         if reply.acceptor_ids or self._has_new_ids(partition, recovery):
@@ -376,16 +389,10 @@ class VoteRecovery:
         return self._ring.copies == 1 and owned is not None and meta.holds(*owned, 0)
 
     def _page(self, partition: int, after: bytes) -> tuple[list[bytes], list[bytes], bool]:
-        stored = self._acceptor.registers.maps[partition]
-        keys, registers, size = list[bytes](), list[bytes](), 0
-        for key in self._acceptor.registers.keys_after(partition, after, PAGE_KEYS):
-            if size > self._page_bytes:
-                return keys, registers, False
-            register = stored[key]
-            keys.append(key)
-            registers.append(register)
-            size += len(key) + len(register)
-        return keys, registers, len(keys) < PAGE_KEYS
+        registers, most = self._acceptor.registers, block_keys(PAGE_KEYS, self.pace.share)
+        keys = registers.keys_after(partition, after, most)
+        block = read_block(registers.maps, [partition] * len(keys), keys, self._page_bytes)
+        return block.keys, block.states, block.consumed == len(keys) < most
 
     def _begin(self, partition: int, now_ms: int) -> Iterator[Effect]:
         assert partition not in self._acceptor.voting
@@ -477,5 +484,6 @@ class VoteRecovery:
 
 
 def _recovered_row(partition: int, key: bytes, register: bytes) -> Row:
-    _, accepted, content = split_register(register)
-    return partition, key, encode_register(accepted, accepted, content)
+    """Return the row of a copied register, whose accepted ballot replaces its promise."""
+    rest = register[2 + (register[0] << 8) + register[1] :]
+    return partition, key, rest[: 2 + (rest[0] << 8) + rest[1]] + rest

@@ -99,5 +99,5 @@ def content_in(data: bytes) -> bytes:
 
 
 def accepted_in(data: bytes) -> bytes:
-    middle = LENGTH.size + LENGTH.unpack_from(data)[0]
-    return data[middle + LENGTH.size : middle + LENGTH.size + LENGTH.unpack_from(data, middle)[0]]
+    start = 4 + (data[0] << 8) + data[1]
+    return data[start : start + (data[start - 2] << 8) + data[start - 1]]

@@ -22,6 +22,11 @@ class RecoveryPace:
         self._replied_ms = 0
         self.pacer = Pacer()
 
+    @property
+    def share(self) -> float:
+        """The share of the node's time that its clients leave."""
+        return 1.0 if self.limiter is None else self.limiter.share
+
     def add(self, node: bytes, request: RecoverRegisters) -> None:
         self._queues.setdefault(node, deque()).append(request)
 
@@ -66,4 +71,5 @@ class RecoveryPace:
     def spend(self, size: int, took_ms: int, now_ms: int) -> None:
         if self.limiter is not None:
             self.limiter.on_tick(now_ms)
-            self.limiter.spend(size, max(0, took_ms))
+            # Without clients, copying and logging overlap, and may each take all the time.
+            self.limiter.spend(size, max(0, took_ms) if self.share < 1 else 0)

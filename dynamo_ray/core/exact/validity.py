@@ -8,10 +8,8 @@ from collections.abc import Iterable, Sequence
 from dynamo_ray.core.exact.ballots import (
     ACCEPTOR_ID_BYTES,
     BALLOT_TAIL_BYTES,
-    LENGTH,
-    split_register,
 )
-from dynamo_ray.core.exact.content import ENTRY, HAS_VALUE, HEAD, NO_MARGIN
+from dynamo_ray.core.exact.content import ENTRY, HAS_VALUE, HEAD, NO_MARGIN, OUTLINE
 from dynamo_ray.core.exact.metadata import SLOT, Watermark, decode_meta
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.paxos import (
@@ -30,6 +28,7 @@ CORRUPT = Refused(
     "the data of an exact key is corrupt and was not stored; check the sending node's files with"
     " `dynamo-ray data verify`",
 )
+_VALUE_FLAGS = HAS_VALUE, HAS_VALUE | NO_MARGIN
 _WATERMARK_HEAD_BYTES = len(Watermark(version=1).to_bytes())  # the part before the promised ballot
 
 
@@ -62,7 +61,7 @@ def is_valid_page(registers: Iterable[bytes | None], meta: bytes) -> bool:
     try:
         is_intact = all(one is None or _is_valid_register(one) for one in registers)
         return is_intact and (not meta or _is_valid_meta(meta))
-    except struct.error:
+    except (struct.error, IndexError):
         return False
 
 
@@ -106,20 +105,19 @@ def _is_valid_listing(page: Ballots, ids: bytes) -> bool:
     return has_ballots and _is_valid_watermark(page.watermark, ids)
 
 
-def _is_valid_content(content: bytes) -> bool:
-    if len(content) < HEAD.size:
+def _is_valid_content(data: bytes, start: int = 0) -> bool:
+    size = len(data) - start - HEAD.size
+    if size < 0:
         return False
-    flags, _, _, _, _, count = HEAD.unpack_from(content)
-    end: int = HEAD.size + count * ENTRY.size
-    if not flags:
-        return len(content) == end
-    return flags in (HAS_VALUE, HAS_VALUE | NO_MARGIN) and len(content) >= end
+    flags, _, count = OUTLINE.unpack_from(data, start)
+    size -= count * ENTRY.size
+    return size >= 0 and flags in _VALUE_FLAGS if flags else size == 0
 
 
 def _is_valid_register(register: bytes) -> bool:
-    promised, accepted, content = split_register(register)
-    is_whole = LENGTH.unpack_from(register, LENGTH.size + len(promised))[0] == len(accepted)
-    return is_whole and _fits(accepted, content)
+    start = 4 + (register[0] << 8) + register[1]  # of the accepted ballot
+    length = (register[start - 2] << 8) + register[start - 1]
+    return _is_valid_content(register, start + length) if length else len(register) == start
 
 
 def _fits(accepted: bytes, content: bytes) -> bool:
