@@ -10,8 +10,9 @@ own tombstones, so its eventually consistent keys need a scan only if some have 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from itertools import islice
+from itertools import compress, islice
 from math import gcd
+from operator import not_
 from typing import Any, NamedTuple
 
 from dynamo_ray.core.exact.ballots import content_in
@@ -67,7 +68,7 @@ class Census:
         left, is_estimate = BUDGET, False
         if self._estimate is not None and not 0 <= wall_ms - self._estimate[0] < ESTIMATE_MS:
             self._estimate = None
-        for states in filter(None, self._maps):
+        for states in self._count_simple(counted):
             if (known := self._known_dead(states)) is not None:
                 counted.add(states, known)
             elif left <= 0 or self._estimate is not None:
@@ -90,6 +91,20 @@ class Census:
             round(sum(one.memory - one.dead_memory for one in parts)),
             round(sum(one.dead_memory for one in parts)),
         )
+
+    def _count_simple(self, totals: _Totals) -> list[States]:
+        """Add the C tables that need only a sum to `totals`, and return the other partitions."""
+        # Clients wait while a status is made, and most partitions are of this kind.
+        held: list[Any] = list(filter(None, self._maps))
+        if not held or isinstance(held[0], dict):
+            return held
+        if self._scan is scan_states:
+            are_simple = [not (table.expiring or table.tombstones) for table in held]
+            totals.keys += sum(map(len, compress(held, are_simple)))
+        else:
+            are_simple = [len(table) == 1 and META_KEY in table for table in held]
+        totals.memory += sum(table.__sizeof__() for table in compress(held, are_simple))
+        return list(compress(held, map(not_, are_simple)))
 
     def _known_dead(self, states: Any) -> Tally | None:
         if self._scan is not scan_states or isinstance(states, dict) or states.expiring:
