@@ -15,10 +15,10 @@ from typing import Any, NamedTuple, TypeVar
 
 from dynamo_ray.admin.backup_retries import ending_retries, retried
 from dynamo_ray.admin.backup_settings import settings_in_use, status_of
-from dynamo_ray.admin.exact import Values, rows_of
+from dynamo_ray.admin.exact import Values, columns_of
 from dynamo_ray.admin.scan import Reader, open_reader
 from dynamo_ray.client.transport.session import Session
-from dynamo_ray.core.scan.listing import ExactRow
+from dynamo_ray.core.scan.listing import ExactColumns
 from dynamo_ray.core.scan.partition_scan import Rows
 from dynamo_ray.errors import (
     BackupError,
@@ -29,7 +29,7 @@ from dynamo_ray.errors import (
 )
 from dynamo_ray.process import runtime
 from dynamo_ray.storage import archive
-from dynamo_ray.storage.archive import Backup, BackupWriter, OnStates, Origin
+from dynamo_ray.storage.archive import Backup, BackupWriter, OnFile, Origin
 from dynamo_ray.storage.disk import Folder
 from dynamo_ray.storage.errors import (
     UNREADABLE,
@@ -46,7 +46,7 @@ from dynamo_ray.wire.keys import Credentials
 CONCURRENCY = 4
 COMPLETE, UNFINISHED, NEWER, DAMAGED = "whole", "unfinished", "newer format", "damaged"
 
-T = TypeVar("T", Rows, list[ExactRow])
+T = TypeVar("T", Rows, ExactColumns)
 
 # Called with (steps done, total steps, keys so far, bytes so far).
 OnProgress = Callable[[int, int, int, int], None]
@@ -165,13 +165,13 @@ def opened(where: str) -> tuple[Folder, Backup]:
 
 
 def verify(
-    folder: Folder, backup: Backup, on_progress: OnProgress, on_states: OnStates | None = None
+    folder: Folder, backup: Backup, on_progress: OnProgress, on_file: OnFile | None = None
 ) -> dict[str, str]:
     """Return {path: damage} for a backup. Raises BackupError if a file cannot be read."""
     damaged, done, keys, size = {}, 0, 0, 0
     files = len(backup.files) + len(backup.exact_files)
     with accessing():
-        for path, file, problem in archive.verify(folder, backup, on_states):
+        for path, file, problem in archive.verify(folder, backup, on_file):
             done, keys, size = done + 1, keys + file.records, size + file.size
             on_progress(done, files, keys, size)
             if problem:
@@ -208,10 +208,9 @@ class _BackupWriter:
             pages = self._pages(self._reader.states(partition))
             await self._write(self._new.write, partition, pages)
             if self._values is not None:
-                exact = rows_of(self._reader, self._values, partition, self.lost)
-                rows = (row for page in self._pages(exact) for row in page)
+                exact = columns_of(self._reader, self._values, partition, self.lost)
                 try:
-                    await self._write(self._new.write_exact, partition, rows)
+                    await self._write(self._new.write_exact, partition, self._pages(exact))
                 except UnavailableError:
                     reader, settings = self._reader, self._reader.config.settings
                     if await reader.exact_keys() or len(reader.missing) >= settings.w:
@@ -239,7 +238,7 @@ class _BackupWriter:
         except Exception as error:
             raise _ReadError(error) from None
         if page is not None:
-            values = page.states if isinstance(page, Rows) else [row.value for row in page]
+            values = page.states if isinstance(page, Rows) else page.values
             self._keys += len(values)
             self._bytes += sum(map(len, values))
             self._on_progress(self._done, self._total, self._keys, self._bytes)

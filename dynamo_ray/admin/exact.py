@@ -5,20 +5,28 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import AsyncGenerator, Iterator, Sequence
+from functools import partial
+from itertools import repeat
+from operator import itemgetter
 from typing import Any, TypeVar
 
 from dynamo_ray.add_ons import KeyKind, is_value_of, kind_of
 from dynamo_ray.admin.scan import Reader, open_reader
-from dynamo_ray.client.exact.operations import ExactGets, ExactResult, ExactWrites, ForgottenError
+from dynamo_ray.client.arguments import Columns
+from dynamo_ray.client.exact.operations import (
+    ExactGets,
+    ExactResult,
+    ExactWrites,
+    ForgottenError,
+    new_result,
+)
 from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.client.transport.flow_control import FlowControl
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.batches import batches_of
 from dynamo_ray.core.client.exact import ExactWrite
-from dynamo_ray.core.messages.exact import Kind, Outcome
-from dynamo_ray.core.messages.read_replies import AgreedValue
-from dynamo_ray.core.messages.summaries import KeySummary, summary_from
-from dynamo_ray.core.scan.listing import ExactRow, TooFewOwners
+from dynamo_ray.core.messages.exact import ExactDone, Kind, Outcome
+from dynamo_ray.core.scan.listing import ExactColumns, ExactRow, Listed, TooFewOwners
 from dynamo_ray.core.versions.expiry import TTL_MAX_MS
 from dynamo_ray.errors import DynamoError, OperationTimeoutError, UnavailableError
 from dynamo_ray.wire.keys import Credentials
@@ -26,15 +34,17 @@ from dynamo_ray.wire.keys import Credentials
 __all__ = [
     "ExactRow",
     "Values",
+    "columns_of",
     "is_lock",
     "keys_of",
     "liveness_of",
+    "pages_of",
     "parts_of",
     "rows_of",
     "scan_exact",
 ]
 
-BATCH_KEYS, BATCH_BYTES = 500, 4 * 1024 * 1024
+BATCH_KEYS, BATCH_BYTES = 1000, 4 * 1024 * 1024
 T = TypeVar("T")
 
 OPTIONS = BatchOptions(5.0)
@@ -42,6 +52,8 @@ RETRY_FOR_S, PAUSE_S = 15.0, 0.2
 HOLDER = re.compile(rb"[^\s:]{0,255}:([1-9][0-9]{0,6}):(?!20[0-9]{6}$)([0-9a-f]{8}){1,2}")
 """The value of a lock in every release: host, process id and random digits, which are no date."""
 MAX_PID = 2**22
+_DONE = int(Outcome.DONE)
+_new_write = partial(tuple.__new__, ExactWrite)  # skips the constructor's Python code
 
 
 def is_lock(key: bytes, value: bytes | None, left_ms: int) -> bool:
@@ -54,32 +66,40 @@ def is_lock(key: bytes, value: bytes | None, left_ms: int) -> bool:
     return is_turn or (holder is not None and int(holder[1]) <= MAX_PID)
 
 
+class _Gets(ExactGets):
+    """Gets with bare tuples as results, which cost Python's garbage collector far less."""
+
+    def results(self, reply: ExactDone) -> list[Any]:
+        self.measure(reply.values, len(reply.outcomes) - len(reply.failures))
+        return list(zip(reply.outcomes, reply.versions, reply.values, reply.left_ms, strict=True))
+
+
 class Values:
     """Reads and restores linearizable keys in batches, retrying transient failures for a while."""
 
     def __init__(self, session: Session) -> None:
         traffic = FlowControl(session)
-        self._gets, self._writes = ExactGets(traffic), ExactWrites(traffic)
+        self._gets, self._writes = _Gets(traffic), ExactWrites(traffic)
 
     async def get(self, keys: Sequence[bytes]) -> list[ExactResult]:
-        found: dict[bytes, ExactResult] = {}
+        return list(map(new_result, await self.get_tuples(keys)))
+
+    async def get_tuples(self, keys: Sequence[bytes]) -> list[tuple[Any, ...]]:
+        """Return the fields of each key's ExactResult."""
         deadline = asyncio.get_running_loop().time() + RETRY_FOR_S
-        while left := [key for key in keys if key not in found]:
-            for key, one in zip(left, await self._gets.many((left,), OPTIONS), strict=True):
-                if not _should_retry(one, deadline):
-                    found[key] = one
-            if len(found) < len({*keys}):
-                await asyncio.sleep(PAUSE_S)
-        return [found[key] for key in keys]
+        return await _retried(self._gets, (keys,), OPTIONS, deadline)
 
     async def restore(self, rows: Sequence[ExactRow]) -> set[bytes]:
         """Write a backup's linearizable keys to the cluster, and return the keys written.
 
         A key is skipped if the cluster has deleted it, or has the same or a later version.
         """
-        return await self._write(
-            [ExactWrite(row.key, row.value, Kind.RESTORE, row.version, row.left_ms) for row in rows]
-        )
+        return await self.restore_columns(ExactColumns(*zip(*rows, strict=True))) if rows else set()
+
+    async def restore_columns(self, saved: ExactColumns) -> set[bytes]:
+        """Do the same as `restore`."""
+        writes = zip(saved.keys, saved.values, repeat(Kind.RESTORE), saved.versions, saved.left_ms)
+        return await self._write(list(map(_new_write, writes)))
 
     async def put(self, rows: Sequence[ExactRow]) -> None:
         """Overwrite linearizable keys unconditionally with the values and TTLs of `rows`."""
@@ -105,39 +125,39 @@ class Values:
         refusals: list[ForgottenError] = []
         while rows:
             with self._writes.ids(len(rows), refusals) as ids:
-                results = list(zip(rows, await self._sent(rows, ids, deadline), strict=True))
-            answered = [(row, one) for row, one in results if not isinstance(one, DynamoError)]
-            done.update(row.key for row, one in answered if one.outcome == Outcome.DONE)
-            # Ids are rejected if this client's time was behind. It is now corrected, so retry.
-            rows = [row for row, one in results if isinstance(one, ForgottenError)]
-            refusals = [one for _, one in results if isinstance(one, ForgottenError)]
+                columns = (*zip(*rows, strict=True), ids)  # a retried operation keeps its id
+                ends = await _retried(self._writes, columns, OPTIONS.again(), deadline)
+            sent, rows, refusals = rows, [], []
+            for row, end in zip(sent, ends, strict=True):
+                # Ids are rejected if this client's time was behind. It is now corrected, so retry.
+                if type(end) is ForgottenError:
+                    rows.append(row)
+                    refusals.append(end)
+                elif end.outcome == _DONE:
+                    done.add(row.key)
         return done
 
-    async def _sent(
-        self, rows: Sequence[ExactWrite], ids: Sequence[bytes], deadline: float
-    ) -> list[Any]:
-        ends: list[Any] = [None] * len(rows)
-        left, options = [*range(len(rows))], OPTIONS
-        while left:
-            # A retried operation keeps its id.
-            columns = tuple(zip(*[(*rows[at], ids[at]) for at in left], strict=True))
-            failed = []
-            for at, end in zip(left, await self._writes.many(columns, options), strict=True):
-                ends[at] = end
-                if not isinstance(end, ForgottenError) and _should_retry(end, deadline):
-                    failed.append(at)
-            left, options = failed, OPTIONS.again()
-            if left:
-                await asyncio.sleep(PAUSE_S)
-        return ends
+
+async def _retried(
+    kind: ExactGets | ExactWrites, columns: Columns, again: BatchOptions, deadline: float
+) -> list[Any]:
+    """Return the operations' results. Transient failures are retried with the options `again`."""
+    ends = await kind.many(columns, OPTIONS) if columns[0] else []
+    left = [at for at, end in enumerate(ends) if not isinstance(end, tuple)]
+    while left := [at for at in left if _should_retry(ends[at], deadline)]:
+        await asyncio.sleep(PAUSE_S)
+        failed = tuple([column[at] for at in left] for column in columns)
+        for at, end in zip(left, await kind.many(failed, again), strict=True):
+            ends[at] = end
+    return ends
 
 
 def _should_retry(result: ExactResult | DynamoError, deadline: float) -> bool:
-    """Return True if `result` is a transient error to retry, and False if it is a success.
+    """Return True for a transient error to retry, and False for a success or a refused id.
 
     Raises `result` if it is a permanent error, or a transient one after `deadline`.
     """
-    if not isinstance(result, DynamoError):
+    if not isinstance(result, DynamoError) or isinstance(result, ForgottenError):
         return False
     is_transient = result.retryable or isinstance(result, OperationTimeoutError)
     if not is_transient or asyncio.get_running_loop().time() > deadline:
@@ -148,18 +168,21 @@ def _should_retry(result: ExactResult | DynamoError, deadline: float) -> bool:
 async def rows_of(
     reader: Reader, values: Values, partition: int, lost: set[int] | None = None
 ) -> AsyncGenerator[list[ExactRow], None]:
+    async for columns in columns_of(reader, values, partition, lost):
+        yield columns.rows()
+
+
+async def columns_of(
+    reader: Reader, values: Values, partition: int, lost: set[int] | None = None
+) -> AsyncGenerator[ExactColumns, None]:
+    """Yield a partition's exact keys that have a value, in order. See `keys_of` for `lost`."""
     async for keys in keys_of(reader, partition, lost):
-        read: list[ExactResult | AgreedValue] = []
         if await reader.has_lost_logs(partition):  # a get may need a vote
-            read += await reader.peek(partition, keys)
+            read: Sequence[tuple[Any, ...]] = await reader.peek(partition, keys)
         else:
-            read += await values.get(keys)
-        found = zip(keys, read, strict=True)
-        yield [
-            ExactRow(key, one.value, one.version, one.left_ms)
-            for key, one in found
-            if one.value is not None
-        ]
+            read = await values.get_tuples(keys)
+        versions, found, left_ms = ([*map(itemgetter(at), read)] for at in (-3, -2, -1))
+        yield ExactColumns(keys, found, versions, left_ms).where([x is not None for x in found])
 
 
 async def keys_of(
@@ -173,13 +196,8 @@ async def keys_of(
     # Every key whose write was acknowledged before the call is included. Some may have been deleted
     # or have expired since.
     majority = reader.config.settings.n // 2 + 1
-    async for page in _summaries_of(reader, partition, lost):
-        sizes = {}
-        for key, known in page.items():
-            # A tombstone at a minority may never be committed, so a get must decide about its key.
-            is_unsure = (latest := max(known)).ballot and known.count(latest) < majority
-            if is_unsure or any(summary.version for summary in known):
-                sizes[key] = max(summary.size for summary in known)
+    async for page in pages_of(reader, partition, lost):
+        sizes = page.sizes(majority)
         for keys in parts_of(list(sizes), list(sizes.values())):
             yield keys
 
@@ -189,7 +207,8 @@ async def liveness_of(
 ) -> AsyncGenerator[dict[bytes, bool], None]:
     """Yield a partition's linearizable keys in pages of {key: True if live, False if deleted}."""
     majority = reader.config.settings.n // 2 + 1
-    async for page in _summaries_of(reader, partition):
+    async for listed in pages_of(reader, partition):
+        page = {key: listed.summaries_at(row) for row, key in enumerate(listed.keys)}
         latest = {key: max(known) for key, known in page.items()}
         # A value that only a minority has may be one whose tombstone a compaction has removed.
         unsure = [x for x, one in latest.items() if one.version and page[x].count(one) < majority]
@@ -200,9 +219,10 @@ async def liveness_of(
         yield {key: bool(one.version) for key, one in latest.items() if one.ballot}
 
 
-async def _summaries_of(
+async def pages_of(
     reader: Reader, partition: int, lost: set[int] | None = None
-) -> AsyncGenerator[dict[bytes, list[KeySummary]], None]:
+) -> AsyncGenerator[Listed, None]:
+    """Yield the listing of a partition, with its tombstones. See `keys_of` for `lost`."""
     # Wait for owners that are still recovering their votes, unless a partition is already lost.
     async for page in reader.exact(partition, may_wait=not lost):
         if isinstance(page, TooFewOwners) and page.is_lost and lost is not None:
@@ -216,11 +236,12 @@ async def _summaries_of(
                 f" with fewer than {needed}, some keys may be missing"
             )
             raise UnavailableError(needed, answered, text)
-        rows = zip(page.keys, page.summaries, strict=True)
-        yield {key: [*map(summary_from, summaries.values())] for key, summaries in rows}
+        yield page
 
 
 def parts_of(rows: Sequence[T], sizes: Sequence[int]) -> Iterator[list[T]]:
+    if 0 < len(rows) <= BATCH_KEYS and sum(sizes) <= BATCH_BYTES:
+        return iter([list(rows)])
     return batches_of(zip(rows, sizes, strict=True), BATCH_KEYS, BATCH_BYTES)
 
 

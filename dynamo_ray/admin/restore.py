@@ -59,6 +59,7 @@ from dynamo_ray.admin.restore_report import (
 from dynamo_ray.admin.restore_source import Source
 from dynamo_ray.admin.restore_versions import raise_floors
 from dynamo_ray.admin.scan import Reader, open_reader
+from dynamo_ray.admin.tasks import LimitedTasks
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.exact.version_floors import floor_of
@@ -187,9 +188,7 @@ async def _check(
     with closing(peer_connections(cluster)) as nodes:
         limits = LimitCheck(source, config, (await cluster_clock(nodes))())
     with accessing():
-        damaged = await asyncio.to_thread(
-            verify, folder, backup, lambda *_: None, limits.add_states
-        )
+        damaged = await asyncio.to_thread(verify, folder, backup, lambda *_: None, limits.add_file)
     if damaged:
         names = ", ".join(sorted(damaged))
         raise BackupRefusedError(
@@ -198,10 +197,10 @@ async def _check(
             damaged,
         )
     roots = await roots_in(source, undoes)
-    async for _, rows in source.exact_rows():
-        for key, row in rows.items():
-            if is_selected(key, source.prefix, roots):
-                limits.add_exact(row, composite_of_root(root_of(key, roots)) is not None)
+    async for rows in source.other_rows():
+        for row in rows:
+            if is_selected(row.key, source.prefix, roots):
+                limits.add_exact(row, composite_of_root(root_of(row.key, roots)) is not None)
     status = await status_of(nodes.placement, _as_peer(cluster))
     limits.finish(status)
     return roots, lacking_settings(backup, settings_in_use(config.settings, status))
@@ -275,24 +274,20 @@ class _Restorer:
         `reader` of the live cluster: an overwrite must read the versions that it supersedes.
         So must a restore with `only_missing`, which supersedes only deletes and expired values.
         """
-        tasks: set[asyncio.Task[None]] = set()
         try:
-            async for partition, saved in self._source.states():
-                self._partition = partition
-                work: _Work = self._merge_batch
-                if reader is not None:
-                    found = await self._read_all(reader, saved, counts_others=not only_missing)
-                    undo = self._missing_batch if only_missing else self._overwrite_batch
-                    work = partial(undo, found)
-                for batch in self._batches(partition, list(saved), list(saved.values())):
-                    tasks.add(asyncio.create_task(work(batch)))
-                    tasks = await _limit_pending(CONCURRENCY - 1, tasks)
-                self._report()
-                await self._report_missed(range(max(0, partition - CONCURRENCY), partition + 1))
-            await _limit_pending(0, tasks)
+            async with LimitedTasks(CONCURRENCY) as tasks:
+                async for partition, saved in self._source.states():
+                    self._partition = partition
+                    work: _Work = self._merge_batch
+                    if reader is not None:
+                        found = await self._read_all(reader, saved, counts_others=not only_missing)
+                        undo = self._missing_batch if only_missing else self._overwrite_batch
+                        work = partial(undo, found)
+                    for batch in self._batches(partition, list(saved), list(saved.values())):
+                        await tasks.start(work(batch))
+                    self._report()
+                    await self._report_missed(range(max(0, partition - CONCURRENCY), partition + 1))
         finally:
-            for task in tasks:
-                task.cancel()
             await self._report_missed(range(self._settings.partitions))
         self._result.behind = self._failed_names()
         return self._result
@@ -450,11 +445,3 @@ class _Restorer:
 
 def _is_too_long(answer: Any) -> bool:
     return isinstance(answer, Refused) and answer.code == Code.TOO_LONG
-
-
-async def _limit_pending(limit: int, tasks: set[asyncio.Task[None]]) -> set[asyncio.Task[None]]:
-    while len(tasks) > limit:
-        done, tasks = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        for task in done:
-            task.result()
-    return tasks

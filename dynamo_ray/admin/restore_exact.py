@@ -16,20 +16,34 @@ from typing import Any
 from dynamo_ray.add_ons import composite_of_part, composite_of_root, data_prefixes, tracks_parts
 from dynamo_ray.admin.backup import OnProgress
 from dynamo_ray.admin.clock import Clock
-from dynamo_ray.admin.exact import ExactRow, Values, is_lock, liveness_of, parts_of
+from dynamo_ray.admin.exact import (
+    BATCH_BYTES,
+    ExactRow,
+    Values,
+    is_lock,
+    liveness_of,
+    pages_of,
+)
 from dynamo_ray.admin.node_connections import NodeConnections
 from dynamo_ray.admin.restore_report import ExactRestoreResult, Outcome
 from dynamo_ray.admin.restore_selection import has_types_of_rows, own_prefix, quoted, selects
 from dynamo_ray.admin.restore_source import Source
 from dynamo_ray.admin.scan import Reader
+from dynamo_ray.admin.tasks import LimitedTasks
 from dynamo_ray.admin.tombstones import versions_of
 from dynamo_ray.client.exact.operations import ExactResult
+from dynamo_ray.core.batches import batches_of
+from dynamo_ray.core.client.exact import MAX_KEYS
 from dynamo_ray.core.exact.version_floors import has_jumped
+from dynamo_ray.core.scan.listing import ExactColumns
 from dynamo_ray.errors import BackupRefusedError, BadRequestError
 
 # A lifetime counts as shortened if less than this share of it is left. The rest allows for drift.
 SHORTENED = 0.9
 NAMED_LOCKS = 5
+MIN_KEYS_TO_LIST = 100  # in a partition; fewer are read sooner than it is listed
+# Partitions with one request each, which together stay below a node's default `limits.in_flight`.
+CONCURRENCY = 3
 
 
 async def roots_in(source: Source, undoes: bool) -> dict[bytes, bytes]:
@@ -40,8 +54,8 @@ async def roots_in(source: Source, undoes: bool) -> dict[bytes, bytes]:
     """
     roots: dict[bytes, bytes] = {}
     touched: set[bytes] = set()
-    async for _, rows in source.exact_rows():
-        for key in rows:
+    async for rows in source.other_rows():
+        for key, *_ in rows:
             if (composite := composite_of_root(key)) is not None:
                 roots[composite] = key
             elif key.startswith(source.prefix) and (composite := composite_of_part(key)):
@@ -96,31 +110,72 @@ class ExactRestorer:
 
     async def run(self) -> ExactRestoreResult:
         if self._roots:
-            async for _, rows in self._source.exact_rows():
+            async for rows in self._source.other_rows():
                 for part in _batches(self._selected(rows, are_roots=True)):
                     await self._look_at_roots(part)
-        async for partition, rows in self._source.exact_rows():
-            deleted = await self._look_at_partition(partition, rows)
-            self._deleted_roots.update(filter(composite_of_root, deleted))
-            for part in _batches(self._selected(rows, are_roots=False)):
-                await self._restore(part, deleted)
-            self._on_progress(partition + 1, self._source.partitions, self._done.keys, self._bytes)
+        async with LimitedTasks(CONCURRENCY) as tasks:
+            async for partition, saved in self._source.exact_keys():
+                deleted = await self._look_at_partition(partition, saved)
+                self._deleted_roots.update(filter(composite_of_root, deleted))
+                plain, others = self._source.split(saved)
+                for part in _batches(self._selected(others, are_roots=False)):
+                    await self._restore(part, deleted)
+                if plain.keys:
+                    await tasks.start(self._restore_plain(partition, plain, deleted))
+                self._report(partition)
+        self._report(self._source.partitions)
         if self._roots:
-            async for _, rows in self._source.exact_rows():
+            async for rows in self._source.other_rows():
                 for part in _batches(self._selected(rows, are_roots=True)):
                     await self._restore(part, self._deleted_roots)
         return self._done
 
+    def _report(self, partitions: int) -> None:
+        self._on_progress(partitions, self._source.partitions, self._done.keys, self._bytes)
+
+    async def _restore_plain(
+        self, partition: int, plain: ExactColumns, deleted: set[bytes]
+    ) -> None:
+        for part in _batches((await self._create_absent(partition, plain)).rows()):
+            await self._restore(part, deleted)
+
+    async def _create_absent(self, partition: int, plain: ExactColumns) -> ExactColumns:
+        """Write the plain keys that no owner lists, without reading them. Return the others.
+
+        The owners refuse a key that a client has written since the listing, so it is returned too.
+        """
+        if self._dry_run or len(plain.keys) < MIN_KEYS_TO_LIST:
+            return plain
+        listed: set[bytes] = set()
+        async for page in pages_of(self._reader, partition):
+            listed.update(page.keys)
+            if 2 * len(listed) > len(plain.keys):  # the rest would cost more than it saves
+                return plain
+        absent, written = plain.where([key not in listed for key in plain.keys]), set[bytes]()
+        sizes = [*map(len, absent.values)]
+        step = max(1, min(MAX_KEYS, BATCH_BYTES // max([1, *sizes])))
+        for at in range(0, len(sizes), step):
+            written |= await self._create(ExactColumns._make(one[at : at + step] for one in absent))
+        self._done.counts.add(Outcome.RESTORED, len(written))
+        self._done.keys += len(written)
+        self._done.written += len(written)
+        self._done.revived += 0 if self._overwrite else len(written)
+        self._bytes += sum(sizes)
+        return plain.where([key not in written for key in plain.keys])
+
+    async def _create(self, absent: ExactColumns) -> set[bytes]:
+        return await self._values.restore_columns(absent)
+
     def _root_of(self, key: bytes) -> bytes:
         return root_of(key, self._roots)
 
-    def _selected(self, rows: dict[bytes, ExactRow], are_roots: bool) -> list[ExactRow]:
+    def _selected(self, rows: Sequence[ExactRow], are_roots: bool) -> list[ExactRow]:
         prefix = self._source.prefix
         return [
             row
-            for key, row in rows.items()
-            if is_selected(key, prefix, self._roots)
-            and (composite_of_root(key) is not None) == are_roots
+            for row in rows
+            if is_selected(row.key, prefix, self._roots)
+            and (composite_of_root(row.key) is not None) == are_roots
         ]
 
     async def _look_at_roots(self, rows: Sequence[ExactRow]) -> None:
@@ -130,8 +185,8 @@ class ExactRestorer:
             if not (self._is_same(row, found) and tracks_parts(row.key)):
                 self._rewound.add(row.key)
 
-    async def _look_at_partition(self, partition: int, saved: dict[bytes, ExactRow]) -> set[bytes]:
-        """Compare a partition's linearizable keys with their backup, `saved`, before a restore.
+    async def _look_at_partition(self, partition: int, backup: ExactColumns) -> set[bytes]:
+        """Compare a partition's linearizable keys with their `backup`, before a restore.
 
         A dry run returns the keys deleted since the backup, which it needs to predict the outcome.
         A real run returns an empty set.
@@ -140,8 +195,9 @@ class ExactRestorer:
         object being overwritten, such as a LangGraph thread, a real run deletes the key.
         """
         deleted: list[bytes] = []
-        if not self._overwrite and not (self._dry_run and saved):
+        if not self._overwrite and not (self._dry_run and backup.keys):
             return set()
+        saved = dict(zip(backup.keys, backup.versions, strict=True))
         async for page in liveness_of(self._reader, self._values, partition):
             deleted += [key for key, is_live in page.items() if not is_live and key in saved]
             if self._overwrite:
@@ -151,7 +207,7 @@ class ExactRestorer:
             return set()
         # In another cluster, a tombstone may have a lower version than the backup's value.
         versions = await versions_of(self._nodes, partition, deleted)
-        return {x for x in deleted if x not in versions or versions[x] >= saved[x].version}
+        return {x for x in deleted if x not in versions or versions[x] >= saved[x]}
 
     async def _count_unsaved(self, keys: Sequence[bytes]) -> None:
         roots = {key: self._root_of(key) for key in keys}
@@ -296,15 +352,19 @@ class MissingExactRestorer(ExactRestorer):
             elif found.value != row.value or found.left_ms:
                 self._left_alone.add(row.key)
 
-    async def _look_at_partition(self, partition: int, saved: dict[bytes, ExactRow]) -> set[bytes]:
+    async def _look_at_partition(self, partition: int, backup: ExactColumns) -> set[bytes]:
         # A thread that lost only its head has left later parts, which would mix with its next ones.
         if any(self._missing_roots.values()):
+            saved = set(backup.keys)
             async for page in liveness_of(self._reader, self._values, partition):
                 later = [x for x in page if page[x] and x not in saved and self._is_left_over(x)]
                 self._done.counts.add(Outcome.DELETED, len(later))
                 if not self._dry_run:
                     await self._values.delete(later)
         return set()
+
+    async def _create(self, absent: ExactColumns) -> set[bytes]:
+        return await self._values.put_if(absent._replace(versions=[0] * len(absent.keys)).rows())
 
     def _is_left_over(self, key: bytes) -> bool:
         return key.startswith(self._missing_roots.get(self._root_of(key), ()))
@@ -333,4 +393,4 @@ class MissingExactRestorer(ExactRestorer):
 
 
 def _batches(rows: Sequence[ExactRow]) -> list[list[ExactRow]]:
-    return list(parts_of(rows, [len(row.value) for row in rows]))
+    return list(batches_of(((row, len(row.value)) for row in rows), MAX_KEYS, BATCH_BYTES))

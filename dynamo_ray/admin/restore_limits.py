@@ -10,6 +10,7 @@ from dynamo_ray.admin.restore_selection import quoted
 from dynamo_ray.admin.restore_source import Source
 from dynamo_ray.admin.status import Status
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
+from dynamo_ray.core.scan.listing import ExactColumns
 from dynamo_ray.core.setting_changes import MAX_BYTES, SAFE_BYTES
 from dynamo_ray.core.versions.columns import Shape, rows_where, rows_with
 from dynamo_ray.core.versions.restoring import live_versions
@@ -35,7 +36,18 @@ class LimitCheck:
         self._largest: dict[str, tuple[int, bytes]] = {}  # limit -> (size, key) of the largest
         self._live_bytes = 0  # of all keys and values, at least
 
-    def add_states(self, columns: Columns) -> None:
+    def add_file(self, file: int, content: Columns | ExactColumns) -> None:
+        """Measure a verified file. Its exact keys that are not plain are left to `add_exact`."""
+        if isinstance(content, Columns):
+            self._add_states(content)
+            return
+        keys, values, *_ = self._source.on_verified(file, content)
+        for limit, column in ("key_bytes", keys), ("value_bytes", values):
+            self._live_bytes += sum(sizes := [*map(len, column)])
+            for row in rows_where(map(getattr(self._limits, limit).__lt__, sizes)):
+                self._measure(limit, keys[row], sizes[row])
+
+    def _add_states(self, columns: Columns) -> None:
         (keys, states), limits = self._source.selected(columns), self._limits
         live, values = rows_with(Shape.LIVE, shapes_of(states, self._now_ms)), values_of(states)[0]
         for column in keys, values:

@@ -72,6 +72,6 @@ def _selected(folder: Folder, backup: Backup, prefix: bytes) -> Iterator[bytes]:
         keys = archive.read_file(folder, backup, partition).keys
         yield from (key for key in keys if key.startswith(prefix))
     for partition in backup.exact_files:
-        for row in archive.read_exact_file(folder, backup, partition):
-            if selects(prefix, row.key) and composite_of_part(row.key) is None:
-                yield row.key
+        for key in archive.read_exact_file(folder, backup, partition).keys:
+            if selects(prefix, key) and composite_of_part(key) is None:
+                yield key

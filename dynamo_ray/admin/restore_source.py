@@ -6,10 +6,12 @@ import asyncio
 from bisect import bisect_left, bisect_right
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
 from itertools import groupby
+from operator import itemgetter, not_
 from typing import TypeVar, cast
 
+from dynamo_ray.add_ons import COLUMNS_PREFIX, kind_of
 from dynamo_ray.admin.backup import accessing
-from dynamo_ray.core.scan.listing import ExactRow
+from dynamo_ray.core.scan.listing import ExactColumns, ExactRow
 from dynamo_ray.errors import BackupRefusedError
 from dynamo_ray.native.columns import partitions_of
 from dynamo_ray.storage import archive
@@ -19,24 +21,56 @@ from dynamo_ray.storage.disk import Folder
 from dynamo_ray.storage.errors import StorageError
 
 T = TypeVar("T")
+_Saved = tuple[bytes, int, int]  # an ExactRow without its key
 
 
 class Source:
-    """Reads a verified backup, and groups its keys by their partition in the target cluster."""
+    """Reads a verified backup, and groups its keys by their partition in the target cluster.
+
+    An exact key is plain if it has no lifetime and belongs to no add-on. It is then no lock, and
+    depends on no other key, so a restore can handle whole columns of such keys.
+    """
 
     def __init__(self, folder: Folder, backup: Backup, prefix: bytes, partitions: int) -> None:
         self.backup, self.prefix, self.partitions = backup, prefix, partitions
         self._folder = folder
         # Keys that have no value to restore, and are too large for the cluster.
         self.omitted, self.omitted_exact = set[bytes](), set[bytes]()
+        self.highest_version = backup.exact_watermark  # of all exact keys, once they are verified
+        self._mixed_files: set[int] = set()  # those with exact keys that are not plain
+
+    def on_verified(self, file: int, saved: ExactColumns) -> ExactColumns:
+        """Note what a file of exact keys holds, and return its selected plain keys."""
+        self.highest_version = max(self.highest_version, max(saved.versions, default=0))
+        if not all(are_plain := _are_plain(saved)):
+            self._mixed_files.add(file)
+        return self._within_prefix(saved.where(are_plain))
+
+    def split(self, saved: ExactColumns) -> tuple[ExactColumns, list[ExactRow]]:
+        """Return the selected plain keys, and all keys that are not plain."""
+        if not self._mixed_files:
+            return self._within_prefix(saved), []
+        are_plain = _are_plain(saved)
+        others = saved.where([*map(not_, are_plain)])
+        return self._within_prefix(saved.where(are_plain)), others.rows()
+
+    def _within_prefix(self, saved: ExactColumns) -> ExactColumns:
+        prefix = self.prefix
+        return saved.where([key.startswith(prefix) for key in saved.keys]) if prefix else saved
 
     def states(self) -> AsyncIterator[tuple[int, dict[bytes, bytes]]]:
         """Yield (partition, {key: state}) for the eventually consistent keys to be restored."""
         return self._by_partition(self.backup.files, self._read_states)
 
-    def exact_rows(self) -> AsyncIterator[tuple[int, dict[bytes, ExactRow]]]:
-        """Yield (partition, {key: row}) for all the backup's linearizable keys, unfiltered."""
-        return self._by_partition(self.backup.exact_files, self._read_exact)
+    async def exact_keys(self) -> AsyncIterator[tuple[int, ExactColumns]]:
+        """Yield each partition with all its exact keys, whatever the prefix."""
+        async for partition, rows in self._by_partition(self.backup.exact_files, self._read_exact):
+            yield partition, _columns_of(rows)
+
+    async def other_rows(self) -> AsyncIterator[list[ExactRow]]:
+        """Yield each partition's exact keys that are not plain, whatever the prefix."""
+        async for _, rows in self._by_partition(self._mixed_files, self._read_exact):
+            yield self.split(_columns_of(rows))[1]
 
     def left_ms(self, row: ExactRow, now_ms: int) -> int:
         """Return the lifetime that an exact key with a TTL has left; 0 or less if none."""
@@ -56,9 +90,12 @@ class Source:
             del states[key]
         return states
 
-    def _read_exact(self, partition: int) -> dict[bytes, ExactRow]:
-        rows = archive.read_exact_file(self._folder, self.backup, partition)
-        return {row.key: row for row in rows if row.key not in self.omitted_exact}
+    def _read_exact(self, partition: int) -> dict[bytes, _Saved]:
+        saved = archive.read_exact_file(self._folder, self.backup, partition)
+        rows = dict(zip(saved.keys, zip(*saved[1:], strict=True), strict=True))
+        for key in rows.keys() & self.omitted_exact:
+            del rows[key]
+        return rows
 
     async def _by_partition(
         self, files: Collection[int], read: Callable[[int], dict[bytes, T]]
@@ -90,3 +127,15 @@ class Source:
         items, place_of = list(rows.items()), partitions_of(list(rows), self.partitions).__getitem__
         for partition, group in groupby(sorted(range(len(items)), key=place_of), place_of):
             yield partition, dict(map(items.__getitem__, group))
+
+
+def _columns_of(rows: dict[bytes, _Saved]) -> ExactColumns:
+    values, versions, left_ms = ([*map(itemgetter(at), rows.values())] for at in range(3))
+    return ExactColumns([*rows], values, versions, left_ms)
+
+
+def _are_plain(saved: ExactColumns) -> list[bool]:
+    return [
+        not (left_ms or kind_of(key) or key.startswith(COLUMNS_PREFIX))
+        for key, left_ms in zip(saved.keys, saved.left_ms, strict=True)
+    ]

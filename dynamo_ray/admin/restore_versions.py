@@ -19,9 +19,7 @@ async def raise_floors(nodes: NodeConnections, source: Source, clock: Clock) -> 
 
     Returns the names of the nodes that have not confirmed this.
     """
-    highest = source.backup.exact_watermark
-    async for _, rows in source.exact_rows():
-        highest = max([highest, *(row.version for row in rows.values())])
+    highest = source.highest_version
     request = RaiseFloor(restored_floor(highest, source.backup.origin.created_ms, clock()))
     # The floor is rounded up. Once its time has passed, any later restore gets a higher one.
     await asyncio.sleep(2 * FLOOR_STEP / VERSIONS_PER_MS / 1000)

@@ -55,8 +55,8 @@ class VoteComparison:
         return not self.lacking
 
     def count(self, page: Listed, needed: int) -> None:
-        for key, summaries in zip(page.keys, page.summaries, strict=True):
-            accepted = [*map(summary_from, summaries.values())]
+        for row, key in enumerate(page.keys):
+            accepted = page.summaries_at(row)
             if any(summary.version for summary in accepted):
                 self.keys += 1
                 if max(Counter(summary.ballot for summary in accepted).values()) < needed:

@@ -17,16 +17,16 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field, fields
-from operator import lt
+from operator import add, lt
 from typing import Any, cast
 
-from dynamo_ray.core.scan.listing import ExactRow
+from dynamo_ray.core.scan.listing import ExactColumns
 from dynamo_ray.core.scan.partition_scan import Rows
 from dynamo_ray.core.versions.columns import Shape, rows_with
 from dynamo_ray.core.versions.version import Kind, MalformedStateError, decode, decode_strict
 from dynamo_ray.native.columns import are_canonical, partitions_of, shapes_of
 from dynamo_ray.storage.checksummed import read_checksummed, write_checksummed
-from dynamo_ray.storage.codec import Columns, Record
+from dynamo_ray.storage.codec import Columns
 from dynamo_ray.storage.disk import Folder
 from dynamo_ray.storage.errors import (
     UNREADABLE,
@@ -42,7 +42,6 @@ from dynamo_ray.storage.snapshot import (
     format_checksums,
     parse_checksums,
     read_verified_arrow,
-    write_arrow,
     write_slices,
 )
 
@@ -56,8 +55,8 @@ EXACT = "exact-"
 EXACT_HEAD = struct.Struct(">QQ")
 OWN_FILE = re.compile(rf"({EXACT})?p[0-9]{{5}}\.arrow|{MANIFEST}\.new")
 
-# Called with the ordinary keys of each sound file.
-OnStates = Callable[[Columns], None]
+# Called with the partition and the content of each sound file.
+OnFile = Callable[[int, Columns | ExactColumns], None]
 _log = logging.getLogger("dynamo_ray.backup")
 
 
@@ -138,13 +137,10 @@ class BackupWriter:
             self._files[partition] = entry
             self._counts[partition] = counts
 
-    def write_exact(self, partition: int, rows: Iterable[ExactRow]) -> None:
+    def write_exact(self, partition: int, pages: Iterable[ExactColumns]) -> None:
         path = f"{self.name}/{EXACT}{file_name(partition)}"
-        records = (
-            Record(partition, key, EXACT_HEAD.pack(version, left_ms) + value, b"")
-            for key, value, version, left_ms in rows
-        )
-        entry = write_arrow(self._folder, path, records)
+        slices = (_encoded(partition, page) for page in pages if page.keys)
+        entry = write_slices(self._folder, path, slices)
         if entry is not None:
             self._exact_files[partition] = entry
 
@@ -294,20 +290,25 @@ def read_file(folder: Folder, backup: Backup, partition: int) -> Columns:
     return columns
 
 
-def read_exact_file(folder: Folder, backup: Backup, partition: int) -> list[ExactRow]:
+def read_exact_file(folder: Folder, backup: Backup, partition: int) -> ExactColumns:
     """Read a partition's linearizable keys from a backup. Raises StorageError if one is invalid."""
-    path, rows = backup.exact_path(partition), []
+    path = backup.exact_path(partition)
     columns = _read(folder, path, backup, partition, backup.exact_files[partition])
-    for key, state in zip(columns.keys, columns.states, strict=True):
-        head, value = (state or b"")[: EXACT_HEAD.size], (state or b"")[EXACT_HEAD.size :]
-        version, left_ms = EXACT_HEAD.unpack(head) if len(head) == EXACT_HEAD.size else (0, 0)
-        if not version:
-            raise DamagedFileError(
-                f"the backup file {path} is damaged: the exact key {key!r} has no version number;"
-                " take a new backup if you can"
-            )
-        rows.append(ExactRow(key, value, version, left_ms))
-    return rows
+    states, size = cast("list[bytes]", columns.states), EXACT_HEAD.size
+    heads = b"".join([state[:size] if len(state) >= size else bytes(size) for state in states])
+    numbers = struct.unpack(f">{2 * len(states)}Q", heads)
+    versions, left_ms = numbers[::2], numbers[1::2]
+    if 0 in versions:
+        raise DamagedFileError(
+            f"the backup file {path} is damaged: the exact key {columns.keys[versions.index(0)]!r}"
+            " has no version number; take a new backup if you can"
+        )
+    return ExactColumns(columns.keys, [state[size:] for state in states], versions, left_ms)
+
+
+def _encoded(partition: int, page: ExactColumns) -> Columns:
+    heads = map(EXACT_HEAD.pack, page.versions, page.left_ms)
+    return Columns([partition] * len(page.keys), page.keys, [*map(add, heads, page.values)], ())
 
 
 def _read(
@@ -335,7 +336,7 @@ def _read(
 
 
 def verify(
-    folder: Folder, backup: Backup, on_states: OnStates | None = None
+    folder: Folder, backup: Backup, on_file: OnFile | None = None
 ) -> Iterator[tuple[str, FileChecksum, str]]:
     """Check each file of a backup, and yield (path, manifest entry, damage or "").
 
@@ -349,8 +350,8 @@ def verify(
             problem = ""
             try:
                 found = read(folder, backup, partition)
-                if on_states and isinstance(found, Columns):
-                    on_states(found)
+                if on_file:
+                    on_file(partition, found)
             except UNREADABLE:
                 raise
             except StorageError as error:

@@ -229,10 +229,6 @@ def parse_checksums(
     return files
 
 
-def write_arrow(disk: Folder, path: str, records: Iterable[Record]) -> FileChecksum | None:
-    return write_slices(disk, path, _slices(records))
-
-
 def write_slices(disk: Folder, path: str, slices: Iterable[Columns]) -> FileChecksum | None:
     """Write non-empty batches of records to an Arrow file, and sync it.
 

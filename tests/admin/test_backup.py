@@ -514,9 +514,9 @@ def test_backup_with_an_invalid_record_is_reported_as_damaged_despite_a_valid_ch
     copy: Path, change: str
 ) -> None:
     """Verification rejects a misplaced key, unsorted keys, an invalid state and a hint."""
-    from dynamo_ray.storage.codec import Record
+    from dynamo_ray.storage.codec import Record, columns_of
     from dynamo_ray.storage.locations import open_location
-    from dynamo_ray.storage.snapshot import write_arrow
+    from dynamo_ray.storage.snapshot import write_slices
 
     folder, backup = opened(str(copy))
     partition = min(backup.files)
@@ -532,7 +532,9 @@ def test_backup_with_an_invalid_record_is_reported_as_damaged_despite_a_valid_ch
         records[0] = first._replace(state=(first.state or b"") + b"\0")
     else:
         records[0] = first._replace(hints=bytes(8))
-    written = write_arrow(open_location(str(copy.parent)), backup.path(partition), records)
+    written = write_slices(
+        open_location(str(copy.parent)), backup.path(partition), [columns_of(records)]
+    )
     assert written is not None
     files = {f"p{p:05d}.arrow": list(s) for p, s in {**backup.files, partition: written}.items()}
     rewrite_manifest(copy, files=files)

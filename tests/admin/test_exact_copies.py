@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import shutil
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from dynamo_ray.admin.backup import create, listing, opened, verify
-from dynamo_ray.admin.exact import scan_exact
+from dynamo_ray.admin.exact import Values, scan_exact
 from dynamo_ray.admin.node_connections import NodeConnections, is_epoch_mismatch, message_in
 from dynamo_ray.admin.restore import ClusterInternals, restore
 from dynamo_ray.admin.restore_report import DryRunCounts, ExactRestoreResult
@@ -382,5 +383,39 @@ def test_node_refuses_to_list_linearizable_keys_for_a_caller_with_a_different_ri
                 refused = message_in(await nodes.ask(node, LIST, wrong))
                 assert isinstance(refused, Refused) and refused.code == Code.BAD_REQUEST
             nodes.close()
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("mode", ["merge", "overwrite", "only_missing"])
+def test_restore_of_many_absent_keys_respects_the_writes_before_and_after_its_listing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str
+) -> None:
+    write, settings = Values._write, Settings(partitions=1)
+    lock = b"host:12:0123abcd"
+
+    async def scenario() -> None:
+        async with Loopback(tmp_path / "old", nodes=3, settings=SMALL) as cluster:
+            client = await filled(cluster)
+            await client.exact.put("k1", b"v1")  # a higher version than the lock will have
+            where = await back_up(cluster, client, tmp_path / "backups")
+        async with Loopback(tmp_path / "new", nodes=3, settings=settings) as cluster:
+            exact = (await cluster.connect(timeout_s=20)).exact
+            await exact.put("k1", lock, ttl_s=1000)
+
+            async def late_write(self: Values, rows: Any) -> set[bytes]:
+                if len(rows) > 100:
+                    await exact.put("k2", b"new")
+                return await write(self, rows)
+
+            monkeypatch.setattr(Values, "_write", late_write)
+            inside = ClusterInternals(cluster.config, cluster.view(), cluster.secrets)
+            options = {} if mode == "merge" else {mode: True}
+            done = (await restore(inside, *opened(str(where)), ignore, **options)).exact
+            kept = {"k1": lock} | ({} if mode == "overwrite" else {"k2": b"new"})
+            found = await exact.get_many(KEYS)
+            assert {key: one.value for key, one in found.items()} == KEYS | kept
+            assert (done.keys, done.locks, done.counts.restored) == (201, 1, 199)
+            assert done.counts.keep_newer + done.counts.overwritten == 1
 
     run(scenario())

@@ -132,6 +132,8 @@ INVALID_FIELDS: dict[str, list[dict[str, Any]]] = {
         {"kinds": [int(Kind.SET)]},
         {"kinds": [int(Kind.EXPIRE)], "values": [None]},
         {"kinds": [int(Kind.RESTORE)]},
+        {"kinds": [int(Kind.RESTORE)], "conditions": [0]},
+        {"kinds": [int(Kind.RESTORE)], "conditions": [7], "values": [None]},
     ],
     "value": [{"values": [None]}, {"kinds": [int(Kind.DELETE)]}, RENEWAL | {"values": [b"value"]}],
     "amount": [{"kinds": [int(Kind.ADD)], "values": [one]} for one in NOT_NUMBERS],
@@ -191,6 +193,7 @@ def test_fast_path_is_skipped_for_retries_and_restores_and_oversized_values_and_
     async def scenario() -> None:
         limits = cluster_of(clock).server.settings.limits
         assert starts_in_c(PUT)
+        assert starts_in_c(replace(PUT, kinds=[int(Kind.RESTORE)], conditions=[7]))
         assert not starts_in_c(replace(PUT, again=True))
         assert not starts_in_c(replace(PUT, kinds=[int(Kind.RESTORE)]))
         assert not starts_in_c(replace(PUT, values=[bytes(limits.value_bytes + 1)]))

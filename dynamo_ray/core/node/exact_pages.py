@@ -12,15 +12,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from dynamo_ray.core.exact.ballots import ACCEPTOR_ID_BYTES, LENGTH, content_in
-from dynamo_ray.core.exact.content import ENTRY, HEAD, has_no_margin, is_over, lifetime_of
+from dynamo_ray.core.exact.ballots import ACCEPTOR_ID_BYTES, content_in
+from dynamo_ray.core.exact.content import ENTRY, HEAD, OUTLINE, has_no_margin, is_over, lifetime_of
 from dynamo_ray.core.exact.metadata import META_KEY
 from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.exact.peeking import peek
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.effects import Reply, ReplyTo
 from dynamo_ray.core.messages.repair import Copied, Copy
-from dynamo_ray.core.messages.summaries import EXPIRED, PROBABLY_EXPIRED, KeySummary
+from dynamo_ray.core.messages.summaries import EXPIRED, PROBABLY_EXPIRED, KeySummary, summary_from
+from dynamo_ray.core.messages.summaries import HEAD as SUMMARY_HEAD
 from dynamo_ray.core.replica.blocks import BLOCK_BYTES
 
 PAGE_KEYS = 1000
@@ -29,7 +30,7 @@ PAGE_KEYS = 1000
 def page(owner: ExactOwner, to: ReplyTo, request: Copy) -> list[Reply]:
     registers, held = owner.registers, owner.registers.maps[request.partition]
     keys = registers.keys_after(request.partition, request.after, PAGE_KEYS)
-    summaries = [summary_of(held[key]).to_bytes() for key in keys]
+    summaries = [encoded_summary_of(held[key]) for key in keys]
     is_complete = has_all_votes(owner, request.partition)
     return registers.reply_after_all(to, Copied(keys, summaries, PAGE_KEYS, is_complete))
 
@@ -58,7 +59,7 @@ def has_all_votes(owner: ExactOwner, partition: int) -> bool:
 
 def live_summary_of(owner: ExactOwner, key: bytes, register: bytes, now_ms: int) -> KeySummary:
     """Return a Paxos register's ballot, version and size. An expired value counts as absent."""
-    summary = summary_of(register)
+    summary = summary_from(encoded_summary_of(register))
     if summary.version:
         content = content_in(register)
         if ttl_ms := lifetime_of(content)[0]:
@@ -70,13 +71,12 @@ def live_summary_of(owner: ExactOwner, key: bytes, register: bytes, now_ms: int)
     return summary
 
 
-def summary_of(register: bytes) -> KeySummary:
-    middle = LENGTH.size + LENGTH.unpack_from(register)[0]
-    start = middle + LENGTH.size + LENGTH.unpack_from(register, middle)[0]
-    ballot = register[middle + LENGTH.size : start]
-    if start == len(register):
-        return KeySummary(ballot, 0, 0)
-    has_value, version, *_, count = HEAD.unpack_from(register, start)
-    if not has_value:
-        return KeySummary(ballot, 0, 0)
-    return KeySummary(ballot, version, len(register) - start - HEAD.size - count * ENTRY.size)
+def encoded_summary_of(register: bytes) -> bytes:
+    middle = 4 + (register[0] << 8) + register[1]
+    start = middle + (register[middle - 2] << 8) + register[middle - 1]
+    if start < len(register) and register[start]:  # it has a value
+        _, version, count = OUTLINE.unpack_from(register, start)
+        size = len(register) - start - HEAD.size - count * ENTRY.size
+    else:
+        version = size = 0
+    return SUMMARY_HEAD.pack(version, size) + register[middle:start]

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
-from itertools import islice
+from itertools import compress, repeat
 from typing import NamedTuple
 
+from dynamo_ray.core.messages.summaries import HEAD, KeySummary, summary_from
 from dynamo_ray.core.scan.partition_scan import EpochMismatch, FetchView, Page, RequestPage
 from dynamo_ray.core.scan.retries import StaleRingRetries
 from dynamo_ray.core.values import value
@@ -21,6 +22,22 @@ class ExactRow(NamedTuple):
     value: bytes
     version: int
     left_ms: int
+
+
+class ExactColumns(NamedTuple):
+    """The fields of many ExactRows, which take much longer to create one by one."""
+
+    keys: Sequence[bytes]
+    values: Sequence[bytes]
+    versions: Sequence[int]
+    left_ms: Sequence[int]
+
+    def rows(self) -> list[ExactRow]:
+        return list(map(ExactRow, *self))
+
+    def where(self, flags: Sequence[object]) -> ExactColumns:
+        """Return the rows whose flags are true."""
+        return self if all(flags) else ExactColumns._make([*compress(one, flags)] for one in self)
 
 
 @value
@@ -36,8 +53,27 @@ class Listed:
     """
 
     keys: Sequence[bytes]
-    summaries: Sequence[Mapping[bytes, bytes]]  # per key: owner -> encoded ballot, version and size
+    columns: Sequence[Sequence[bytes]]  # per owner, each key's encoded summary or b""
     incomplete: Sequence[bytes]
+
+    def summaries_at(self, row: int) -> list[KeySummary]:
+        """Return what the owners that hold the key `keys[row]` have accepted."""
+        return [summary_from(column[row]) for column in self.columns if column[row]]
+
+    def sizes(self, majority: int) -> dict[bytes, int]:
+        """Return the keys that may have a value, each with the greatest size of that value."""
+        first, *others = self.columns
+        if all(column == first for column in others):
+            heads = zip(self.keys, map(HEAD.unpack_from, first), strict=True)
+            return {key: size for key, (version, size) in heads if version}
+        sizes = {}
+        for row, key in enumerate(self.keys):
+            known = self.summaries_at(row)
+            # A tombstone at a minority may never be committed, so a get must decide about its key.
+            is_unsure = (latest := max(known)).ballot and known.count(latest) < majority
+            if is_unsure or any(one.version for one in known):
+                sizes[key] = max(one.size for one in known)
+        return sizes
 
 
 @value
@@ -100,10 +136,11 @@ class ExactListing:
 
 
 def _listed(pages: Mapping[bytes, Page], end: bytes | None, incomplete: Sequence[bytes]) -> Listed:
-    held: dict[bytes, dict[bytes, bytes]] = {}
-    for node, page in pages.items():
-        count = len(page.keys) if end is None else bisect_right(page.keys, end)
-        for key, summary in islice(zip(page.keys, page.states, strict=True), count):
-            held.setdefault(key, {})[node] = summary
-    keys = sorted(held)
-    return Listed(keys, [held[key] for key in keys], incomplete)
+    keys, *others = (page.keys for page in pages.values())
+    columns = [page.states for page in pages.values()]
+    if any(other != keys for other in others):
+        keys = sorted(set(keys).union(*others))
+        held = (dict(zip(page.keys, page.states, strict=True)) for page in pages.values())
+        columns = [[*map(one.get, keys, repeat(b""))] for one in held]
+    count = len(keys) if end is None else bisect_right(keys, end)
+    return Listed(list(keys[:count]), [column[:count] for column in columns], incomplete)

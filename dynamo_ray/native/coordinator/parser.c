@@ -61,6 +61,11 @@ static bool is_decimal(Slice text) {
     return text.size > sign && text.size - sign <= EXACT_MAX_DIGITS;
 }
 
+static bool is_version(Slice condition) {
+    Reader reader = {condition.ptr, condition.ptr + condition.size, false};
+    return read_uint(&reader) > 0 && !reader.failed;
+}
+
 /* Owners trust a coordinator, so this accepts no more than client_checks.py does. */
 static bool is_valid_write(uint8_t kind, const Row *row, bool allows_redis) {
     bool has_value = row->value.ptr != NULL;
@@ -70,6 +75,7 @@ static bool is_valid_write(uint8_t kind, const Row *row, bool allows_redis) {
         case EXACT_DELETE: return !has_value;
         case EXACT_ADD: return is_decimal(row->value);
         case EXACT_RENEW: return !has_value && row->ttl_ms != 0 && row->ttl_ms != KEEP_TTL;
+        case EXACT_RESTORE: return has_value && is_version(row->context);
         case EXACT_SET: return allows_redis && has_value;
         case EXACT_EXPIRE: return allows_redis && !has_value;
         default: return false;
