@@ -135,6 +135,7 @@ class Replica:
         self.importer = Importer()
         self.queue = WriteQueue()
         self.delta_threshold = DELTA_THRESHOLD
+        self._full: dict[bytes, FullKey] = {}  # the keys that puts have found full in this tick
         self._corrections = Corrections(node, maps, self.queue)
 
         # The indexes of `maps`, for comparisons and for ranges of keys.
@@ -162,8 +163,7 @@ class Replica:
         changes = Changes()
         recognised_before = self.recognised
         rows = range(len(message.keys))
-        full: dict[bytes, FullKey] = {}
-        minted = minted_reply([self._mint_one(message, row, now_ms, changes, full) for row in rows])
+        minted = minted_reply([self._mint_one(message, row, now_ms, changes) for row in rows])
         if message.hint_for:
             stored = [row for row in rows if minted.states[row] is not None]
             self._add_hints(message.hint_for, message, stored, changes)
@@ -230,13 +230,8 @@ class Replica:
 
     # Minting and merging one key
 
-    def _mint_one(
-        self, message: Mint, row: int, now_ms: int, changes: Changes, full: dict[bytes, FullKey]
-    ) -> MintedRow:
-        """Create and store the version of one put, unless it is a retry or exceeds a limit.
-
-        `full` has the keys that earlier puts of the message have found at a limit, and left so.
-        """
+    def _mint_one(self, message: Mint, row: int, now_ms: int, changes: Changes) -> MintedRow:
+        """Create and store the version of one put, unless it is a retry or exceeds a limit."""
         key = message.keys[row]
         partition = message.partitions[row]
         value = message.values[row]
@@ -245,11 +240,12 @@ class Replica:
         ttl_ms = message.ttls_ms[row]
         kind = Kind.TOMBSTONE if value is None else Kind.VALUE
         stored_id = operation_id(put_id, kind, value or b"", context, ttl_ms)
-        held = full[key].state if key in full else self.maps[partition].get(key)
+        held = self.maps[partition].get(key)
 
         if held is not None and context is not None and lacks_room(held, value, self._limits):
-            full[key] = full.get(key) or FullKey(held)
-            if full[key].only_adds(stored_id, context) and self.puts.get(stored_id) is None:
+            if key not in self._full or self._full[key].state != held:
+                self._full[key] = FullKey(held)
+            if self._full[key].only_adds(stored_id, context) and self.puts.get(stored_id) is None:
                 return TOO_MANY_SIBLINGS
         if (earlier := self._minted_before(held, stored_id)) is not None:
             self.recognised += 1
@@ -269,7 +265,6 @@ class Replica:
         if has_too_many_siblings(held, state, self._limits):
             return TOO_MANY_SIBLINGS
 
-        full.pop(key, None)
         self._store(key, partition, held, state, changes, removed, delta)
         self.dots.on_minted(key, dot, state, context is not None)
         return MintedRow(Code.OK, delta, minted.context)
@@ -480,6 +475,7 @@ class Replica:
 
     def on_tick(self, now_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
         """Age the caches, and send the copies kept for other nodes to those that are reachable."""
+        self._full.clear()
         self.puts.on_tick(now_ms)
         self.pruned.on_tick(now_ms)
         self.key_index.on_tick(now_ms)
