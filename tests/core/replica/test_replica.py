@@ -616,3 +616,5 @@ def test_full_key_refuses_without_a_merge_but_takes_retries_and_replacements(lim
         assert not ask((b"a", CONCURRENT), (b"c", old)).codes, "both were applied before"
     reply = ask((b"e", old), (b"g", first), (b"h", first), (b"i", second), (b"j", b"corrupt"))
     assert reply.codes == [full, Code.OK, full, Code.OK, Code.INVALID_CONTEXT]
+    node.on_merge("co", merge_of(b"k", put(replica(B), b"k", value, CONCURRENT, b"k" * 16)))
+    assert not ask((b"k", CONCURRENT)).codes, "it has arrived since the last refusal"
