@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from dynamo_ray.process import runtime
 from dynamo_ray.wire.calls import OnFailure, OnReply
 from dynamo_ray.wire.errors import CallError, Failure, FrameError
-from dynamo_ray.wire.frames import PING, pack
+from dynamo_ray.wire.frames import PING, InOrder, pack
 from dynamo_ray.wire.handshake import ClientInfo, Welcome
 from dynamo_ray.wire.lending import LendableConnection
 from dynamo_ray.wire.options import Options, ignore
@@ -36,7 +36,8 @@ class FrameInterceptor(Protocol):
     An interceptor may define a `bind` method to get messages directly from the event loop's C code.
     """
 
-    in_order: bool
+    @property
+    def in_order(self) -> InOrder: ...
 
     def begin(self, size: int) -> bool:
         """Prepare the fast path for `size` received bytes. Return False to leave them to Python."""

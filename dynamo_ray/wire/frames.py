@@ -34,6 +34,8 @@ PING = 0  # the only message kind handled in this package: [call, 0, sender's ti
 _KEEP_PACKER_BYTES = 1 << 20
 
 Message = list[Any]
+# Whether later messages must wait for one that an interceptor has declined; may depend on that one.
+InOrder = bool | Callable[[Message], bool]
 
 _packer = msgpack.Packer(autoreset=True)
 
@@ -67,7 +69,7 @@ class FrameReader:
         chunk: bytes | bytearray,
         most: int = sys.maxsize,
         take: Callable[[memoryview], bool] | None = None,
-        in_order: bool = True,
+        in_order: InOrder = True,
     ) -> list[Message]:
         """Add received bytes to the stream, and return up to `most` complete, decoded messages.
 
@@ -105,7 +107,8 @@ class FrameReader:
             if take is None or has_declined or not take(payload):
                 messages.append(message := self._decode(payload))
                 # Later messages may overtake a ping, because its order does not matter.
-                has_declined = has_declined or (in_order and message[1] != PING)
+                if not has_declined and message[1] != PING:
+                    has_declined = in_order(message) if callable(in_order) else in_order
             start = end
         if start < size:
             self._buffer += view[start:]

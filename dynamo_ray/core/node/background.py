@@ -105,7 +105,7 @@ class BackgroundWork:
         effects: list[Effect] = [*self._replica.corrections(self._ring, unreachable)]
         effects += self.sweeper.on_tick(now_ms, self._admission.memory.is_full)
         effects += self.reaper.on_tick(now_ms)
-        self.rounds.on_tick(now_ms, unreachable)
+        self.rounds.on_tick(now_ms, unreachable, self.was_quiet)
         doubted = self._replica.in_doubt - self.source.inheriting
         effects += self.rebuild.on_tick(doubted, unreachable, now_ms, self.was_quiet)
         effects += self._paced(self.sync.advance(now_ms), now_ms)

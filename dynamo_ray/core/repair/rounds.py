@@ -6,6 +6,8 @@ first. After a failed comparison, that peer gets a growing pause.
 
 If an owner may have missed writes, the partition is *behind* until a comparison with each other
 owner has begun and succeeded since. The node starts these at once, whether it leads or not.
+While it has clients, it spreads those with each peer over at least SPREAD_S. The limiter paces each
+node by itself, but after an outage all nodes compare with the same one.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Set
 from functools import cache
 from hashlib import blake2b
+from math import ceil, inf
 from operator import itemgetter
 from typing import Any, NamedTuple
 
@@ -22,6 +25,8 @@ from dynamo_ray.core.pace import NEVER
 
 FIRST_ROUND_S = 2.0  # lets the other nodes of a new cluster start
 NOTICE_S = 2.0  # within which a coordinator notices that a node is back
+SPREAD_S = 2.0
+BUSY_FOR_MS = 500  # a node that has just woken gets no requests until it is no longer suspected
 FIRST_RETRY_S, MAX_RETRY_S = 0.05, 0.8
 
 
@@ -45,6 +50,7 @@ class _Peer:
         self.behind: set[int] = set()
         self.demanded: dict[int, None] = {}
         self.reachable = False
+        self.quota = inf  # the queued comparisons that may still begin before the next tick
         self.is_all_queued = False  # all partitions are behind, and no comparison has begun since
         self.resume_ms = self.searched_ms = NEVER
         self.retries = Backoff(min(FIRST_RETRY_S, max_retry_s), max_retry_s)
@@ -75,6 +81,7 @@ class RepairSchedule:
         self._others: dict[bytes, _Peer] = {}
         self._running: dict[ComparisonTask, None] = {}
         self._now_ms = self._first_round_ms = NEVER
+        self._busy_ms = NEVER  # the last tick before which the node had clients
         self.failed = 0
         """The number of operator-requested comparisons that have failed."""
         self.is_unused = False
@@ -167,11 +174,15 @@ class RepairSchedule:
         oldest = (next(iter(other.led.values())) for other in self._others.values() if other.led)
         return min(oldest, default=self._now_ms)
 
-    def on_tick(self, now_ms: int, unreachable: frozenset[bytes]) -> None:
+    def on_tick(self, now_ms: int, unreachable: frozenset[bytes], is_quiet: bool = True) -> None:
         if self._now_ms == NEVER:
             self._first_round_ms = now_ms + self._pause_ms(FIRST_ROUND_S)
+        share = min(now_ms - self._now_ms, BUSY_FOR_MS) / max(1, self._pause_ms(SPREAD_S))
         self._now_ms = now_ms
+        self._busy_ms = self._busy_ms if is_quiet else now_ms
+        is_busy = now_ms < self._busy_ms + BUSY_FOR_MS
         for node, other in self._others.items():
+            other.quota = ceil(share * len(other.shared)) if is_busy else inf
             other.reachable = node not in unreachable
             if not other.reachable:
                 self.on_interrupted(node, now_ms)
@@ -225,9 +236,10 @@ class RepairSchedule:
                 del other.demanded[partition]
                 return self._take(ComparisonTask(partition, node, True, True))
         for node, other in self._others.items():
-            is_ready = other.reachable and other.resume_ms <= self._now_ms
+            is_ready = other.reachable and other.quota > 0 and other.resume_ms <= self._now_ms
             if is_ready and (due := self._due(node)) is not None:
                 del other.queue[due]
+                other.quota -= 1
                 other.is_all_queued = False
                 # Move this owner to the end, so that no other owner waits for ever.
                 self._others[node] = self._others.pop(node)

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
-from dynamo_ray.core.versions.clock import EMPTY, Clock, join
+from dynamo_ray.core.versions.clock import Clock, join
 from dynamo_ray.core.versions.duplicate_puts import (
     has_marks,
     marked_puts,
@@ -26,7 +26,6 @@ from dynamo_ray.core.versions.duplicate_puts import (
     with_replaced,
 )
 from dynamo_ray.core.versions.state_editing import (
-    Pieces,
     RemovedVersion,
     assemble,
     by_dot,
@@ -47,6 +46,8 @@ from dynamo_ray.core.versions.version import (
     SIMPLE_HEAD,
     SIMPLE_WRITER,
     VERSION,
+    dot_at,
+    version_offsets,
 )
 
 ByDot = Mapping[bytes, bytes]  # encoded versions by their encoded dots
@@ -153,8 +154,13 @@ def replaced(old: bytes, new: bytes | None) -> list[RemovedVersion]:
         if new and dot == new[SIMPLE_WRITER] + new[SIMPLE_DOT_COUNTER]:
             return []
         return [(old[PUT_ID_AT:LENGTH_AT], dot)]
+    if new is None:  # every delivered hint comes here
+        return [
+            (old[at + PUT_ID.start : at + PUT_ID.stop], dot_at(old, at))
+            for at in version_offsets(old)[:-1]
+        ]
     before = split_state(old)
-    after = split_state(new) if new is not None else Pieces(EMPTY, [])
+    after = split_state(new)
     table = writer_table(join(before.clock, after.clock))
     gone = by_dot(before, table)
     for dot in by_dot(after, table):

@@ -396,10 +396,14 @@ def dot_of(state: bytes, put_id: bytes) -> Dot | None:
     """Return the dot of the first version in `state` that has this put id, or None."""
     for at in version_offsets(state)[:-1]:
         if state[at + PUT_ID.start : at + PUT_ID.stop] == put_id:
-            number, counter = BEYOND.unpack_from(state, at)
-            writer_at = HEAD.size + number * WRITER.size
-            return Dot(state[writer_at : writer_at + WRITER_BYTES], counter)
+            return decode_dot(dot_at(state, at))
     return None
+
+
+def dot_at(state: bytes, at: int) -> bytes:
+    """Return the encoded dot of the version at the offset `at`."""
+    writer_at = HEAD.size + LENGTH.unpack_from(state, at)[0] * WRITER.size
+    return state[writer_at : writer_at + WRITER_BYTES] + state[at + LENGTH.size : at + DOT.stop]
 
 
 def put_ids_of(state: bytes) -> list[bytes]:

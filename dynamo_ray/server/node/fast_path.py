@@ -6,6 +6,8 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from dynamo_ray.core.messages.effects import NodeEffect
+from dynamo_ray.core.messages.exact import FetchExact
+from dynamo_ray.core.messages.messages import Fetch, Merge, Mint
 from dynamo_ray.core.node.fast_path import FastPathHooks
 from dynamo_ray.core.replica.fast_path import FastChanges, FastResults, Serving
 from dynamo_ray.native import CompiledNode
@@ -14,6 +16,7 @@ from dynamo_ray.server.member import Member
 from dynamo_ray.server.node.housekeeping import Housekeeping
 from dynamo_ray.server.node.log_driver import LogDriver
 from dynamo_ray.server.node.metrics import NodeMetrics
+from dynamo_ray.wire.frames import Message
 
 if TYPE_CHECKING:
     from dynamo_ray.native._compiled import InlineConnection
@@ -22,12 +25,11 @@ if TYPE_CHECKING:
 
 
 MAX_INLINE_CHANGES = 1024  # the C code reports after this many, so that recording them is quick
+EXPIRING = Mint.KIND, Merge.KIND, Fetch.KIND, FetchExact.KIND
 MIN_CHUNK_BYTES = 32  # chunks below this size can hold only a ping, so they skip the fast path
 
 
 class NodeFastPath:
-    in_order = True
-
     def __init__(
         self,
         member: Member,
@@ -52,6 +54,12 @@ class NodeFastPath:
         self._began = now = runtime.monotonic()
         wall_ms = self._member.time.wall_ms()
         return self._compiled.begin(self._member.placement.ring, int(now * 1000), wall_ms)
+
+    def in_order(self, message: Message) -> bool:
+        """Return whether later requests must wait for `message`, which Python will handle."""
+        # After a hang, expired requests lie between the others, and would take all to Python.
+        expires_ms = message[2] if len(message) > 2 and message[1] in EXPIRING else None
+        return not (type(expires_ms) is int and 0 < expires_ms < int(self._began * 1000))
 
     def end(self, connection: Connection) -> None:
         done, sent = self._compiled.end(), b""
