@@ -65,6 +65,9 @@ class Dynamo:
         after = self._requests()
         return max(after, key=lambda pid: after[pid] - before[pid])
 
+    def node_pids(self) -> list[int]:
+        return [node.pid for node in self._cluster.status().nodes]
+
     def _requests(self) -> dict[int, int]:
         return {one["pid"]: one["requests"] for one in self._cluster.status().coordinators}
 

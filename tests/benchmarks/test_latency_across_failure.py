@@ -32,6 +32,7 @@ from benchmarks.questions.latency_across_failure.faults import (
     Fault,
     stopping,
 )
+from benchmarks.questions.latency_across_failure.hangs import Hangs, hang_table
 from benchmarks.questions.latency_across_failure.picture import curve_of, svg_of
 from benchmarks.questions.latency_across_failure.rounds import measure_round
 from benchmarks.questions.latency_across_failure.sentinel import watched_redis
@@ -199,3 +200,15 @@ def test_redis_sentinel_fails_over_and_the_benchmark_leaves_no_process() -> None
         [run] = results.runs[fault]
         assert len(run.gets_s) == 250 and run.puts_s
     assert set(family()) <= before
+
+
+def test_hangs_are_reported_by_their_median_and_their_worst() -> None:
+    runs = [Run([0.001, slowest_s], [0.002], failed=1) for slowest_s in (0.02, 0.5, 0.03)]
+    paces = [[10, 10, 9, low, 9, 10, low // 2, 10] for low in (8, 2, 6)]
+    assert hang_table(Hangs(runs, runs[:1], paces), seconds=2)[2:] == [
+        "| slowest call, idle machine | 30.0 ms | 500 ms |",
+        "| slowest call, half a core taken | 20.0 ms | 20.0 ms |",
+        "| lowest pace while it hangs | 0.60 × | 0.20 × |",
+        "| lowest pace after it wakes | 0.30 × | 0.10 × |",
+        "Calls failed: 4. Puts lost: 0.",
+    ]

@@ -23,7 +23,7 @@ from benchmarks.harness.checkout import Ask, worker_of
 from benchmarks.harness.workloads import Missing
 from benchmarks.questions.call_cost.loads import Turn
 from benchmarks.questions.call_cost.sections import SECTIONS, Case, Row, cases_of
-from benchmarks.questions.call_cost.table import table
+from benchmarks.questions.call_cost.table import copies_line, table
 
 
 def measure(
@@ -73,6 +73,8 @@ def main(argv: Sequence[str] | None = None) -> None:
                 turns = measure(workers, rows, options.rounds, options.seconds)
                 shares = {row.case: workers[0]("fast_shares", row.case) for row in rows}
                 lines = table(rows, shares, *turns)
+                for case, _ in rows if name == "large" else ():
+                    lines.append(copies_line(case, [ask("copies_sent", case) for ask in workers]))
             except Missing as missing:
                 lines = [f"skipped: {missing}"]
             print(f"\n## {name}\n", *lines, sep="\n", flush=True)

@@ -140,7 +140,8 @@ def _batch() -> list[bytes]:
 def _large(name: str, prefix: bytes, size: int) -> dict[str, Call]:
     put = partial(_put, value=random.randbytes(size))
     return {
-        f"{verb} of {name}": Call(prepare, prefix, 20, size, 5)
+        f"{store}{verb} of {name}": Call(prepare, prefix, 20, size, 5)
+        for store in ("", "Redis ")
         for verb, prepare in (("put", put), ("get", _get))
     }
 

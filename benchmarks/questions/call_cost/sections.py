@@ -26,6 +26,7 @@ class Case(NamedTuple):
     setup: Setup = Setup()
     strict: bool = False
     uses_mean: bool = False  # instead of the median, for calls that are meant to differ in cost
+    coordinates: bool = False  # the blocking client is its own coordinator
 
 
 class Row(NamedTuple):
@@ -77,7 +78,14 @@ SECTIONS: dict[str, list[Row]] = {
         for load in (*ALONE, IN_FLIGHT)
         for call in ("exact put of a new key", "exact put of an existing key")
     ],
-    "large": _rows(("put of 100 KB", "get of 100 KB", "put of 1 MB", "get of 1 MB"), "", ALONE),
+    "large": [
+        Row(
+            Case(call, load, Setup(nodes=3), coordinates=coordinates),
+            Case(f"Redis {call}", BLOCKING),
+        )
+        for call in ("get of 100 KB", "get of 1 MB", "put of 100 KB", "put of 1 MB")
+        for load, coordinates in ((BLOCKING, False), (BLOCKING, True), (ASYNCIO, False))
+    ],
     "batches": [
         *(Row(Case("put_many", load), Case("Redis MSET, WAIT 1", BLOCKING)) for load in ALONE),
         *(Row(Case("get_many", load), Case("Redis MGET", BLOCKING)) for load in ALONE),

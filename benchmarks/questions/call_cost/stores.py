@@ -8,6 +8,7 @@ import random
 import shutil
 import signal
 from contextlib import AsyncExitStack, suppress
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -83,11 +84,18 @@ class ClusterStore(Store):
         self.pids += [one["pid"] for one in status.coordinators]
         self._up = list(self._cluster.addresses)
 
+    @cached_property
+    def _coordinating(self) -> dynamo_ray.Client:
+        return self.closing.enter_context(self._cluster.connect(coordination="client"))
+
     async def fast_shares(self, case: Case) -> list[float]:
-        return await fast_shares(case, self.client_for(case), self._up, self._cluster.token)
+        shares = await fast_shares(case, self.client_for(case), self._up, self._cluster.token)
+        return shares[1:] if case.coordinates else shares  # a client has no metrics
 
     def client_for(self, case: Case) -> Any:
         options: dict[str, Any] = {"strict": True} if case.strict else {}
+        if case.coordinates:
+            return Awaited(self._coordinating.with_options(**options))
         if case.load in (BLOCKING, THREADS):
             return Awaited(self._blocking.with_options(**options))
         return self._client.with_options(**options)

@@ -36,9 +36,15 @@ def table(
     return [*(f"| {' | '.join(cells)} |" for cells in lines), *notes]
 
 
+def copies_line(case: Case, by_checkout: Sequence[float]) -> str:
+    counts = "; in the other checkout ".join(f"{copies:.1f}" for copies in by_checkout)
+    return f"{_name(case)}, {case.load}: copies of the value sent: {counts}"
+
+
 def _name(case: Case) -> str:
     nodes, down, fault = case.setup
-    return case.call + ", strict" * case.strict + f", {down} of {nodes} {fault}" * bool(down)
+    options = ", strict" * case.strict + ", client coordinates" * case.coordinates
+    return case.call + options + f", {down} of {nodes} {fault}" * bool(down)
 
 
 def _absolute(case: Case, turns: Sequence[Turn]) -> str:

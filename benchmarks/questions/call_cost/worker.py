@@ -21,6 +21,7 @@ from benchmarks.questions.call_cost.calls import CALLS
 from benchmarks.questions.call_cost.loads import Turn, take_turn
 from benchmarks.questions.call_cost.sections import Case, Setup
 from benchmarks.questions.call_cost.stores import ClusterStore, RedisStore, Store
+from benchmarks.questions.call_cost.traffic import copies_sent
 
 
 class Worker:
@@ -69,6 +70,10 @@ class Worker:
         store = self._stores[case.setup]
         assert isinstance(store, ClusterStore)
         return await store.fast_shares(case)
+
+    async def copies_sent(self, case: Case) -> float:
+        store = self._stores[case.setup]
+        return await copies_sent(case, store.client_for(case), store.pids)
 
     async def check(self) -> None:
         """Raise RuntimeError unless all clusters still have the nodes that they should have."""

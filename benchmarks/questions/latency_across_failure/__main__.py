@@ -3,7 +3,8 @@
     python -m benchmarks latency_across_failure [--exact] [--only "node hung"] [--svg FILE]
         [--rounds 3]
 
-With `--exact`, it compares gets and puts of exact keys with etcd instead.
+With `--exact`, it compares gets and puts of exact keys with etcd instead. With `--hangs COUNT`,
+it reports the worst of many hung nodes, and the pace meanwhile.
 
 Each round starts new servers, and has a healthy run and a run with each fault. A killed server gets
 SIGKILL a quarter of the way through a run, and stays dead. The other faults use SIGSTOP and
@@ -32,6 +33,7 @@ from benchmarks.questions.latency_across_failure.faults import (
     THROTTLED,
     Fault,
 )
+from benchmarks.questions.latency_across_failure.hangs import hang_table, measure_hangs
 from benchmarks.questions.latency_across_failure.picture import is_drawn, svg_of
 from benchmarks.questions.latency_across_failure.rounds import Starter, measure_round
 from benchmarks.questions.latency_across_failure.sentinel import watched_redis
@@ -82,7 +84,10 @@ def main(argv: Sequence[str] | None = None) -> None:
     parser.add_argument("--svg", type=Path, metavar="FILE", help="draw the latency over time")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=8, help="length of a run")
+    parser.add_argument("--hangs", type=int, metavar="COUNT", help="only hang nodes, COUNT times")
     options = parser.parse_args(argv)
+    if options.hangs is not None and (options.hangs < 1 or options.seconds < 1):
+        parser.error("--hangs needs at least one hang, in a run of at least one second")
     if options.rounds < 1 or options.seconds < 0.1:
         parser.error("a measurement needs at least one round of 0.1 seconds")
     if not (faults := selected(options.exact, options.only)):
@@ -93,6 +98,11 @@ def main(argv: Sequence[str] | None = None) -> None:
     if options.svg and not any(is_drawn(one) for its in faults.values() for one in its):
         parser.error("--svg needs a row with a killed or hung node, master or leader")
     os.environ.setdefault("RAY_worker_niceness", "0")  # like the client and Redis
+    if options.hangs:
+        with own_ray() as folder, (exact_keys_in if options.exact else dynamo_in)(folder) as store:
+            hangs = measure_hangs(store, options.hangs, options.seconds)
+        print(*hang_table(hangs, options.seconds), sep="\n")
+        return
     with own_ray() as folder:
         stores = {name: start for name, start in _stores(folder, options.exact) if name in faults}
         results = {name: Results({one: [] for one in (None, *faults[name])}) for name in stores}
