@@ -34,6 +34,7 @@ def test_every_simulated_invariant_has_a_mutation_test() -> None:
         "one-event",
         "durable-release",
         "proven-copies",
+        "digest-reads",
         "copy-with-hint",
         "level-triggered",
         "joint-removal",

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from dynamo_ray.core.client.attempts import Attempts
-from dynamo_ray.core.coordination import get, minted_keys, put
+from dynamo_ray.core.coordination import digest_replies, get, minted_keys, put
 from dynamo_ray.core.messages.effects import Reply
 from dynamo_ray.core.messages.messages import Code, Mint, Refused
 from dynamo_ray.core.node import write_admission
@@ -28,6 +28,7 @@ from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.network import LinkQuality
 from tests.sim.guards.scenarios import (
     ONE_COPY,
+    STRICT,
     THREE,
     down,
     first_owner_crashes_after_minting,
@@ -247,6 +248,15 @@ def unanswered_attempt_ignored(patch: Patch) -> None:
 
 
 GUARDS = (
+    Guard(
+        "digest-reads",
+        "a digest that shows a write which the values lack does not count",
+        lambda patch: patch.setattr(digest_replies, "adds_nothing", lambda digest, state: True),
+        replace(STRICT, nodes=3, operations=40, digest_above=1),
+        first_owner_crashes_three_times,
+        ("reads_see_writes",),
+        repairs_late=True,
+    ),
     Guard(
         "overwrites",
         "a put without a context replaces the values that only other owners hold",

@@ -1,0 +1,116 @@
+"""Tests that gets and puts stay on the fast path while an owner hangs, is stale or is doubted."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import wraps
+
+import pytest
+
+from dynamo_ray.core.membership.ring import partition_of
+from dynamo_ray.core.messages.messages import ClientGet, ClientPut
+from dynamo_ray.core.versions.version import decode
+from tests.native.test_coordinator_fast_path import NODES, RING, SETTINGS, Cluster, compiled
+from tests.native.test_coordinator_fast_path import clock as clock
+
+pytestmark = compiled
+KEYS = [key for n in range(999) if partition_of(key := b"%16d" % n, RING.partitions) == 0][:20]
+VALUES = {key: key * (2000 if key == KEYS[0] else 1) for key in KEYS}
+THIRD = RING.owners(0)[2]
+[STAND_IN] = set(NODES) - set(RING.owners(0))
+
+
+def in_loop(test):
+    return wraps(test)(lambda **fixtures: asyncio.run(test(**fixtures)))
+
+
+def deliver_except(cluster, *silent):
+    while picked := [at for at, one in enumerate(cluster.waiting) if one[0] not in silent]:
+        cluster.pass_on(picked, "")
+
+
+def pass_s(cluster, seconds):
+    cluster.clock.now += seconds
+    cluster.tick()
+
+
+def values_at(cluster, node):
+    return {
+        key: decode(state).versions[0].payload for key, state in cluster.nodes[node].maps[0].items()
+    }
+
+
+def puts_beside_a_hung_owner(clock):
+    cluster = Cluster(clock, with_fast_path=True, batches_late_work=True)
+    for number, (key, value) in enumerate(VALUES.items()):
+        cluster.ask(number, ClientPut([key], [value], [None], [key], [0]), 1.0 + number)
+        deliver_except(cluster, THIRD)
+        if number == 10:
+            pass_s(cluster, 0.3)
+    assert len(cluster.answers) == 20
+    return cluster
+
+
+@in_loop
+async def test_puts_end_in_c_if_the_owner_wakes(clock):
+    cluster = puts_beside_a_hung_owner(clock)
+    deliver_except(cluster)
+    assert values_at(cluster, THIRD) == VALUES
+    assert cluster.left == cluster.server.in_flight == 0
+
+
+@pytest.mark.parametrize("fault", ["suspected", "lost", "suspected after another change"])
+@in_loop
+async def test_stand_in_gets_all_copies_in_one_message(clock, fault):
+    end_ms = 1000 * (clock.now + 1.0 + 2 * SETTINGS.times.linger_s)  # that of the first put
+    cluster = puts_beside_a_hung_owner(clock)
+    pass_s(cluster, 1.2)
+    if "another" in fault:
+        cluster.suspect(frozenset())
+    cluster.lose(THIRD) if fault == "lost" else cluster.suspect(frozenset({THIRD}))
+    cluster.gather_all()
+    [expiry_ms] = [
+        ms for said, ms in zip(cluster.said, cluster.expiries, strict=True) if said[0] == STAND_IN
+    ]
+    deliver_except(cluster, THIRD)
+    assert values_at(cluster, STAND_IN) == VALUES and expiry_ms <= end_ms
+    assert cluster.nodes[STAND_IN].replica.hints.count_for(THIRD) == 20
+    assert cluster.left == cluster.server.in_flight == 0 and len(cluster.answers) == 20
+
+
+@in_loop
+async def test_owner_that_never_answers_is_reported_as_behind(clock):
+    cluster = puts_beside_a_hung_owner(clock)
+    clock.now += SETTINGS.times.linger_s + 0.1
+    cluster.server._fast_path.on_tick(clock.now)
+    assert cluster.server.coordinator.skipped.owners == {THIRD} and not cluster.server.in_flight
+
+
+@pytest.mark.parametrize("is_doubted", [False, True])
+@in_loop
+async def test_stale_owner_is_repaired_although_few_gets_leave_c(clock, is_doubted):
+    cluster = puts_beside_a_hung_owner(clock)
+    cluster.waiting.clear()
+    cluster.nodes[THIRD].replica.doubted = frozenset({0} if is_doubted else ())
+    clock.wall_ms += 1000
+    for key in KEYS[1:]:
+        cluster.ask(99, ClientGet([key]))
+        deliver_except(cluster)
+    assert cluster.left == 4
+    cluster.ask(99, ClientGet(KEYS[:1]))
+    deliver_except(cluster)
+    for _ in range(2):
+        pass_s(cluster, 0.1)
+        deliver_except(cluster)
+    assert values_at(cluster, THIRD) == VALUES
+
+
+@in_loop
+async def test_doubted_owner_does_not_count_in_c(clock):
+    cluster = Cluster(clock, with_fast_path=True)
+    cluster.nodes[RING.owners(0)[0]].replica.doubted = frozenset({0})
+    cluster.ask(0, ClientGet(KEYS[:1]))
+    deliver_except(cluster, THIRD)
+    assert not cluster.answers
+    deliver_except(cluster)
+    assert len(cluster.answers) == 1 and not cluster.left
