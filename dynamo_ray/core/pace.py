@@ -15,6 +15,7 @@ MAX_PAUSE_S = 1.0
 MIN_SHARE = 0.2  # so that a recovery ends under any load
 SATURATED = 0.8  # the load that leaves no idle time
 SMOOTHING_S = 0.3
+WAIT_WEIGHT = 3  # a request waits for a processor at its client and its coordinator too
 TRANSFER_SHARE = 1.0  # divided among the sources on one machine (repair/contention.py)
 BUSY_BLOCK_KEYS = 300  # with clients, whose requests wait for the block in hand
 SMALL_MESSAGE_MS, MIN_BYTES_PER_MS = 2, 4096
@@ -41,6 +42,11 @@ def transfer_ms(took_ms: int, size: int) -> int:
     return min(took_ms, work_ms(took_ms, size) + MAX_WAIT_MS)
 
 
+def busy_time_s(ran_s: float, waited_s: float) -> float:
+    """Return the time that counts as the load of a loop which ran, and waited for a processor."""
+    return ran_s + WAIT_WEIGHT * waited_s
+
+
 def block_keys(most: int, share: float) -> int:
     """Return the number of keys for a block, which has `most` at a node without clients."""
     return most if share >= 1 else min(most, BUSY_BLOCK_KEYS)
@@ -51,7 +57,7 @@ class IdleTime:
 
     def __init__(self) -> None:
         self.share = 1.0
-        self._load = 0.0
+        self._load = SATURATED  # until it is measured, because a node has most to do at its start
         self._last: tuple[float, float] | None = None
 
     @property
@@ -60,7 +66,7 @@ class IdleTime:
         return 1.0 if self.share >= 1 else self.share / 2
 
     def on_sample(self, now_s: float, busy_s: float, is_quiet: bool) -> None:
-        """Update the share. `busy_s` is the total time for which the event loop wanted to run."""
+        """Update the share. `busy_s` is the event loop's total `busy_time_s`."""
         last, self._last = self._last, (now_s, busy_s)
         if last is not None and (passed_s := now_s - last[0]) > 0:
             load = min(1.0, max(0.0, (busy_s - last[1]) / passed_s))

@@ -93,6 +93,12 @@ def test_background_work_takes_what_clients_leave_but_never_stops() -> None:
     assert shares == pytest.approx([1, 0.42, 0.22, MIN_SHARE], abs=0.01)
 
 
+def test_node_that_starts_among_clients_begins_its_background_work_slowly() -> None:
+    idle_time = IdleTime()
+    idle_time.on_sample(0, 0, is_quiet=False)
+    assert idle_time.share == MIN_SHARE
+
+
 def test_share_of_background_work_recovers_after_an_overload() -> None:
     idle_time = IdleTime()
     assert settled_share(1, idle_time) == MIN_SHARE and settled_share(0.05, idle_time, 5) > 0.4

@@ -12,6 +12,7 @@ from dynamo_ray.core.messages.kinds import NOTED, REPAIRED
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.node.health import NodeHealth
 from dynamo_ray.core.node.node import Node
+from dynamo_ray.core.pace import busy_time_s
 from dynamo_ray.process import runtime
 from dynamo_ray.server.member import Member, reply_to
 from dynamo_ray.server.missed_reports import report_missed
@@ -53,7 +54,7 @@ class HealthDriver:
         report_missed(self._member, self._relayed, now_s)
 
     def measure_load(self, now_s: float) -> None:
-        self._health.on_load(now_s, sum(runtime.thread_times_s()))
+        self._health.on_load(now_s, busy_time_s(*runtime.thread_times_s()))
 
     def on_repair(
         self, connection: Any, call: int, fields: list[Any], unreachable: frozenset[bytes]
