@@ -53,7 +53,6 @@ from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.paxos import RecoveredRegisters, RecoverRegisters
 from dynamo_ray.core.messages.unions import NodeReply, PeerResult
 from dynamo_ray.core.pace import block_keys
-from dynamo_ray.core.replica.blocks import read_block
 
 MAX_RECOVERIES = 8
 RETRY_MS = 500
@@ -389,10 +388,16 @@ class VoteRecovery:
         return self._ring.copies == 1 and owned is not None and meta.holds(*owned, 0)
 
     def _page(self, partition: int, after: bytes) -> tuple[list[bytes], list[bytes], bool]:
-        registers, most = self._acceptor.registers, block_keys(PAGE_KEYS, self.pace.share)
-        keys = registers.keys_after(partition, after, most)
-        block = read_block(registers.maps, [partition] * len(keys), keys, self._page_bytes)
-        return block.keys, block.states, block.consumed == len(keys) < most
+        stored = self._acceptor.registers.maps[partition]
+        most = block_keys(PAGE_KEYS, self.pace.share)
+        keys = self._acceptor.registers.keys_after(partition, after, most)
+        registers, size = list[bytes](), 0
+        for key in keys:
+            if size > self._page_bytes:
+                return keys[: len(registers)], registers, False
+            registers.append(register := stored[key])
+            size += len(key) + len(register)
+        return keys, registers, len(keys) < most
 
     def _begin(self, partition: int, now_ms: int) -> Iterator[Effect]:
         assert partition not in self._acceptor.voting
