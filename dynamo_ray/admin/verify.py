@@ -24,14 +24,14 @@ from dynamo_ray.core.messages.repair import (
     Enumerated,
     SubtreeDigests,
 )
-from dynamo_ray.core.repair.transfer_source import MAX_CLOSED_MS
+from dynamo_ray.core.repair.transfer_source import MAX_RETRY_CLOSED_MS
 from dynamo_ray.core.replica.merkle import BUCKETS_PER_BRANCH, WIDTH, bucket_of, differing
 from dynamo_ray.core.scan.retries import StaleRingRetries
 from dynamo_ray.wire.keys import Credentials
 
 CONCURRENCY = 4
 SETTLE_S = 1.0
-RECHECKS_IF_MOVING = 2 + MAX_CLOSED_MS // 1000
+RECHECKS_IF_MOVING = 2 + MAX_RETRY_CLOSED_MS // 1000
 POLL_S = 0.1
 TIMEOUT_S = 60.0
 MAX_EXAMPLES = 20

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from functools import wraps
+from functools import partial, wraps
+from types import SimpleNamespace
 
 import pytest
 
 from dynamo_ray.core.membership.ring import partition_of
-from dynamo_ray.core.messages.messages import ClientGet, ClientPut
+from dynamo_ray.core.messages.messages import ClientGet, ClientPut, Code, Mint, Refused
 from dynamo_ray.core.versions.version import decode
+from dynamo_ray.server.node.fast_path import NodeFastPath
+from dynamo_ray.wire.frames import FrameReader, pack
 from tests.native.test_coordinator_fast_path import NODES, RING, SETTINGS, Cluster, compiled
 from tests.native.test_coordinator_fast_path import clock as clock
 
@@ -72,6 +75,7 @@ async def test_stand_in_gets_all_copies_in_one_message(clock, fault):
     [expiry_ms] = [
         ms for said, ms in zip(cluster.said, cluster.expiries, strict=True) if said[0] == STAND_IN
     ]
+    assert sum(node == THIRD for node, _ in cluster.said) == 20 + ("another" in fault)
     deliver_except(cluster, THIRD)
     assert values_at(cluster, STAND_IN) == VALUES and expiry_ms <= end_ms
     assert cluster.nodes[STAND_IN].replica.hints.count_for(THIRD) == 20
@@ -114,3 +118,49 @@ async def test_doubted_owner_does_not_count_in_c(clock):
     assert not cluster.answers
     deliver_except(cluster)
     assert len(cluster.answers) == 1 and not cluster.left
+
+
+def with_large_value(clock, with_fast_path):
+    cluster = Cluster(clock, with_fast_path, batches_late_work=True)
+    cluster.ask(0, ClientPut(KEYS[:1], [bytes(20_000)], [None], KEYS[:1], [0]))
+    deliver_except(cluster)
+    cluster.answers.clear()
+    return cluster
+
+
+@pytest.mark.parametrize("with_fast_path", [True, False], ids=["C", "Python"])
+@pytest.mark.parametrize("fault", ["no budget", "other epoch"])
+@in_loop
+async def test_large_get_does_not_depend_on_the_nearest_owner(clock, with_fast_path, fault):
+    cluster, nearest = with_large_value(clock, with_fast_path), RING.owners(0)[0]
+    cluster.server.coordinator.speculation.budget.left = 0
+    cluster.ask(1, ClientGet(KEYS[:1]))
+    deliver_except(cluster, nearest)
+    if fault == "other epoch":  # and the exchange of views never ends
+        refusal = pack((cluster.waiting.pop()[2], Refused.KIND, int(Code.OTHER_EPOCH), ""))
+        cluster.server.peers[nearest].connection.data_received(refusal)
+    pass_s(cluster, 0.11)
+    deliver_except(cluster, nearest)
+    [(_, done)] = cluster.answers
+    assert done.states[0].endswith(bytes(20_000)) and not done.degraded
+
+
+@in_loop
+async def test_lingering_is_limited_in_bytes(clock):
+    cluster = with_large_value(clock, with_fast_path=True)
+    cluster.server._fast_path._compiled.max_lingering = 50_000
+    for number in range(5):
+        cluster.ask(number, ClientGet(KEYS[:1]))
+    deliver_except(cluster, THIRD)
+    pass_s(cluster, 0.2)
+    assert cluster.left == 3
+
+
+def test_only_an_expired_request_may_be_overtaken_at_a_node():
+    in_order = partial(NodeFastPath.in_order, SimpleNamespace(_began=5.0))
+    for expires_ms, left in (4999, 1), (5000, 2), (0, 2):
+        chunk = pack((1, Mint.KIND, expires_ms)) + pack((3, Mint.KIND, 9000))
+        assert (
+            len(FrameReader().feed(chunk, take=lambda body: body[1] == 3, in_order=in_order))
+            == left
+        )

@@ -8,6 +8,7 @@ import pytest
 
 from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.repair.rounds import RepairSchedule
+from dynamo_ray.sim.faults import releases
 from dynamo_ray.sim.virtual import network
 from tests.sim.old_disks import KEY, story
 
@@ -88,7 +89,18 @@ def test_get_sees_and_repairs_what_the_nearest_owner_has_missed(lane, monkeypatc
             assert s.nodes[0].replica.maps[0][KEY].endswith(value)
 
 
-def test_large_values_work_with_nodes_of_the_earlier_release():
+def test_large_values_work_with_nodes_of_the_earlier_release(monkeypatch):
+    monkeypatch.delattr(releases, "UNKNOWN_FIELD")  # so that no node can refuse a new field
     with story(release=Level.BLOCKS) as s:
         s.call(lambda client: client.put(KEY, VALUE))
         assert get(s) == (VALUE,)
+
+
+@lanes
+def test_size_of_a_value_does_not_lengthen_the_wait_for_a_silent_owner(lane):
+    with story(**lane) as s:
+        s.call(lambda client: client.put(KEY, VALUE * 10))
+        s.wait(0.5)
+        s.nodes[0].process.pause()
+        began = s.world.now
+        assert get(s) == (VALUE * 10,) and s.world.now - began < 0.03

@@ -123,14 +123,14 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
 
     def on_fast_puts(self, total: int) -> None:
         """Note the C code's count of puts. Call this also before the suspected nodes change."""
-        # The C code skips suspected owners by itself, and leaves every other failure to Python.
+        # The C code skips suspected owners by itself, and reports every other missed copy.
         before, self._fast_puts = self._fast_puts, total
         ring = self.routing.ring
         for node in sorted(self.routing.suspected) if total != before else ():
             self.skipped.add(node, (slot // ring.copies for slot in ring.slots_of(node)))
 
     def on_late_copies(
-        self, copies: Sequence[LateCopy], now: float, wall_ms: int
+        self, copies: Sequence[LateCopy], suspected: Set[bytes], now: float, wall_ms: int
     ) -> list[CoordinatorEffect]:
         """Continue the answered puts of the C code. Call this before the routing changes."""
         self._now, self._wall_ms = now, wall_ms
@@ -140,7 +140,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             _, keys, partitions, states, deadlines = zip(*batch, strict=True)
             route = routing.routes[routing.ring.route_key(partitions[0])]
             epoch = routing.ring.epoch_of(partitions[0])
-            group = Group([], LateCopies(batch, route), route.owners, epoch, 0)
+            group = Group([], LateCopies(batch, route, suspected), route.owners, epoch, 0)
             # Rule joint-removal: no copy may take effect later than its own put allows.
             request = QueuedRequest(
                 REPAIRER, (), ClientPut(keys, states, (), (), ()), min(deadlines)
@@ -359,12 +359,28 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         assert isinstance(get, Get)
         for call, sent in operation.calls.items():
             if get.waits_for_values(sent.send.node) and not speculation.is_measured(call):
-                speculation.on_sent(call, sent.node, self._now, operation.request.size)
+                # A get must not fail for lack of budget while other owners have its values.
+                speculation.on_sent(call, sent.node, self._now, 0, needs_budget=False)
                 speculation.start_timer(call)
+
+    def _values_late_at(self, operation: Operation, node: bytes, silence_s: float) -> float:
+        """Return when a get's values are late. An owner that keeps sending gets time for them."""
+        late_s = self.speculation.lateness.late_s
+        half_s = (operation.deadline - operation.begun_at) / 2
+        latest = operation.begun_at + min(half_s, late_s(node, operation.request.size))
+        return min(latest, self._now - silence_s + late_s(node))
 
     def _on_late(
         self, operation: Operation, call: int, sent: NodeCall, silence_s: SilenceOf
     ) -> None:
+        if isinstance(operation.state_machine, Get):
+            if not operation.state_machine.waits_for_values(sent.send.node):
+                self.speculation.on_end(call)  # a further digest starts a new timer
+                return
+            late_at = self._values_late_at(operation, sent.node, silence_s(sent.node))
+            if late_at > self._now + 0.001:
+                self.speculation.postpone(call, late_at)
+                return
         # A node with a slow disk is late without being silent.
         if effects := operation.state_machine.on_late(sent.send.node):
             self.speculation.on_speculated(call, self._now)
@@ -384,6 +400,8 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             result = OWNERS_CHANGED
         if isinstance(result, Refused) and result.code == Code.OTHER_EPOCH:
             self._exchange(operation, sent)
+            if isinstance(operation.state_machine, Get):  # no timer runs during the exchange
+                self._perform(operation, operation.state_machine.on_late(sent.send.node))
         else:
             self._on_answer(operation, sent, result)
 

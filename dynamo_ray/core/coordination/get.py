@@ -105,8 +105,6 @@ class Get:
 
     def on_late(self, node: bytes) -> list[OperationEffect]:
         """Ask another owner for the values that `node` is late with."""
-        if not self.waits_for_values(node):
-            return []
         self._digests.senders.discard(node)
         return self._check()
 

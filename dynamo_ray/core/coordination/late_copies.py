@@ -7,7 +7,7 @@ versions, when its routes change or `times.linger_s` is over.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence, Set
 from typing import NamedTuple
 
 from dynamo_ray.core.batches import batches_of
@@ -33,20 +33,26 @@ class LateCopies(Put):
     """A batch of puts with one route and the same holders, which begins after its answer.
 
     It sends the batch to each node that is due a copy and is no holder, and goes on like any put.
+    `suspected` may be newer than the route, which is the one that the puts have taken.
     """
 
-    def __init__(self, copies: Sequence[LateCopy], route: Route) -> None:
+    def __init__(self, copies: Sequence[LateCopy], route: Route, suspected: Set[bytes]) -> None:
         keys = [copy.key for copy in copies]
         super().__init__(Mint(keys, [copy.partition for copy in copies], (), (), (), ()), route, 1)
         self._minted = Minted([copy.state for copy in copies], ())
         self._holders = copies[0].holders
+        self._suspected = suspected
 
     def start(self) -> list[OperationEffect]:
         minter = min(self._holders.intersection(self._route.owners))
         effects = self.on_minted(minter, self._minted)
         for node in sorted(self._holders - {minter}):
             effects += self.on_merged(node)
-        return [x for x in effects if isinstance(x, Send) and x.node not in self._holders]
+        sends: list[OperationEffect] = []
+        for send in effects:
+            if isinstance(send, Send) and send.node not in self._holders:
+                sends += self.on_unsent(send) if send.node in self._suspected else [send]
+        return sends
 
 
 def batches(copies: Iterable[LateCopy], ring: Ring, max_bytes: int) -> Iterator[list[LateCopy]]:

@@ -131,7 +131,7 @@ class BaseCoordinator(ABC, Generic[G, S]):
         fairness, limit, most = self._fairness, self._limit, self._limits.in_flight
         limit.is_shared = fairness.is_shared(client, now)
         # Only unanswered requests count against the limit. Answered ones may stay open while a node
-        # hangs, but the limit on open calls per node bounds them (rule bounded-resources).
+        # hangs, but limits on open calls and lingering bound them (rule bounded-resources).
         waiting = self._unanswered + fairness.waiting
         has_share = waiting >= most and fairness.has_share(client, most)
         refused = refusal(message, expires <= now, waiting, self._limits, has_share)

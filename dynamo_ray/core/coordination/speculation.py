@@ -25,6 +25,7 @@ class _Call(NamedTuple):
     sent_at: float
     size: int
     hedge_from: float = -inf
+    needs_budget: bool = True
 
 
 class Speculation:
@@ -48,16 +49,18 @@ class Speculation:
     def max_lag_s(self) -> float:
         return MAX_LAG * self.lateness.usual_s
 
-    def on_sent(self, call: int, node: bytes, now: float, size: int) -> None:
+    def on_sent(
+        self, call: int, node: bytes, now: float, size: int, needs_budget: bool = True
+    ) -> None:
         """Begin to measure a call of `size` bytes."""
-        self._open[call] = _Call(node, now, size)
+        self._open[call] = _Call(node, now, size, -inf, needs_budget)
 
     def is_measured(self, call: int) -> bool:
         return call in self._open
 
     def start_timer(self, call: int, factor: int = 1) -> float:
         """Make `late` return a measured call once it is late. Return the seconds until then."""
-        node, sent_at, size, _ = self._open[call]
+        node, sent_at, size, *_ = self._open[call]
         late_s = factor * self.lateness.late_s(node, size)
         self.budget.requests += 1
         heappush(self._timers, (sent_at + late_s, call))
@@ -96,7 +99,7 @@ class Speculation:
                 self.postpone(call, late_at)
             elif now - due > self.max_lag_s:
                 self.postpone(call, now + self.max_lag_s)
-            elif not self.has_budget:
+            elif sent.needs_budget and not self.has_budget:
                 self.postpone(call, now + max(self.max_lag_s, now - sent.sent_at))
             elif now < sent.hedge_from:
                 self._on_delay(sent, now)
@@ -108,7 +111,7 @@ class Speculation:
     def compare_waits(self, now: float, others: Iterable[tuple[bytes, float]] = ()) -> None:
         """Update the estimate from the open calls, and from the fast path's (node, seconds)."""
         self._compared_at, longest_s = now, dict(others)
-        for node, sent_at, size, _ in self._open.values():
+        for node, sent_at, size, *_ in self._open.values():
             longest_s[node] = max(longest_s.get(node, 0.0), now - sent_at - size * LATE_S_PER_BYTE)
         self.lateness.on_waits(longest_s, now)
 
@@ -117,8 +120,8 @@ class Speculation:
 
     def on_speculated(self, call: int, now: float) -> None:
         """Record that another owner was asked, because `call` is late."""
-        assert self.has_budget
-        self.speculated += 1
+        assert self.has_budget or not self._open[call].needs_budget
+        self.speculated += self._open[call].needs_budget  # the metric counts only writes
         self.budget.spend()
         self._on_delay(self._open[call], now)
 

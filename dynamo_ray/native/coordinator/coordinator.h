@@ -111,9 +111,10 @@ struct Pending {
         ExactResult *results;       /* one for each row; NULL until the first reply */
         size_t value_bytes;         /* in `results` */
     } exact;                        /* only for exact writes */
-    bool is_strict, is_answered, is_lingering, has_fallen_back;
-    bool has_stale_copies; /* the owners' replies to a get differ */
-    Buffer missed_ms;      /* the ages of writes that the answer has missed, as int64_t */
+    bool is_strict, is_answered, has_fallen_back;
+    Py_ssize_t lingering_weight; /* 0 unless it has lingered */
+    bool has_stale_copies;       /* the owners' replies to a get differ */
+    Buffer missed_ms;            /* the ages of writes that the answer has missed, as int64_t */
     Allocation *allocations;
     uint32_t quorum;
     size_t open, incomplete; /* groups that still lack a quorum; groups that lack any reply */
@@ -221,7 +222,7 @@ typedef struct {
     uint64_t wall_ms;
     List open, fallback;
     List lingering; /* answered requests that have waited for a node for over a tick */
-    Py_ssize_t lingering_keys, max_lingering;
+    Py_ssize_t lingering_weight, max_lingering;
     Hedging hedging[KEY_KINDS];
     /* These have one bit for each kind of keys. */
     unsigned char has_timer;   /* Python will call `late_at` before a new request can be late */

@@ -75,10 +75,19 @@ void record_write(Coordinator *coord, const Group *group, uint32_t owner) {
         peer->writes[kind].slowest_s = took_s;
 }
 
+/* See `Coordinator._values_late_at`. */
+static double values_late_at(const Coordinator *coord, const Group *group) {
+    const Pending *req = group->req;
+    double wait_s = late_s(coord, group, group->nearest), silence_s = wait_s - req->size_s;
+    double latest = req->start_time + fmin((req->deadline - req->start_time) / 2, wait_s);
+    double replied_at = coord->peers[group->route->nodes[group->nearest]].replied_at;
+    return fmax(group->held_at + silence_s, fmin(latest, replied_at + silence_s));
+}
+
 /* Return when the slow path would hedge a group, or infinity. */
 static double group_late_at(const Coordinator *coord, const Group *group) {
     const Pending *req = group->req;
-    if (group->held_at) return group->held_at + late_s(coord, group, group->nearest);
+    if (group->held_at) return values_late_at(coord, group);
     double at = INFINITY;
     for (uint32_t i = 0; is_disputed(group) && i < group->sent; i++)
         if (group->messages[i].replied_at == 0)
@@ -111,8 +120,9 @@ PyObject *coord_fall_back_to_hedge(Coordinator *coord, PyObject *args) {
     double now;
     long most, count = 0;
     if (!PyArg_ParseTuple(args, "pdl", &kind, &now, &most)) return NULL;
-    for (Pending *req = coord->open.first, *next; req != NULL && count < most; req = next) {
+    for (Pending *req = coord->open.first, *next; req != NULL; req = next) {
         next = req->next;
+        if (count >= most && req->kind != CLIENT_GET) continue; /* a get needs no budget */
         if (key_kind(req) != kind || late_at(coord, req) > now) continue;
         count += (long)req->group_count;
         fall_back(coord, req);

@@ -9,10 +9,10 @@ static void list_append(List *list, Pending *req) {
 }
 
 static void list_remove(Coordinator *coord, Pending *req) {
-    List *list = req->has_fallen_back ? &coord->fallback
-                 : req->is_lingering  ? &coord->lingering
-                                      : &coord->open;
-    if (list == &coord->lingering) coord->lingering_keys -= (Py_ssize_t)req->count;
+    List *list = req->has_fallen_back    ? &coord->fallback
+                 : req->lingering_weight ? &coord->lingering
+                                         : &coord->open;
+    if (list == &coord->lingering) coord->lingering_weight -= req->lingering_weight;
     *(req->prev != NULL ? &req->prev->next : &list->first) = req->next;
     *(req->next != NULL ? &req->next->prev : &list->last) = req->prev;
 }
@@ -111,6 +111,14 @@ static bool may_drop(const Coordinator *coord, const Pending *req) {
     return true;
 }
 
+/* Return KEY_COST for each key of an answered request, plus the size of its states. */
+static Py_ssize_t held_weight(const Pending *req) {
+    size_t weight = 0;
+    for (const Row *row = req->rows; row < req->rows + req->count; row++)
+        weight += KEY_COST + row->value.size + (is_put(req) ? row->omitted.size : 0);
+    return (Py_ssize_t)weight;
+}
+
 /* fall_back_if_answered(before): returns whether any request has fallen back. */
 PyObject *coord_fall_back_if_answered(Coordinator *coord, PyObject *args) {
     double before;
@@ -118,14 +126,15 @@ PyObject *coord_fall_back_if_answered(Coordinator *coord, PyObject *args) {
     for (Pending *req = coord->open.first, *next; req && req->start_time <= before; req = next) {
         next = req->next;
         if (!req->is_answered || req->answered_at > before) continue;
-        bool has_room = coord->lingering_keys + (Py_ssize_t)req->count <= coord->max_lingering;
+        Py_ssize_t weight = held_weight(req);
+        bool has_room = coord->lingering_weight + weight <= coord->max_lingering;
         if (may_drop(coord, req)) {
             free_pending(coord, req);
         } else if (has_room && !req->has_stale_copies) {
             list_remove(coord, req);
             list_append(&coord->lingering, req);
-            req->is_lingering = true;
-            coord->lingering_keys += (Py_ssize_t)req->count;
+            req->lingering_weight = weight;
+            coord->lingering_weight += weight;
         } else {
             fall_back(coord, req);
         }

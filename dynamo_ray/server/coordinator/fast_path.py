@@ -66,7 +66,7 @@ _log = logging.getLogger("dynamo_ray.server")
 # tick. A refusal must arrive within the client's GRACE_S, however short the request's time-out is.
 MAX_BACKLOG_S = 0.12
 NO_ROOM = Refused(Code.OVERLOADED, "the request timed out in an overloaded coordinator's queue")
-MAX_LINGERING = 16_384  # keys of answered requests that wait in C; more fall back to Python
+MAX_LINGERING = 32 << 20  # the weight of the answered requests in C; more fall back to Python
 RESTART_S = 0.002  # the time between attempts to restart a backlog that is not served inline
 ANSWERS = {
     ClientGet.KIND: GetDone,
@@ -377,7 +377,9 @@ class CoordinatorFastPath:
         if compiled.lingering:  # a node is silent, so the latest requests wait for it too
             compiled.fall_back_if_answered(math.inf)
             copies, now = self._late_copies(math.inf), runtime.monotonic()
-            effects = server.coordinator.on_late_copies(copies, now, server.time.wall_ms())
+            effects = server.coordinator.on_late_copies(
+                copies, server.detector.suspected, now, server.time.wall_ms()
+            )
         compiled.fall_back()
         self.end()
         server.ordinary.perform(effects)

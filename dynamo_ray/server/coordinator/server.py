@@ -92,6 +92,7 @@ class CoordinatorServer(SlowPath):
         self.answers = ClientMetrics()
         self.extra_status: Callable[[], dict[str, Any]] = lambda: {}  # set by the actor
         self._fast_path = fast_path_for(self)
+        self._unawaited_replies = 0
         self._must_rank = True  # the nodes' places or distances have changed since the last tick
         self._check_level()
 
@@ -310,7 +311,7 @@ class CoordinatorServer(SlowPath):
         known["lane"] = "Python" if self._fast_path is None else "native"
         known["requests"] = self.requests
         known["in_flight"] = self.in_flight
-        known["late_replies"] = self.coordinator.late_replies
+        known["late_replies"] = self._count_late_replies()
         known["missed"] = self.coordinator.missed.to_dict()
         known["skipped"] = sorted(map(self._name, self.coordinator.skipped.owners))
         known["slow_s"] = self._slow_s()
@@ -320,6 +321,13 @@ class CoordinatorServer(SlowPath):
         for service in self.add_ons:
             known |= service.status()
         return known | self.extra_status()
+
+    def _count_late_replies(self) -> int:
+        # Only its connection sees the reply to a call that the C code has given up.
+        for connection in filter(None, (peer.connection for peer in self.peers.values())):
+            self._unawaited_replies += connection.late_replies
+            connection.late_replies = 0
+        return self.coordinator.late_replies + self._unawaited_replies
 
     def _slow_s(self) -> dict[str, float]:
         """Return for how long this coordinator has avoided each slow node, by name."""
