@@ -171,6 +171,7 @@ async def restore(
                 overwrite,
                 dry_run,
                 clock,
+                not missed,
             ).run()
             # No warning if that was asked for, or if this cluster never had the keys.
             if only_missing or not (is_origin or was_restored):

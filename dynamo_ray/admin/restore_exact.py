@@ -11,6 +11,7 @@ A lock belongs to a running process, so no restore writes one, or writes over on
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from itertools import compress
 from typing import Any
 
 from dynamo_ray.add_ons import composite_of_part, composite_of_root, data_prefixes, tracks_parts
@@ -36,7 +37,7 @@ from dynamo_ray.core.batches import batches_of
 from dynamo_ray.core.client.exact import MAX_KEYS
 from dynamo_ray.core.exact.version_floors import has_jumped
 from dynamo_ray.core.scan.listing import ExactColumns
-from dynamo_ray.errors import BackupRefusedError, BadRequestError
+from dynamo_ray.errors import BackupRefusedError, BadRequestError, UnavailableError
 
 # A lifetime counts as shortened if less than this share of it is left. The rest allows for drift.
 SHORTENED = 0.9
@@ -97,7 +98,9 @@ class ExactRestorer:
         overwrite: bool,
         dry_run: bool,
         clock: Clock,
+        has_floors: bool = False,
     ) -> None:
+        self._may_skip_reads = has_floors and not dry_run
         self._source, self._roots, self._reader, self._values = source, roots, reader, values
         self._nodes, self._clock = nodes, clock
         self._on_progress, self._overwrite, self._dry_run = on_progress, overwrite, dry_run
@@ -143,14 +146,19 @@ class ExactRestorer:
         """Write the plain keys that no owner lists, without reading them. Return the others.
 
         The owners refuse a key that a client has written since the listing, so it is returned too.
+        That needs raised version floors at all nodes, which give such a write the higher version.
         """
-        if self._dry_run or len(plain.keys) < MIN_KEYS_TO_LIST:
+        if not self._may_skip_reads or len(plain.keys) < MIN_KEYS_TO_LIST:
             return plain
         listed: set[bytes] = set()
-        async for page in pages_of(self._reader, partition):
-            listed.update(page.keys)
-            if 2 * len(listed) > len(plain.keys):  # the rest would cost more than it saves
-                return plain
+        try:
+            async for page in pages_of(self._reader, partition):
+                listed.update(page.keys)
+                if 2 * len(listed) > len(plain.keys):  # the rest would cost more than it saves
+                    return plain
+        except UnavailableError:  # reads are retried for longer
+            self._may_skip_reads = False
+            return plain
         absent, written = plain.where([key not in listed for key in plain.keys]), set[bytes]()
         sizes = [*map(len, absent.values)]
         step = max(1, min(MAX_KEYS, BATCH_BYTES // max([1, *sizes])))
@@ -160,7 +168,7 @@ class ExactRestorer:
         self._done.keys += len(written)
         self._done.written += len(written)
         self._done.revived += 0 if self._overwrite else len(written)
-        self._bytes += sum(sizes)
+        self._bytes += sum(compress(sizes, map(written.__contains__, absent.keys)))
         return plain.where([key not in written for key in plain.keys])
 
     async def _create(self, absent: ExactColumns) -> set[bytes]:

@@ -9,6 +9,8 @@ from typing import Any
 
 import pytest
 
+from dynamo_ray.admin import restore as restoring
+from dynamo_ray.admin import restore_exact
 from dynamo_ray.admin.backup import create, listing, opened, verify
 from dynamo_ray.admin.exact import Values, scan_exact
 from dynamo_ray.admin.node_connections import NodeConnections, is_epoch_mismatch, message_in
@@ -387,10 +389,27 @@ def test_node_refuses_to_list_linearizable_keys_for_a_caller_with_a_different_ri
     run(scenario())
 
 
-@pytest.mark.parametrize("mode", ["merge", "overwrite", "only_missing"])
+@pytest.mark.parametrize(
+    ("mode", "fault"),
+    [
+        ("merge", ""),
+        ("overwrite", ""),
+        ("only_missing", ""),
+        ("merge", "floor"),
+        ("merge", "listing"),
+    ],
+)
 def test_restore_of_many_absent_keys_respects_the_writes_before_and_after_its_listing(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str, fault: str
 ) -> None:
+    get, read, raise_floors = Values.get, set(), restoring.raise_floors
+
+    async def with_a_missed_node(*arguments):
+        return [*await raise_floors(*arguments), "n1"]
+
+    def no_listing(*arguments):
+        raise UnavailableError(2, 1)
+
     write, settings = Values._write, Settings(partitions=1)
     lock = b"host:12:0123abcd"
 
@@ -409,6 +428,13 @@ def test_restore_of_many_absent_keys_respects_the_writes_before_and_after_its_li
                 return await write(self, rows)
 
             monkeypatch.setattr(Values, "_write", late_write)
+            monkeypatch.setattr(
+                Values, "get", lambda self, keys: read.update(keys) or get(self, keys)
+            )
+            if fault == "floor":
+                monkeypatch.setattr(restoring, "raise_floors", with_a_missed_node)
+            elif fault == "listing":
+                monkeypatch.setattr(restore_exact, "pages_of", no_listing)
             inside = ClusterInternals(cluster.config, cluster.view(), cluster.secrets)
             options = {} if mode == "merge" else {mode: True}
             done = (await restore(inside, *opened(str(where)), ignore, **options)).exact
@@ -416,6 +442,9 @@ def test_restore_of_many_absent_keys_respects_the_writes_before_and_after_its_li
             found = await exact.get_many(KEYS)
             assert {key: one.value for key, one in found.items()} == KEYS | kept
             assert (done.keys, done.locks, done.counts.restored) == (201, 1, 199)
-            assert done.counts.keep_newer + done.counts.overwritten == 1
+            if fault:
+                assert len(read) == 201
+            else:
+                assert len(read) < 10 and done.counts.keep_newer + done.counts.overwritten == 1
 
     run(scenario())
