@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dynamo_ray.core.pace import MAX_PAUSE_S, MIN_SHARE, IdleTime, Pacer, RateLimiter
+from dynamo_ray.core.pace import MAX_PAUSE_S, MIN_SHARE, IdleTime, Pacer, RateLimiter, busy_time_s
 
 
 def asked_in_ten_seconds(took_ms: int, share: float = 0.25, is_urgent: bool = False) -> int:
@@ -125,3 +125,11 @@ def test_timers_of_other_work_do_not_multiply():
     for now_ms in range(1, 10):
         timers = sum(p.on_wake(now_ms) and p.needs_timer(now_ms, 1) for p in pacers * timers)
         assert timers == 2
+
+
+@pytest.mark.parametrize(("ran_s", "waited_s", "share"), [(0.4, 0.0, 0.5), (0.2, 0.2, 0.2)])
+def test_waiting_for_a_processor_lowers_the_share_more_than_running(ran_s, waited_s, share):
+    idle = IdleTime()
+    idle.on_sample(0, 0, is_quiet=False)
+    idle.on_sample(1, busy_time_s(ran_s, waited_s), is_quiet=False)
+    assert idle.share == pytest.approx(share)

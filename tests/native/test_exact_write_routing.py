@@ -180,7 +180,7 @@ def test_request_with_a_corrupt_msgpack_array_header_reaches_no_replica(clock: C
     asyncio.run(scenario())
 
 
-def test_fast_path_is_skipped_for_retries_and_restores_and_oversized_values_and_quorum_loss(
+def test_fast_path_is_skipped_for_retries_and_oversized_values_and_quorum_loss(
     clock: Clock,
 ) -> None:
     def starts_in_c(message: ClientExact, suspected: Sequence[bytes] = ()) -> bool:

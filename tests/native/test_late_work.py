@@ -153,7 +153,7 @@ async def test_lingering_is_limited_in_bytes(clock):
         cluster.ask(number, ClientGet(KEYS[:1]))
     deliver_except(cluster, THIRD)
     pass_s(cluster, 0.2)
-    assert cluster.left == 3
+    assert cluster.server.in_flight == 2
 
 
 def test_only_an_expired_request_may_be_overtaken_at_a_node():

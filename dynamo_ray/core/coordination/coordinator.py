@@ -363,11 +363,12 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
                 speculation.on_sent(call, sent.node, self._now, 0, needs_budget=False)
                 speculation.start_timer(call)
 
-    def _values_late_at(self, operation: Operation, node: bytes, silence_s: float) -> float:
+    def _values_late_at(self, operation: Operation, call: int, silence_s: float) -> float:
         """Return when a get's values are late. An owner that keeps sending gets time for them."""
         late_s = self.speculation.lateness.late_s
-        half_s = (operation.deadline - operation.begun_at) / 2
-        latest = operation.begun_at + min(half_s, late_s(node, operation.request.size))
+        node, since = operation.calls[call].node, self.speculation.sent_at(call)
+        half_s = (operation.deadline - since) / 2
+        latest = since + min(half_s, late_s(node, operation.request.size))
         return min(latest, self._now - silence_s + late_s(node))
 
     def _on_late(
@@ -377,7 +378,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             if not operation.state_machine.waits_for_values(sent.send.node):
                 self.speculation.on_end(call)  # a further digest starts a new timer
                 return
-            late_at = self._values_late_at(operation, sent.node, silence_s(sent.node))
+            late_at = self._values_late_at(operation, call, silence_s(sent.node))
             if late_at > self._now + 0.001:
                 self.speculation.postpone(call, late_at)
                 return

@@ -58,6 +58,9 @@ class Speculation:
     def is_measured(self, call: int) -> bool:
         return call in self._open
 
+    def sent_at(self, call: int) -> float:
+        return self._open[call].sent_at
+
     def start_timer(self, call: int, factor: int = 1) -> float:
         """Make `late` return a measured call once it is late. Return the seconds until then."""
         node, sent_at, size, *_ = self._open[call]
@@ -92,14 +95,15 @@ class Speculation:
             due, call = heappop(self._timers)
             if (sent := self._open.get(call)) is None:
                 continue
-            if self.has_budget and now > self._compared_at + self.max_lag_s / 2:
+            may_hedge = self.has_budget or not sent.needs_budget
+            if may_hedge and now > self._compared_at + self.max_lag_s / 2:
                 self.compare_waits(now)
             late_at = sent.sent_at + self.lateness.late_s(sent.node, sent.size)
             if late_at > now:  # the other nodes have become slower too
                 self.postpone(call, late_at)
             elif now - due > self.max_lag_s:
                 self.postpone(call, now + self.max_lag_s)
-            elif sent.needs_budget and not self.has_budget:
+            elif not may_hedge:
                 self.postpone(call, now + max(self.max_lag_s, now - sent.sent_at))
             elif now < sent.hedge_from:
                 self._on_delay(sent, now)
@@ -120,9 +124,10 @@ class Speculation:
 
     def on_speculated(self, call: int, now: float) -> None:
         """Record that another owner was asked, because `call` is late."""
-        assert self.has_budget or not self._open[call].needs_budget
-        self.speculated += self._open[call].needs_budget  # the metric counts only writes
-        self.budget.spend()
+        if self._open[call].needs_budget:
+            assert self.has_budget
+            self.speculated += 1
+            self.budget.spend()
         self._on_delay(self._open[call], now)
 
     def _on_delay(self, sent: _Call, now: float) -> None:

@@ -75,11 +75,11 @@ void record_write(Coordinator *coord, const Group *group, uint32_t owner) {
         peer->writes[kind].slowest_s = took_s;
 }
 
-/* See `Coordinator._values_late_at`. */
+/* See `Coordinator._values_late_at`, which also sees a reply that is still arriving. */
 static double values_late_at(const Coordinator *coord, const Group *group) {
     const Pending *req = group->req;
     double wait_s = late_s(coord, group, group->nearest), silence_s = wait_s - req->size_s;
-    double latest = req->start_time + fmin((req->deadline - req->start_time) / 2, wait_s);
+    double latest = group->held_at + fmin((req->deadline - group->held_at) / 2, wait_s);
     double replied_at = coord->peers[group->route->nodes[group->nearest]].replied_at;
     return fmax(group->held_at + silence_s, fmin(latest, replied_at + silence_s));
 }
@@ -124,7 +124,7 @@ PyObject *coord_fall_back_to_hedge(Coordinator *coord, PyObject *args) {
         next = req->next;
         if (count >= most && req->kind != CLIENT_GET) continue; /* a get needs no budget */
         if (key_kind(req) != kind || late_at(coord, req) > now) continue;
-        count += (long)req->group_count;
+        if (req->kind != CLIENT_GET) count += (long)req->group_count;
         fall_back(coord, req);
     }
     return PyLong_FromLong(count);

@@ -128,7 +128,7 @@ PyObject *coord_fall_back_if_answered(Coordinator *coord, PyObject *args) {
         if (!req->is_answered || req->answered_at > before) continue;
         Py_ssize_t weight = held_weight(req);
         bool has_room = coord->lingering_weight + weight <= coord->max_lingering;
-        if (may_drop(coord, req)) {
+        if (may_drop(coord, req) || (!has_room && !is_write(req) && !req->has_stale_copies)) {
             free_pending(coord, req);
         } else if (has_room && !req->has_stale_copies) {
             list_remove(coord, req);
