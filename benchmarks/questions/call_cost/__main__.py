@@ -69,6 +69,7 @@ def main(argv: Sequence[str] | None = None) -> None:
             rows = [r for r in SECTIONS[name] if options.only in f"{r.case.call}, {r.case.load}"]
             if not rows:
                 continue
+            lines = []
             try:
                 turns = measure(workers, rows, options.rounds, options.seconds)
                 shares = {row.case: workers[0]("fast_shares", row.case) for row in rows}
@@ -76,7 +77,7 @@ def main(argv: Sequence[str] | None = None) -> None:
                 for case, _ in rows if name == "large" else ():
                     lines.append(copies_line(case, [ask("copies_sent", case) for ask in workers]))
             except Missing as missing:
-                lines = [f"skipped: {missing}"]
+                lines.append(f"skipped: {missing}")
             print(f"\n## {name}\n", *lines, sep="\n", flush=True)
 
 

@@ -39,6 +39,7 @@ class Hangs:
     idle: list[Run] = field(default_factory=list)
     busy: list[Run] = field(default_factory=list)
     paces: list[list[int]] = field(default_factory=list)
+    failed_pairs: int = 0
 
 
 def measure_hangs(store: Dynamo, count: int, seconds: float) -> Hangs:
@@ -54,7 +55,7 @@ def measure_hangs(store: Dynamo, count: int, seconds: float) -> Hangs:
                 runs.append(run_schedule(store, keys, PERIOD_S, stopping(pid, HANG, seconds)))
         _prepare(store)
         with stopping(pid, HANG, seconds):
-            hangs.paces.append(_count_pairs(store, keys, seconds))
+            _count_pairs(store, keys, seconds, hangs)
     return hangs
 
 
@@ -74,13 +75,17 @@ def _half_a_core() -> Iterator[None]:
             process.kill()
 
 
-def _count_pairs(store: Dynamo, keys: Sequence[bytes], seconds: float) -> list[int]:
+def _count_pairs(store: Dynamo, keys: Sequence[bytes], seconds: float, hangs: Hangs) -> None:
     counts, began = [0] * int(seconds / STEP_S), perf_counter()
     while True:
         key = random.choice(keys)
-        store.put(key, VALUE, store.get(key))
+        try:
+            store.put(key, VALUE, store.get(key))
+        except store.errors:
+            hangs.failed_pairs += 1
         if (step := int((perf_counter() - began) / STEP_S)) >= len(counts):
-            return counts
+            hangs.paces.append(counts)
+            return
         counts[step] += 1
 
 
@@ -100,4 +105,4 @@ def hang_table(hangs: Hangs, seconds: float) -> list[str]:
         lines.append(f"| lowest pace {name} | {median(lowest):.2f} × | {min(lowest):.2f} × |")
     runs = hangs.idle + hangs.busy
     failed, lost = sum(run.failed for run in runs), sum(run.lost for run in runs)
-    return [*lines, f"Calls failed: {failed}. Puts lost: {lost}."]
+    return [*lines, f"Calls failed: {failed + hangs.failed_pairs}. Puts lost: {lost}."]
