@@ -113,7 +113,7 @@ spec:
                 - {name: RAY_USAGE_STATS_ENABLED, value: "0"}
                 - {name: RAY_USAGE_STATS_REPORT_URL, value: ""}
                 - {name: DYNAMO_RAY_HOME, value: /var/lib/dynamo_ray/home}
-              # All data is in memory: docs/operating/monitoring.md says how much that is. A limit above the request
+              # All data is in memory: docs/operating/sizing.md says how much that is. A limit above the request
               # would make the node the first to be killed.
               resources: {requests: {cpu: "2", memory: 16Gi}, limits: {memory: 16Gi}}
               # KubeRay's own probe wants an answer within 2 s. Ray takes one of them while its head is

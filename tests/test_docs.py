@@ -94,9 +94,9 @@ def test_every_public_member_is_documented(kind: type) -> None:
 
 
 def test_every_field_of_a_status_is_explained() -> None:
-    operating = PAGES["docs/operating/monitoring.md"]
+    page = PAGES["docs/reference/status.md"]
     for field in fields(dynamo_ray.NodeStatus):
-        assert re.search(rf"[`.\]]{field.name}`", operating) or field.name == "name", field.name
+        assert re.search(rf"[`.\]]{field.name}`", page) or field.name == "name", field.name
 
 
 def test_settings_table_matches_code() -> None:
@@ -127,12 +127,12 @@ def test_documented_table_of_safeguards_matches_the_mutation_tests(rewrite: bool
         guards = [guard for guard in GUARDS if guard.rule == rule]
         checkers = sorted({name for guard in guards for name in guard.caught_by})
         cells.append([rule, str(len(guards)), ", ".join(checkers)])
-    page = PAGES["docs/operating/faults.md"]
+    page = PAGES["docs/internals/faults.md"]
     table = between(page, "guards")
     if rewrite:
         head = table.splitlines()[:2]
         lines = [*head, *(f"| {' | '.join(row)} |" for row in cells), ""]
-        (ROOT / "docs/operating/faults.md").write_text(
+        (ROOT / "docs/internals/faults.md").write_text(
             page.replace(table, "\n".join(lines)), "utf-8"
         )
         return
@@ -143,7 +143,7 @@ def test_documented_table_of_faults_matches_the_chaos_tests() -> None:
     """faults.md has one row for each chaos drill, and no row reports a lost write."""
     chaos = ROOT / "tests/system/chaos"
     drills = "".join(path.read_text("utf-8") for path in sorted(chaos.glob("test_*.py")))
-    table = list(rows(between(PAGES["docs/operating/faults.md"], "chaos")))
+    table = list(rows(between(PAGES["docs/internals/faults.md"], "chaos")))
     assert len(table) == len(re.findall(r"\bkeep\(", drills))
     for fault, *_, lost in table:
         assert f'"{fault}"' in drills, fault
@@ -374,7 +374,7 @@ def test_readme_snippets_run_as_printed_and_start_ray_themselves(tmp_path: Path)
 
 @pytest.mark.ray
 @pytest.mark.parametrize(
-    "page", [f"docs/using/{x}.md" for x in ("exact", "guide", "redis", "shared")]
+    "page", [f"docs/using/{x}.md" for x in ("datasets", "exact", "guide", "redis", "shared")]
 )
 def test_guide_snippets_run_as_printed(
     page: str, ray_here: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -13,6 +13,7 @@ PAGES = (
     "README.md",
     "docs/using/guide.md",
     "docs/using/codecs.md",
+    "docs/using/datasets.md",
     "docs/using/exact.md",
     "docs/using/shared.md",
 )

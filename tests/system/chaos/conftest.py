@@ -1,4 +1,4 @@
-"""Fixtures of the chaos drills. They are listed in docs/operating/faults.md."""
+"""Fixtures of the chaos drills. They are listed in docs/internals/faults.md."""
 
 from __future__ import annotations
 

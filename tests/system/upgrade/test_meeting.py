@@ -30,7 +30,7 @@ from tests.support.loopback import HOST, until
 from tests.support.loopback import run_for_real as run
 from tests.system.upgrade.releases import COMMITS, HERE, ROOT, release, sources
 
-PAGE = ROOT / "docs/operating/upgrading.md"
+PAGE = ROOT / "docs/reference/earlier-releases.md"
 SOME_S = 0.5
 
 
