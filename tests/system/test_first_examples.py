@@ -123,5 +123,5 @@ def test_puts_of_readme_example_take_the_fast_path() -> None:
     with namespace() as known:
         exec(program("README.md").partition("client.close()")[0], known)
         fast, total = asyncio.run(counts(known["cluster"]))
-    # All its puts have a context. Python takes over one that meets the kill, or that is late.
+    # Python takes over a put that meets the kill, or that is late.
     assert 0 < fast <= total
