@@ -34,8 +34,8 @@ COMMITS = {
     "0.7.0.dev0": "41baebcf",
     "0.7.0": "b1938593",
 }
-# The build from which every CI run upgrades a cluster under load: 0.7.0.dev0 at feature level 10.
-BASELINE = "53766736"
+# The release from which every CI run upgrades a cluster under load.
+BASELINE = COMMITS["0.7.0"]
 COMMAND = "import sys; from dynamo_ray_cli.main import run; sys.exit(run())"
 COMMAND_S = 200.0  # allows for a busy machine
 # Earlier releases run the plain `ray start`, which contacts other machines. Python runs this code
