@@ -2,6 +2,7 @@
 
     first_seen   dynamo-ray:first-seen:…                               first_seen/logic/keys.py
     Redis        dynamo-ray:script:SHA1                                redis/commands/scripts.py
+                 dynamo-ray:first-seen:db:NUMBER:KEY                   redis/logic/databases.py
     datasets     dynamo-ray:columns:PREFIX                             rows/catalog.py
     LangGraph    PREFIX/head/THREAD, PREFIX/turn/THREAD[/RUN],         langgraph/layout.py
                  PREFIX/data/THREAD/AREA/…, PREFIX/item/…/!NAME,
@@ -27,6 +28,9 @@ from hashlib import sha256
 from dynamo_ray.first_seen.logic.keys import ID_PREFIX, LOG_PREFIX, PREFIX, logs_of, set_of_log
 
 SETS_PREFIX = PREFIX
+# Redis' databases from 1 on. Coordinators of release 0.7 neither list, flush nor write keys under
+# SETS_PREFIX. Under a new prefix they would, and their clients may have stored keys there.
+DATABASES_PREFIX = SETS_PREFIX + b"db:"
 SCRIPTS_PREFIX = b"dynamo-ray:script:"
 COLUMNS_PREFIX = b"dynamo-ray:columns:"
 TURN_TAG = "dynamo-ray:turn:"  # begins the value of a turn's lease

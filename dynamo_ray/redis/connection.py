@@ -10,10 +10,12 @@ from collections.abc import Sequence
 from functools import partial
 from typing import cast
 
+from dynamo_ray.add_ons import DATABASES_PREFIX
 from dynamo_ray.process import runtime
 from dynamo_ray.redis.direct_input import read_directly
 from dynamo_ray.redis.dispatch import Dispatcher
 from dynamo_ray.redis.logic.cell import CommandError
+from dynamo_ray.redis.logic.databases import stored_key
 from dynamo_ray.redis.pipeline import Pipeline
 from dynamo_ray.redis.plain_gets import keys_of_gets
 from dynamo_ray.redis.replies import Reply, encode, encode_pieces
@@ -65,6 +67,8 @@ class RedisConnection(asyncio.Protocol):
         if self._is_plain and not self._pipeline.is_busy:
             if keys := keys_of_gets(data):
                 self._pipeline.is_busy, self._gets = True, data
+                if (database := self.session.database) or data.find(DATABASES_PREFIX) >= 0:
+                    keys = [*map(partial(stored_key, database), keys)]
                 self._server.plain_gets.read(keys, self._on_values)
                 return
             if self.session.may_write and self._pipeline.begin_quick_write(data):

@@ -6,10 +6,11 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from dynamo_ray.redis.commands import refusals
-from dynamo_ray.redis.commands.arguments import wrong_arity
+from dynamo_ray.redis.commands.arguments import database_number, wrong_arity
 from dynamo_ray.redis.commands.plans import Plan, constant
 from dynamo_ray.redis.commands.table import COMMANDS, Command, Role
 from dynamo_ray.redis.logic.cell import CommandError, Refusal, size_problem
+from dynamo_ray.redis.logic.databases import stored_key
 from dynamo_ray.redis.logic.jobs import Step, Words
 from dynamo_ray.redis.logic.own_keys import PROTECTED, is_own
 from dynamo_ray.redis.parser import TOO_LARGE
@@ -50,7 +51,8 @@ class Dispatcher(Session):
             if self.transaction is not None and command.role is not Role.CONTROL:
                 return self._queue(self.transaction, command, words)
             if command.role is STEP:
-                return Plan((Step(words[1], command.function, words, command.writes),))
+                key = stored_key(self.database, words[1])
+                return Plan((Step(key, command.function, words, command.writes),))
             if command.prepare is not None and (first := command.prepare(self, words)):
                 return self._after(first, command, words)
             return command.function(self, words)
@@ -93,20 +95,27 @@ class Dispatcher(Session):
                 f"ERR {command.name.upper()} cannot be part of a transaction here; send it before"
                 " MULTI or after EXEC"
             )
-        if command.name == "select" and words[1] != b"0":
-            raise CommandError(refusals.ONE_DATABASE)
+        if command.name == "select":
+            # Redis would run the rest in the wrong database if this one does not exist.
+            transaction.database = database_number(words[1])
         if command.role is STEP and command.writes:
-            if problem := size_problem(self.limits, words[1], max(map(len, words))):
+            key = stored_key(transaction.database, words[1])
+            if problem := size_problem(self.limits, key, max(map(len, words))):
                 raise Refusal(problem)
-            if is_own(words[1]):
+            if is_own(key):
                 raise Refusal(PROTECTED)
-        return transaction.add(partial(self._plan, command, words), words, command.name in SLOW)
+        plan = partial(self._plan, transaction.database, command, words)
+        return transaction.add(plan, words, command.name in SLOW)
 
-    def _plan(self, command: Command, words: Words) -> Plan:
+    def _plan(self, database: int, command: Command, words: Words) -> Plan:
         if command.role is STEP:
-            return Plan((Step(words[1], command.function, words, command.writes),))
+            key = stored_key(database, words[1])
+            return Plan((Step(key, command.function, words, command.writes),))
         if command.role is PLAN:
+            # A queued SELECT changes the connection's database only once EXEC has succeeded.
+            selected, self.database = self.database, database
             plan: Plan | CommandError = self._call(command, words)
+            self.database = selected
             if isinstance(plan, Refusal):
                 raise plan
             return constant(plan) if isinstance(plan, CommandError) else plan

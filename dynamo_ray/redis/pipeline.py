@@ -18,6 +18,7 @@ from dynamo_ray.redis.dispatch import Dispatcher
 from dynamo_ray.redis.logic.batch_queues import PlainWrite
 from dynamo_ray.redis.logic.budget import Budget, OverBudget
 from dynamo_ray.redis.logic.cell import CommandError
+from dynamo_ray.redis.logic.databases import stored_key
 from dynamo_ray.redis.logic.jobs import QuickJob, Step, Words
 from dynamo_ray.redis.parser import Parser, ProtocolError, only_command
 from dynamo_ray.redis.plain_gets import TIMEOUT_SHARE
@@ -114,7 +115,7 @@ class Pipeline:
             return False
         session, server = self._session, self._session.server
         store, self._began = server.store, runtime.monotonic()
-        if plain := plain_write(data, session.limits):
+        if plain := plain_write(data, session.limits, session.database):
             name, key, write = plain
             self._plain_input = data
             store.add_plain(PlainWrite(key, write, self._began + store.timeout_s, self))
@@ -135,7 +136,8 @@ class Pipeline:
         self._output.on_written([OK if total is None else int(total)])
 
     def _quick_job(self, words: Words) -> QuickJob:
-        step = Step(words[1], QUICK_WRITES[words[0].upper()].function, words, True)
+        key = stored_key(self._session.database, words[1])
+        step = Step(key, QUICK_WRITES[words[0].upper()].function, words, True)
         deadline = self._began + self._session.server.store.timeout_s
         return QuickJob((step,), self._session.budget, self._output.on_written, deadline)
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from dynamo_ray.core.messages.exact import IF_INTEGER, Kind
 from dynamo_ray.core.settings import Limits
 from dynamo_ray.redis.logic.batch_queues import WriteFields
+from dynamo_ray.redis.logic.databases import stored_key
 from dynamo_ray.redis.logic.own_keys import is_surely_users
 from dynamo_ray.redis.parser import BULK_HEADERS, SHORT_BYTES
 
@@ -16,11 +17,13 @@ SET, ADD = Kind.SET, Kind.ADD
 MAX_DIGITS = 18  # so many always fit into 64 bits
 
 
-def plain_write(data: bytes, limits: Limits) -> tuple[str, bytes, WriteFields] | None:
+def plain_write(
+    data: bytes, limits: Limits, database: int = 0
+) -> tuple[str, bytes, WriteFields] | None:
     """Parse `data` as exactly one short Redis command: SET without options, INCR or INCRBY.
 
-    Returns (command name, key, the fields of the equivalent `Write` operation), or None if the
-    input needs the general parser.
+    Returns (command name, exact key, the fields of the equivalent `Write` operation), or None if
+    the input needs the general parser.
     """
     if len(data) > SHORT_BYTES:
         return None
@@ -40,5 +43,9 @@ def plain_write(data: bytes, limits: Limits) -> tuple[str, bytes, WriteFields] |
     key_bytes, value_bytes = len(key), len(value)
     if key_header != BULK_HEADERS[key_bytes] or header != BULK_HEADERS[value_bytes]:
         return None
-    fits = 0 < key_bytes <= limits.key_bytes and value_bytes <= limits.value_bytes
-    return (name, key, write) if fits and is_surely_users(key) else None
+    if database:
+        key = stored_key(database, key)
+    elif not is_surely_users(key):
+        return None
+    fits = 0 < len(key) <= limits.key_bytes and value_bytes <= limits.value_bytes
+    return (name, key, write) if fits else None

@@ -33,7 +33,9 @@ class Watch(NamedTuple):
 class Transaction:
     """The commands that a connection has queued since MULTI."""
 
-    def __init__(self, max_bytes: int) -> None:
+    def __init__(self, max_bytes: int, database: int) -> None:
+        self.database = database
+        """The database of the next command to be queued, which a queued SELECT changes."""
         self.queued: list[Callable[[], Plan]] = []
         self.size = self._slow = 0
         self.has_failed = False
@@ -79,6 +81,7 @@ class Session:
     def reset(self) -> None:
         self.is_authenticated = self.may_write = False
         self.password = b""
+        self.database = 0
         self.has_database = True
         """False after a SELECT of a database that does not exist."""
         self.protocol = 2
@@ -102,8 +105,8 @@ class Session:
         queued = -1 if self.transaction is None else len(self.transaction.queued)
         return (
             f"id={self.number} addr={self.address} name={self.name.decode()}"
-            f" age={int(runtime.monotonic() - self.began)} flags={'N' if queued < 0 else 'x'} db=0"
-            f" sub=0 psub=0 multi={queued} user=default resp={self.protocol}"
+            f" age={int(runtime.monotonic() - self.began)} flags={'N' if queued < 0 else 'x'}"
+            f" db={self.database} sub=0 psub=0 multi={queued} user=default resp={self.protocol}"
             f" lib-name={self.lib_info.get(b'LIB-NAME', b'').decode()}"
             f" lib-ver={self.lib_info.get(b'LIB-VER', b'').decode()}\n"
         )

@@ -10,7 +10,7 @@ from functools import partial
 from itertools import chain, islice
 from typing import Any
 
-from dynamo_ray.add_ons import SETS_PREFIX
+from dynamo_ray.add_ons import DATABASES_PREFIX, SETS_PREFIX
 from dynamo_ray.core.client.exact import may_retry
 from dynamo_ray.core.client.ids import CLIENT_BYTES
 from dynamo_ray.core.membership.cluster_time import TOLERANCE_S
@@ -21,6 +21,7 @@ from dynamo_ray.process import runtime
 from dynamo_ray.redis.logic.batch_queues import PlainWrite
 from dynamo_ray.redis.logic.budget import Budget, Budgets
 from dynamo_ray.redis.logic.cell import Cell, CommandError
+from dynamo_ray.redis.logic.databases import PREFIXES, database_of
 from dynamo_ray.redis.logic.failures import NO_MAJORITY, error_text
 from dynamo_ray.redis.logic.jobs import ClusterError, InternalError, Job, Step, Words
 from dynamo_ray.redis.logic.own_keys import is_own, may_be_own
@@ -96,22 +97,29 @@ class Store:
         return replies
 
     async def pages(
-        self, prefix: bytes = b"", after: bytes = b"", first_size: int = PAGE_KEYS
+        self,
+        database: int | None,
+        prefix: bytes = b"",
+        after: bytes = b"",
+        first_size: int = PAGE_KEYS,
     ) -> AsyncIterator[tuple[Sequence[bytes], bytes | None]]:
-        """List the keys that begin with `prefix` and are greater than `after`, in sorted pages.
+        """List a database's keys whose names begin with `prefix`, in sorted pages.
 
+        `database` is None for all databases. The keys are given as stored, with its prefix.
         Yields (keys, cursor). Pass the cursor as `after` to resume; it is None on the last page.
         Keys that hold dynamo_ray's internal data are left out. A page may be empty.
         """
-        size = min(first_size, PAGE_KEYS)
+        prefix, size = PREFIXES[database or 0] + prefix, min(first_size, PAGE_KEYS)
         while True:
             page = await self._page(ClientRange(prefix, after, size, 0, True))
-            yield await self._without_own(page.keys), None if page.last else page.end
+            keys = [key for key in page.keys if database in (None, database_of(key))]
+            yield await self._without_own(keys), None if page.last else page.end
             if page.last:
                 return
             # Deleted keys count toward a page's size, and there may be many more of them.
             after, size = page.end, min(4 * size, PAGE_KEYS)
-            if after.startswith(SETS_PREFIX):
+            is_past_databases = after > DATABASES_PREFIX + b"\xff"
+            if after.startswith(SETS_PREFIX) and (database == 0 or is_past_databases):
                 after = max(after, SETS_PREFIX + b"\xff")
 
     def add_job(self, job: Job) -> None:

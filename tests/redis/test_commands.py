@@ -25,10 +25,10 @@ BLOCKS = {
 }
 
 
-async def mismatches(redis, is_pipeline: bool) -> list[str]:
+async def mismatches(redis, is_pipeline: bool, database: int = 0) -> list[str]:
     found = []
     for name, block in BLOCKS.items():
-        assert await redis("FLUSHALL") == "OK"
+        assert await redis.pipeline("FLUSHALL", f"SELECT {database}") == ["OK", "OK"]
         lines = [line for line, _ in block]
         replies = await redis.pipeline(*lines) if is_pipeline else [await redis(x) for x in lines]
         for (line, wanted), reply in zip(block, replies, strict=True):
@@ -43,10 +43,11 @@ async def mismatches(redis, is_pipeline: bool) -> list[str]:
 # Alone, many commands run as shortcuts at the owners. In a pipeline they run on a cell.
 @pytest.mark.extended
 @pytest.mark.parametrize("is_pipeline", [False, True], ids=["one by one", "as a pipeline"])
-def test_replies_are_those_of_redis(tmp_path, is_pipeline):
+@pytest.mark.parametrize("database", [0, 9])
+def test_replies_are_those_of_redis(tmp_path, is_pipeline, database):
     async def scenario():
         async with serving(tmp_path) as cluster:
-            assert await mismatches(await cluster.redis(), is_pipeline) == []
+            assert await mismatches(await cluster.redis(), is_pipeline, database) == []
 
     assert len(BLOCKS) > 10
     run(scenario())
@@ -57,7 +58,9 @@ def test_unsupported_command_is_refused_with_an_alternative_and_changes_nothing(
         "HSET a f v": "one key per field",
         "RENAME a b": "use COPY",
         "MSETNX b 1 c 2": "use SET with NX",
-        "COPY a b DB 1": "key prefix",
+        "COPY a b DB 16": "from 0 to 15",
+        "MOVE a 1": "use COPY",
+        "SWAPDB 0 1": "SELECT the other",
         "WATCH a b": "keep the data in one value",
         "EVAL 'return 1' 2 a b": "keep the data in one value",
         "EVAL \"return redis.call('set', 'b', 1)\" 1 a": "KEYS[1]",
@@ -83,11 +86,11 @@ def test_unsupported_command_is_refused_with_an_alternative_and_changes_nothing(
     run(scenario())
 
 
-def test_connection_that_selected_another_database_cannot_touch_database_0(tmp_path):
+def test_connection_that_selected_a_missing_database_cannot_touch_database_0(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:
             redis = await cluster.redis()
-            assert "key prefix" in (await redis.pipeline("SET a 1", "SELECT 1"))[1]
+            assert "0 to 15" in (await redis.pipeline("SET a 1", "SELECT 16"))[1]
             for line in ("FLUSHDB", "GET a", "SET a 2", "MULTI", "EVAL 'return 1' 0"):
                 assert await redis(line) == WRONG_DATABASE
             assert await redis.pipeline("PING", "SELECT 0", "GET a") == ["PONG", "OK", b"1"]
@@ -146,7 +149,7 @@ def test_only_login_commands_work_without_the_password(tmp_path):
 
 def test_each_protocol_version_has_its_own_encoding(tmp_path):
     lines = ["GET a", "CONFIG GET databases", "INFO cluster", "WATCH b", "SET b 1", "MULTI", "EXEC"]
-    pair, text = b"$9\r\ndatabases\r\n$1\r\n1\r\n", b"# Cluster\r\ncluster_enabled:0\r\n\r\n"
+    pair, text = b"$9\r\ndatabases\r\n$2\r\n16\r\n", b"# Cluster\r\ncluster_enabled:0\r\n\r\n"
     wanted = {
         2: b"$-1\r\n*2\r\n" + pair + b"$30\r\n" + text + b"+OK\r\n" * 3 + b"*-1\r\n",
         3: b"_\r\n%1\r\n" + pair + b"=34\r\ntxt:" + text + b"+OK\r\n" * 3 + b"_\r\n",

@@ -105,7 +105,7 @@ def test_transaction_that_cannot_be_atomic_is_refused_whole(tmp_path):
                 ["WATCH a b", "MULTI"],
                 ["WATCH b", "WATCH c", "WATCH a", "MULTI"],
                 ["MULTI", "FLUSHDB"],
-                ["MULTI", "SELECT 1"],
+                ["MULTI", "SELECT 16"],
                 ["MULTI", f"SET b {'v' * (2**20 + 1)}"],
                 ["MULTI", "EVAL 'return 1' 2 a b"],
                 ["MULTI", "MSETNX b 1 c 1"],

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 from dynamo_ray.redis.logic.cell import CommandError
+from dynamo_ray.redis.logic.databases import DATABASES
 from dynamo_ray.redis.logic.jobs import Words
 from dynamo_ray.redis.replies import text_of
 
@@ -20,6 +21,13 @@ def integer(word: bytes, error: str = NOT_AN_INTEGER) -> int:
     if _INTEGER.fullmatch(word) and MIN_INTEGER <= (number := int(word)) <= MAX_INTEGER:
         return number
     raise CommandError(error)
+
+
+def database_number(word: bytes) -> int:
+    """Parse the number of a database. Raises CommandError if there is no such database."""
+    if 0 <= (number := integer(word)) < DATABASES:
+        return number
+    raise CommandError(f"ERR DB index is out of range; use a database from 0 to {DATABASES - 1}")
 
 
 def name_of(words: Words) -> str:

@@ -4,10 +4,17 @@ from __future__ import annotations
 
 import re
 
-from dynamo_ray.redis.commands.arguments import SYNTAX, integer, unknown_subcommand, wrong_arity
+from dynamo_ray.redis.commands.arguments import (
+    SYNTAX,
+    database_number,
+    integer,
+    unknown_subcommand,
+    wrong_arity,
+)
 from dynamo_ray.redis.commands.introspection import REDIS_VERSION
-from dynamo_ray.redis.commands.refusals import ONE_DATABASE, unsupported
+from dynamo_ray.redis.commands.refusals import unsupported
 from dynamo_ray.redis.logic.cell import CommandError
+from dynamo_ray.redis.logic.databases import DATABASES
 from dynamo_ray.redis.logic.jobs import Words
 from dynamo_ray.redis.replies import OK, Reply, Status, Text, text_of
 from dynamo_ray.redis.session import Session
@@ -77,10 +84,9 @@ def _name(word: bytes) -> bytes:
 
 
 def select(session: Session, words: Words) -> Reply:
-    # Some clients ignore the error, and would then write to database 0, or even flush it.
-    session.has_database = integer(words[1]) == 0
-    if not session.has_database:
-        raise CommandError(ONE_DATABASE)
+    # Some clients ignore the error, and would then write to the previous database, or flush it.
+    session.has_database = 0 <= integer(words[1]) < DATABASES
+    session.database = database_number(words[1])
     return OK
 
 

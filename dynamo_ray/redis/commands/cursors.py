@@ -1,6 +1,6 @@
 """Maps the integer cursors of SCAN to the keys after which the scans resume.
 
-If a cursor was evicted or comes from another coordinator, the scan restarts from the first key.
+If a cursor was evicted, or comes from another coordinator or database, the scan restarts.
 That is allowed, because SCAN may return a key more than once. Each restart increases the page size,
 so that the scan finishes even if every call goes to a different coordinator.
 """
@@ -18,6 +18,7 @@ MAX_RESTARTS, GROWTH = 7, 16
 
 
 class Position(NamedTuple):
+    database: int
     after: bytes = b""
     restarts: int = 0
 
@@ -27,20 +28,20 @@ class Position(NamedTuple):
 
 class Cursors:
     def __init__(self) -> None:
-        self._keys: OrderedDict[int, bytes] = OrderedDict()
+        self._keys: OrderedDict[tuple[int, int], bytes] = OrderedDict()  # by database and cursor
 
     def remember(self, position: Position) -> int:
         """Store how far a SCAN has got, and return a new cursor from which it can resume."""
         cursor = position.restarts << ID_BITS | runtime.rng().randrange(1, 1 << ID_BITS)
-        self._keys[cursor] = position.after
+        self._keys[position.database, cursor] = position.after
         if len(self._keys) > MAX_CURSORS:
             self._keys.popitem(last=False)
         return cursor
 
-    def position(self, cursor: int) -> Position:
+    def position(self, database: int, cursor: int) -> Position:
         if cursor == 0:
-            return Position()
+            return Position(database)
         restarts = cursor >> ID_BITS
-        if cursor in self._keys:
-            return Position(self._keys[cursor], restarts)
-        return Position(b"", min(restarts + 1, MAX_RESTARTS))
+        if (database, cursor) in self._keys:
+            return Position(database, self._keys[database, cursor], restarts)
+        return Position(database, b"", min(restarts + 1, MAX_RESTARTS))

@@ -13,6 +13,7 @@ from dynamo_ray.redis.commands.patterns import Pattern
 from dynamo_ray.redis.commands.plans import Plan
 from dynamo_ray.redis.commands.refusals import unsupported
 from dynamo_ray.redis.logic.cell import Cell, CommandError
+from dynamo_ray.redis.logic.databases import DATABASES, stored_key
 from dynamo_ray.redis.logic.jobs import Step, Words
 from dynamo_ray.redis.replies import Reply, Text
 
@@ -43,8 +44,10 @@ def prepare_info(session: Session, words: Words) -> Callable[[], Awaitable[None]
 def info(session: Session, words: Words) -> Text:
     """Answer INFO with this coordinator's statistics and the cached key count."""
     wanted, sections = _wanted(words), _sections(session.server)
-    if (keys := session.server.key_count.latest) is not None:
-        sections[b"keyspace"] = {"db0": f"keys={keys}"} if keys else {}
+    if (counts := session.server.key_count.latest) is not None:
+        sections[b"keyspace"] = {
+            f"db{number}": f"keys={counts[number]}" for number in sorted(counts)
+        }
     elif wanted == {b"keyspace"}:
         raise CommandError("ERR the keys have not been counted yet; ask again, or use DBSIZE")
     if wanted & {b"all", b"everything"}:
@@ -101,7 +104,7 @@ def memory(session: Session, words: Words) -> Plan:
     """MEMORY USAGE: an estimate of the bytes that a key takes on each of its replicas."""
     match [word.upper() for word in words[1:6]]:
         case [b"USAGE", _] | [b"USAGE", _, b"SAMPLES", _]:
-            return Plan([Step(words[2], _usage, (), False)])
+            return Plan([Step(stored_key(session.database, words[2]), _usage, (), False)])
     raise unknown_subcommand(words, "USAGE")
 
 
@@ -125,7 +128,7 @@ def config(session: Session, words: Words) -> Reply:
     settings = {
         b"appendfsync": b"always",
         b"appendonly": b"yes",
-        b"databases": b"1",
+        b"databases": b"%d" % DATABASES,
         b"maxclients": b"%d" % session.server.max_connections,
         b"maxmemory-policy": b"noeviction",
         b"notify-keyspace-events": b"",

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 
 from dynamo_ray.process import runtime
 from dynamo_ray.redis.logic.cell import CommandError
+from dynamo_ray.redis.logic.databases import database_of
 from dynamo_ray.redis.store import Store
 
 WAIT_S = 1.0
@@ -14,8 +16,8 @@ PAUSE_FACTOR = 20  # a count of several pages is followed by a pause this many t
 
 class KeyCount:
     def __init__(self, store: Store) -> None:
-        self.latest: int | None = None
-        """The result of the last count, or None if that has failed or there was none."""
+        self.latest: Counter[int] | None = None
+        """The last count of each database's keys, or None if it has failed or there was none."""
         self._store = store
         self._task: asyncio.Task[None] | None = None
         self._due_at = 0.0
@@ -36,10 +38,12 @@ class KeyCount:
         self._task = None
 
     async def _count(self) -> None:
-        began = runtime.monotonic()
+        began, counts, pages = runtime.monotonic(), Counter[int](), 0
         try:
-            sizes = [len(page) async for page, _ in self._store.pages()]
-            self.latest, is_cheap = sum(sizes), len(sizes) == 1
+            async for page, _ in self._store.pages(None):
+                counts.update(map(database_of, page))
+                pages += 1
+            self.latest, is_cheap = counts, pages == 1
         except CommandError:
             self.latest, is_cheap = None, False
         now, self._task = runtime.monotonic(), None

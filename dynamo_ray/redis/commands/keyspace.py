@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from dynamo_ray.process import runtime
-from dynamo_ray.redis.commands.arguments import SYNTAX, integer
+from dynamo_ray.redis.commands.arguments import SYNTAX, database_number, integer
 from dynamo_ray.redis.commands.patterns import Pattern
 from dynamo_ray.redis.commands.plans import partly_applied
-from dynamo_ray.redis.commands.refusals import ONE_DATABASE
 from dynamo_ray.redis.commands.strings import delete
-from dynamo_ray.redis.logic.budget import Budget, OverBudget
+from dynamo_ray.redis.logic.budget import OverBudget
 from dynamo_ray.redis.logic.cell import Cell, CommandError
+from dynamo_ray.redis.logic.databases import PREFIXES, stored_key
 from dynamo_ray.redis.logic.jobs import Step, Words
 from dynamo_ray.redis.replies import OK, Reply
 from dynamo_ray.redis.session import Session
@@ -26,12 +26,14 @@ TOO_MANY_KEYS = (
 class Matches:
     """Collects the keys that match a glob pattern. Raises CommandError if there are too many."""
 
-    def __init__(self, pattern: Pattern, budget: Budget) -> None:
+    def __init__(self, pattern: Pattern, session: Session) -> None:
         self.keys: list[bytes] = []
-        self._pattern, self._budget = pattern, budget
+        self._pattern, self._budget = pattern, session.budget
+        self._prefix = PREFIXES[session.database]
 
     def add(self, keys: Words) -> None:
         budget, matching = self._budget, list[bytes]()
+        keys = [key.removeprefix(self._prefix) for key in keys]
         budget.grant(len(keys))
         with budget:
             budget.check_slow()
@@ -53,11 +55,12 @@ async def scan(session: Session, words: Words) -> Reply:
     if not is_wanted_type:
         return [b"0", []]
     cursors = session.server.cursors
-    position = cursors.position(int(words[1]))
-    found, left = Matches(pattern, session.budget), position.page_size(count)
+    position = cursors.position(session.database, int(words[1]))
+    found, left = Matches(pattern, session), position.page_size(count)
     pages_left = left // PAGE_KEYS + position.page_size(SPARE_PAGES)
     # One key more than wanted shows whether the scan is complete.
-    async for keys, end in session.server.store.pages(pattern.prefix, position.after, left + 1):
+    pages = session.server.store.pages(session.database, pattern.prefix, position.after, left + 1)
+    async for keys, end in pages:
         found.add(keys[:left])
         if keys[:left]:
             position = position._replace(after=keys[:left][-1])
@@ -84,32 +87,32 @@ def _scan_options(words: Words) -> tuple[Pattern, int, bool]:
 async def keys(session: Session, words: Words) -> list[bytes]:
     session.budget.check_slow()
     pattern = Pattern(words[1])
-    found = Matches(pattern, session.budget)
-    async for page, _ in session.server.store.pages(pattern.prefix):
+    found = Matches(pattern, session)
+    async for page, _ in session.server.store.pages(session.database, pattern.prefix):
         found.add(page)
     return found.keys
 
 
 async def dbsize(session: Session, words: Words) -> int:
-    return sum([len(page) async for page, _ in session.server.store.pages()])
+    return sum([len(page) async for page, _ in session.server.store.pages(session.database)])
 
 
 async def randomkey(session: Session, words: Words) -> bytes | None:
     chosen, seen = None, 0
-    async for page, _ in session.server.store.pages():
+    async for page, _ in session.server.store.pages(session.database):
         seen += len(page)
         if page and (at := runtime.rng().randrange(seen)) < len(page):
-            chosen = page[at]
+            chosen = page[at].removeprefix(PREFIXES[session.database])
     return chosen
 
 
-async def flush(session: Session, words: Words) -> Reply:
-    """Run FLUSHDB or FLUSHALL: delete all keys that Redis clients can list, page by page."""
+async def flush(all_databases: bool, session: Session, words: Words) -> Reply:
+    """Run FLUSHDB or FLUSHALL: delete the keys that Redis clients can list, page by page."""
     if [word.upper() for word in words[1:]] not in ([], [b"SYNC"], [b"ASYNC"]):
         raise CommandError(SYNTAX)
     store, has_begun = session.server.store, False
     try:
-        async for page, _ in store.pages():
+        async for page, _ in store.pages(None if all_databases else session.database):
             has_begun = True
             await store.results([Step(key, delete, (), True) for key in page])
     except CommandError as error:
@@ -119,15 +122,16 @@ async def flush(session: Session, words: Words) -> Reply:
 
 async def copy(session: Session, words: Words) -> int:
     """COPY: an atomic read of the source, then a separate atomic write of the destination."""
-    replaces, rest = False, iter(words[3:])
+    replaces, database, rest = False, session.database, iter(words[3:])
     for word in rest:
         if word.upper() == b"REPLACE":
             replaces = True
-        elif word.upper() != b"DB" or (database := next(rest, None)) is None:
+        elif word.upper() != b"DB" or (number := next(rest, None)) is None:
             raise CommandError(SYNTAX)
-        elif integer(database) != 0:
-            raise CommandError(ONE_DATABASE)
-    if words[1] == words[2]:
+        else:
+            database = database_number(number)
+    source, destination = stored_key(session.database, words[1]), stored_key(database, words[2])
+    if source == destination:
         raise CommandError("ERR source and destination objects are the same")
 
     def read(cell: Cell, _: Words) -> tuple[bytes | None, int]:
@@ -140,5 +144,5 @@ async def copy(session: Session, words: Words) -> int:
         return 1
 
     store = session.server.store
-    ((value, expiry_ms),) = await store.results([Step(words[1], read, (), False)])
-    return 0 if value is None else (await store.results([Step(words[2], write, (), True)]))[0]
+    ((value, expiry_ms),) = await store.results([Step(source, read, (), False)])
+    return 0 if value is None else (await store.results([Step(destination, write, (), True)]))[0]

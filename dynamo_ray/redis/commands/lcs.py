@@ -7,6 +7,7 @@ from dynamo_ray.redis.commands.plans import Plan, for_keys
 from dynamo_ray.redis.commands.strings import get
 from dynamo_ray.redis.logic.budget import OverBudget
 from dynamo_ray.redis.logic.cell import CommandError
+from dynamo_ray.redis.logic.databases import stored_key
 from dynamo_ray.redis.logic.jobs import Step, Words
 from dynamo_ray.redis.replies import Reply
 from dynamo_ray.redis.session import Session
@@ -37,7 +38,8 @@ def lcs(session: Session, words: Words) -> Plan:
             return budget.excess
         return _reply(values[0] or b"", values[1] or b"", flags, min_length)
 
-    return for_keys([Step(key, get, (), False) for key in words[1:3]], combine)
+    keys = [stored_key(session.database, name) for name in words[1:3]]
+    return for_keys([Step(key, get, (), False) for key in keys], combine)
 
 
 def _reply(first: bytes, second: bytes, flags: set[bytes], min_length: int) -> Reply:

@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 from dynamo_ray.redis.logic.cell import CommandError, Refusal
+from dynamo_ray.redis.logic.databases import DATABASES
 from dynamo_ray.redis.logic.jobs import Words
 from dynamo_ray.redis.replies import text_of
 
 READ_ONLY = "NOPERM the token is read-only; to write, use the client token as the password"
-ONE_DATABASE = (
-    "ERR DB index is out of range, because dynamo_ray has only database 0; use that, with a key"
-    " prefix for each program"
-)
 WRONG_DATABASE = (
-    "ERR this connection has asked for a database other than 0, which does not exist; remove the"
-    " number from the URL, or send SELECT 0"
+    "ERR this connection has asked for a database that does not exist; give a number from 0 to"
+    f" {DATABASES - 1} in the URL, or to SELECT"
 )
 _ONLY_STRINGS = "only strings are stored; "
 _GROUPS = {
@@ -44,10 +41,10 @@ _GROUPS = {
         " UNSUBSCRIBE"
     ),
     "two keys cannot change together; use COPY and then DEL, if that need not be atomic": (
-        "RENAME RENAMENX"
+        "MOVE RENAME RENAMENX"
     ),
     "several keys cannot change together; use GET and SET for each key": "BITOP MSETEX",
-    "there is only database 0; use a key prefix for each program": "MOVE SWAPDB",
+    "several keys cannot change together; let the clients SELECT the other database": "SWAPDB",
     "there are no functions; use EVAL": "FCALL FCALL_RO",
     "values have no Redis encoding here; use GET and SET, or `dynamo-ray dump --exact`": (
         "DUMP MIGRATE OBJECT RESTORE"

@@ -14,6 +14,7 @@ from dynamo_ray.redis.commands.script_cache import SHARED_S
 from dynamo_ray.redis.commands.strings import get
 from dynamo_ray.redis.logic.budget import OverBudget
 from dynamo_ray.redis.logic.cell import Cell, CommandError
+from dynamo_ray.redis.logic.databases import stored_key
 from dynamo_ray.redis.logic.jobs import Step, Words
 from dynamo_ray.redis.lua import runner
 from dynamo_ray.redis.lua.runner import Script
@@ -40,7 +41,7 @@ def evalsha(may_write: bool, session: Session, words: Words) -> Plan:
         raise unsupported("A script with several keys", reason)
 
     budget, may_write = session.budget, may_write and found.may_write and session.may_write
-    allowed = Script(found.body, may_write)
+    allowed = Script(found.body, may_write, session.database)
 
     def run(cell: Cell | None, _: Words = ()) -> Reply:
         if cell is not None:
@@ -53,7 +54,9 @@ def evalsha(may_write: bool, session: Session, words: Words) -> Plan:
         except OverBudget as error:
             return error.with_traceback(None)
 
-    return Plan([Step(keys[0], run, (), may_write)]) if keys else Plan((), run_without_key)
+    if not keys:
+        return Plan((), run_without_key)
+    return Plan([Step(stored_key(session.database, keys[0]), run, (), may_write)])
 
 
 def prepare_evalsha(session: Session, words: Words) -> Callable[[], Awaitable[None]] | None:

@@ -9,6 +9,7 @@ from dynamo_ray.redis.commands.arguments import SYNTAX, integer, name_of, wrong_
 from dynamo_ray.redis.commands.expiry import UNITS, future_expiry
 from dynamo_ray.redis.commands.plans import Join, Plan, for_keys
 from dynamo_ray.redis.logic.cell import KEEP, Cell, CommandError, Refusal, Write, size_problem
+from dynamo_ray.redis.logic.databases import stored_key
 from dynamo_ray.redis.logic.jobs import Step, StepFunction, Words
 from dynamo_ray.redis.replies import OK, Reply, Status
 from dynamo_ray.redis.session import Session
@@ -171,12 +172,14 @@ def each_key(
 ) -> Plan:
     """Return a plan that runs `function` on each key of MGET, EXISTS, TOUCH, DEL or UNLINK."""
     _check_count(len(words) - 1)
-    return for_keys([Step(key, function, (), writes) for key in words[1:]], combine)
+    steps = [Step(stored_key(session.database, name), function, (), writes) for name in words[1:]]
+    return for_keys(steps, combine)
 
 
 def mset(session: Session, words: Words) -> Plan:
     steps = []
-    for key, value in _pairs(words):
+    for name, value in _pairs(words):
+        key = stored_key(session.database, name)
         if problem := size_problem(session.limits, key, len(value)):
             raise Refusal(problem)  # before any key is written
         steps.append(Step(key, set_, (b"SET", key, value), True))
@@ -189,7 +192,7 @@ def msetnx(session: Session, words: Words) -> Plan:
             "ERR MSETNX of several keys is not supported, because keys cannot change together;"
             " use SET with NX for each key"
         )
-    return Plan([Step(words[1], setnx, words, True)])
+    return Plan([Step(stored_key(session.database, words[1]), setnx, words, True)])
 
 
 def _pairs(words: Words) -> list[tuple[bytes, bytes]]:

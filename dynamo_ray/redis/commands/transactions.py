@@ -13,6 +13,7 @@ from dynamo_ray.process import runtime
 from dynamo_ray.redis.commands.plans import Plan, join_all
 from dynamo_ray.redis.logic.budget import Budget, OverBudget
 from dynamo_ray.redis.logic.cell import Cell, CommandError, Refusal
+from dynamo_ray.redis.logic.databases import stored_key
 from dynamo_ray.redis.logic.jobs import Step, Words, run_steps
 from dynamo_ray.redis.replies import NULL_ARRAY, OK, Reply
 from dynamo_ray.redis.session import Session, Transaction, Watch
@@ -28,7 +29,7 @@ ONE_KEY = (
 def multi(session: Session, words: Words) -> Reply:
     if session.transaction is not None:
         raise CommandError("ERR MULTI calls can not be nested")
-    session.transaction = Transaction(session.server.max_command_bytes)
+    session.transaction = Transaction(session.server.max_command_bytes, session.database)
     return OK
 
 
@@ -47,8 +48,9 @@ def unwatch(session: Session, words: Words) -> Reply:
 async def watch(session: Session, words: Words) -> Reply:
     if session.transaction is not None:
         raise CommandError("ERR WATCH inside MULTI is not allowed")
-    key, before = words[1], session.watch or Watch(words[1])
-    if set(words[1:]) != {before.key}:
+    key = stored_key(session.database, words[1])
+    before = session.watch or Watch(key)
+    if key != before.key or len(set(words[1:])) > 1:
         session.watch = Watch(None)
         # After an earlier failure, refuse only at EXEC, which resets the connection for its pool.
         if before.revision is None and len(set(words[1:])) == 1:
@@ -82,13 +84,13 @@ def exec_(session: Session, words: Words) -> Plan:
         raise CommandError(f"EXECABORT {str(refusal).removeprefix('ERR ')}") from None
     steps = [step for plan in plans for step in plan.steps]
     if watched is None:
-        return Plan(steps, partial(_join, budget, plans))
+        return Plan(steps, partial(_join, session, plans))
     assert watched.key is not None and watched.revision is not None
     if any(step.key != watched.key for step in steps):
         raise CommandError(f"EXECABORT {ONE_KEY}")
     guarded = partial(_run_if_unchanged, watched, steps, budget)
     step = Step(watched.key, guarded, (), any(step.writes for step in steps))
-    return Plan([step], partial(_join_guarded, budget, plans))
+    return Plan([step], partial(_join_guarded, session, plans))
 
 
 def _run_if_unchanged(
@@ -103,14 +105,15 @@ def _run_if_unchanged(
     return replies
 
 
-def _join_guarded(budget: Budget, plans: Sequence[Plan], replies: list[Reply]) -> Reply:
+def _join_guarded(session: Session, plans: Sequence[Plan], replies: list[Reply]) -> Reply:
     (reply,) = replies
-    return _join(budget, plans, reply) if isinstance(reply, list) else reply
+    return _join(session, plans, reply) if isinstance(reply, list) else reply
 
 
-def _join(budget: Budget, plans: Sequence[Plan], replies: list[Reply]) -> Reply:
+def _join(session: Session, plans: Sequence[Plan], replies: list[Reply]) -> Reply:
     """Build EXEC's reply from the per-key `replies`, and run queued commands that use no key."""
     joined: list[Reply] = []
+    budget, database = session.budget, session.database
     budget.release()  # the steps' replies count again as part of the joined ones
     try:
         with budget:
@@ -120,6 +123,7 @@ def _join(budget: Budget, plans: Sequence[Plan], replies: list[Reply]) -> Reply:
                 budget.check()
                 joined.append(reply)
     except OverBudget as excess:
+        session.database = database  # the client cannot tell which of its SELECTs have run
         steps = (step for plan in plans for step in plan.steps)
         for step, reply in zip(steps, replies, strict=True):
             if step.writes and not isinstance(reply, OverBudget):

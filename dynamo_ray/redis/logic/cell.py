@@ -14,6 +14,7 @@ from dynamo_ray.core.exact.content import TIME, decode_content
 from dynamo_ray.core.messages.exact import Kind, if_absent_since
 from dynamo_ray.core.setting_changes import how_to_allow
 from dynamo_ray.core.settings import Limits
+from dynamo_ray.redis.logic.databases import PREFIXES, database_of
 from dynamo_ray.redis.logic.own_keys import (
     PROTECTED,
     is_own,
@@ -60,9 +61,11 @@ class NeedsRead(Exception):
 def size_problem(limits: Limits, key: bytes, value_bytes: int) -> str:
     """Return the error for a write that exceeds the cluster's limits, or "" if it does not."""
     if not 0 < len(key) <= limits.key_bytes:
+        prefix_bytes = len(PREFIXES[database_of(key)])
         return (
-            f"ERR a key has 1 to {limits.key_bytes} bytes here, and this one has {len(key)};"
-            " use a prefix or a hash of it, or raise limits.key_bytes"
+            f"ERR a key has 1 to {max(0, limits.key_bytes - prefix_bytes)} bytes here, and this one"
+            f" has {len(key) - prefix_bytes}; use a prefix or a hash of it, or raise"
+            " limits.key_bytes"
         )
     if value_bytes > limits.value_bytes:
         return (

@@ -14,6 +14,7 @@ from dynamo_ray.add_ons import (
     is_value_of,
     kind_of,
 )
+from dynamo_ray.redis.logic.databases import database_of
 
 PROTECTED = (
     "NOPERM dynamo_ray keeps this key for itself, as for first_seen or LangGraph, so Redis clients"
@@ -31,8 +32,10 @@ def is_surely_users(key: bytes) -> bool:
 
 def is_own(key: bytes) -> bool:
     """Return whether the key's name alone proves that it holds dynamo_ray's internal data."""
+    if key.startswith(_ALL_OWN):
+        return not database_of(key)
     kind = kind_of(key)
-    return key.startswith(_ALL_OWN) or (kind is not None and kind not in AMBIGUOUS)
+    return kind is not None and kind not in AMBIGUOUS
 
 
 def may_be_own(key: bytes) -> bool:

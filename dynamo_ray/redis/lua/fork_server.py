@@ -98,7 +98,9 @@ def _commands(inputs: Inputs) -> ScriptCommands:
     limits = _limits(key_bytes=inputs.key_bytes, value_bytes=inputs.value_bytes)
     offset_s = inputs.wall_s - monotonic()
     cell = None if inputs.cell is None else Cell.from_fields(inputs.cell, limits)
-    return ScriptCommands(cell, inputs.may_write, limits, lambda: offset_s + monotonic())
+    return ScriptCommands(
+        cell, inputs.may_write, limits, lambda: offset_s + monotonic(), inputs.database
+    )
 
 
 if __name__ == "__main__":

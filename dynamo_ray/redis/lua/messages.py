@@ -36,6 +36,7 @@ class Inputs(NamedTuple):
     key_bytes: int
     value_bytes: int
     wall_s: float
+    database: int
 
 
 class Exit(IntEnum):

@@ -34,6 +34,8 @@ _log = logging.getLogger("dynamo_ray.redis")
 class Script(NamedTuple):
     body: bytes
     may_write: bool
+    database: int = 0
+    """The database in which the script begins."""
 
 
 def check_syntax(source: bytes, budget: Budget) -> None:
@@ -60,7 +62,7 @@ def run(
     an unsupported feature aborts the script, even inside `pcall`, and discards its writes.
     """
     key = cell and cell.fields(), limits.key_bytes, limits.value_bytes
-    inputs = Inputs(keys, arguments, script.may_write, *key, wall_s)
+    inputs = Inputs(keys, arguments, script.may_write, *key, wall_s, script.database)
     try:
         reply, changed = _outcome(script.body, inputs, budget)
     except OverBudget:

@@ -10,12 +10,14 @@ from dynamo_ray.redis.commands.arguments import wrong_arity
 from dynamo_ray.redis.commands.table import COMMANDS, Role
 from dynamo_ray.redis.logic.budget import Budget, Budgets
 from dynamo_ray.redis.logic.cell import Cell, CommandError, Refusal
+from dynamo_ray.redis.logic.databases import stored_key
 from dynamo_ray.redis.logic.jobs import StepFunction, Words
 from dynamo_ray.redis.replies import Reply
 
-WITHOUT_KEYS = frozenset({"ping", "echo", "time"})  # allowed besides the commands that name keys
+WITHOUT_KEYS = frozenset({"ping", "echo", "select", "time"})  # allowed besides those on keys
 OTHER_KEY = (
-    "ERR a script may use only one key, which it must get as KEYS[1]; keep the data in one value"
+    "ERR a script may use only one key, which it must get as KEYS[1], in the connection's"
+    " database; keep the data in one value"
 )
 _NO_BUDGET = Budget(Budgets(lambda: 0.0, lambda _: None))  # the process has a timer instead
 
@@ -24,9 +26,16 @@ class ScriptCommands:
     """Runs the Redis commands that a Lua script calls, standing in for a client's session."""
 
     def __init__(
-        self, cell: Cell | None, may_write: bool, limits: Limits, wall_s: Callable[[], float]
+        self,
+        cell: Cell | None,
+        may_write: bool,
+        limits: Limits,
+        wall_s: Callable[[], float],
+        database: int,
     ) -> None:
         self.cell, self.limits, self.wall_s = cell, limits, wall_s
+        self.database = database
+        """The script's database. As in Redis, its SELECT does not affect the connection."""
         self.budget = _NO_BUDGET
         self._may_write = may_write
 
@@ -50,7 +59,7 @@ class ScriptCommands:
         if command.writes and not self._may_write:
             raise CommandError("ERR Write commands are not allowed from read-only scripts.")
         if is_step:
-            return self._run_step(words[1], command.function, words)
+            return self._run_step(stored_key(self.database, words[1]), command.function, words)
         if command.role is not Role.PLAN:
             return command.function(self, words)
         steps, join = command.function(self, words)
