@@ -15,6 +15,7 @@ from dynamo_ray.core.client.batching import BatchPolicy, BatchQueue
 from dynamo_ray.core.client.exact import MAX_KEYS, read_request
 from dynamo_ray.core.messages.exact import ExactDone
 from dynamo_ray.process import runtime
+from dynamo_ray.redis.parser import BULK_HEADERS
 from dynamo_ray.redis.store import Ask
 
 MAX_INPUT_BYTES = 4096
@@ -35,7 +36,7 @@ def keys_of_gets(data: bytes) -> list[bytes] | None:
     lines = data.split(b"\r\n")
     keys = lines[4::LINES]
     if len(lines) == LINES + 1:
-        return keys if lines[3] == b"$%d" % len(keys[0]) and not lines[LINES] else None
+        return keys if lines[3] == BULK_HEADERS[len(keys[0])] and not lines[LINES] else None
     start = data[: len(_STARTS[0])]
     encoded = b"".join([b"%b$%d\r\n%b\r\n" % (start, len(key), key) for key in keys])
     return keys if encoded == data and len(keys) <= MAX_GETS else None
