@@ -4,11 +4,14 @@ Connecting by address and token does not need Ray. A cluster name is looked up i
 
 1. in the Ray cluster that this process is connected to, or else in the one at RAY_ADDRESS,
 2. in the cluster's profile, a file that `start` saved on this machine.
+
+In an application's tests, dynamo_ray.testing sets `redirection`, which replaces all lookups.
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections.abc import (
     AsyncGenerator,
@@ -23,7 +26,8 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, Unpack, overload
+from weakref import WeakKeyDictionary
 
 import uvloop
 
@@ -32,7 +36,7 @@ from dynamo_ray.actors.ray_cluster import address_lookup
 from dynamo_ray.actors.ray_cluster.process_state import is_connected, is_worker, parents_ray
 from dynamo_ray.client.arguments import bool_of, quorum_of, timeout_of
 from dynamo_ray.client.async_client import AsyncClient
-from dynamo_ray.client.blocking.client import Client
+from dynamo_ray.client.blocking.client import Client, _Shared
 from dynamo_ray.client.blocking.kept_sessions import kept_sessions
 from dynamo_ray.client.options import ConnectOptions, TypedCodec
 from dynamo_ray.client.transport.channels import Channel, OpenChannel
@@ -114,6 +118,20 @@ ConnectArguments.__setstate__ = lambda self, state: self.__init__(*state)  # typ
 # Those releases fail on further fields, and no client that is pickled has one.
 ConnectArguments.__getstate__ = lambda self: [getattr(self, one) for one in self.__slots__[:-1]]  # type: ignore[method-assign, attr-defined]
 Way = ConnectArguments  # its name in the clients that earlier releases have pickled
+
+
+class Redirection(Protocol):
+    """A replacement of all lookups, which leads to a cluster inside this process."""
+
+    @property
+    def has_cluster(self) -> bool: ...
+
+    def locate(self, arguments: ConnectArguments) -> Location: ...
+
+
+redirection: Redirection | None = None
+# Unlike a WeakSet, this can be listed while other threads connect.
+_blocking_clients: WeakKeyDictionary[_Shared, None] = WeakKeyDictionary()
 
 
 @overload
@@ -216,16 +234,38 @@ def client_of(arguments: ConnectArguments, lazily: bool = False) -> Client:
     With `lazily`, the client does not connect until its first request.
     """
     known: Location | None = None  # lets a forked process reconnect without a lookup
+    made_under = redirection  # a client that outlives its test must not find a real cluster
+    if made_under and not made_under.has_cluster:  # the application is being imported
+        lazily = True
 
     async def connected() -> AsyncClient:
         nonlocal known
+        if redirected := made_under or redirection:
+            return _client(arguments, (await _connect_redirected(redirected, arguments))[0])
         shared, known = await _reuse_or_connect(arguments, known)
         return _client(arguments, shared)
 
     # An unpickled client must be lazy: Ray unpickles under a lock that a lookup by name needs.
-    return Client(
+    client: Client = Client(
         connected, (client_of, (arguments, True)), lazily, arguments.coordination == "client"
     )
+    _blocking_clients[client._shared] = None
+    return client
+
+
+def disconnect_blocking_clients() -> None:
+    """Close the connections of all blocking clients. Each connects again at its next call."""
+    for shared in [one() for one in _blocking_clients.keyrefs()]:
+        if shared and (inner := shared.held.pop(os.getpid(), None)):
+            inner.close(0)
+
+
+async def _connect_redirected(
+    to: Redirection, arguments: ConnectArguments, members_only: bool = False
+) -> tuple[Session, Location]:
+    """Open a session with a test's coordinator. It has no name, so it never makes a lookup."""
+    location = to.locate(arguments)
+    return await _session(ConnectArguments(token=location.token), location, members_only), location
 
 
 async def _reuse_or_connect(
@@ -334,6 +374,8 @@ async def _connect_first(
     arguments: ConnectArguments, members_only: bool = False, known: Location | None = None
 ) -> tuple[Session, Location]:
     """Try each place where the cluster may be; return (session, addresses and token used)."""
+    if redirection:
+        return await _connect_redirected(redirection, arguments, members_only)
     if arguments.transport == "ray" and parents_ray():
         raise BadRequestError(
             "transport='ray' does not work in a process that was forked after connecting to Ray;"
@@ -467,6 +509,9 @@ def locations_of(
     `remembered=False` skips cached locations, and `by_ray=False` skips the slow lookup in Ray.
     Raises ClusterNotFoundError or AuthenticationError if no location is found.
     """
+    if redirection:
+        yield redirection.locate(arguments)
+        return
     name = check_name(arguments.name or "")
     needs_ray = arguments.coordination == "client" or arguments.transport == "ray"
     ray_address = parents_ray()

@@ -70,6 +70,17 @@ LAYERS |= {
     "cluster": {"admin", "client", "actors", "server", "wire", "storage", "profiles", "codecs"}
     | {"codecs.add_ons", "resolvers", "rows", LAZY_IMPORTS, GREEN, WORKER_THREAD, RAY_OPTIONS}
     | BASE,
+    "testing": {
+        "cluster",
+        "client",
+        "server",
+        "wire",
+        "storage",
+        LAZY_IMPORTS,
+        RUNTIME,
+        WORKER_THREAD,
+    }
+    | BASE,
     "dynamo_ray": {"admin", "client", "cluster", "codecs", "resolvers", LAZY_IMPORTS} | BASE,
     "cli": {"dynamo_ray", "admin", "client", "cluster", "codecs", "codecs.add_ons", "resolvers"}
     | {"native", "rows", "sim", "monitor", RAY_OPTIONS}
@@ -135,7 +146,8 @@ EXTERNAL: dict[str, set[str]] = {
     "pydantic": {"codecs"},
     "greenlet": {"sim.virtual"},
     "lupa": {"redis"},
-    "uvloop": {"wire", "client", "cluster"},
+    "uvloop": {"wire", "client", "cluster", "testing"},
+    "pytest": {"testing"},  # only in the plugin, which pytest loads
     "yaml": {"profiles"},
     "typer": {"cli"},
     "rich": {"cli"},

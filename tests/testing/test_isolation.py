@@ -1,0 +1,43 @@
+"""A test never reaches the developer's cluster, for which a second one in this process stands."""
+
+import pytest
+
+import dynamo_ray
+from dynamo_ray import ClusterNotFoundError, connect
+from dynamo_ray.profiles.files import Profile, load_profile, save_profile
+from dynamo_ray.testing import InProcessCluster
+from tests.support.loopback import Threaded
+
+
+@pytest.mark.extended
+def test_cluster_of_the_same_name_is_untouched(tmp_path, monkeypatch):
+    monkeypatch.setenv("DYNAMO_RAY_HOME", str(tmp_path / "home"))
+    monkeypatch.delenv("RAY_ADDRESS", raising=False)
+    with Threaded(tmp_path, nodes=3, coordinators=1) as real:
+        token = real.cluster.token
+        save_profile(Profile("shop", real.cluster.config.cluster_id.hex(), real.address, token))
+        monkeypatch.setenv("DYNAMO_RAY_CLUSTER", "shop")
+        monkeypatch.setenv("DYNAMO_RAY_TOKEN", token)
+        with connect("shop") as earlier, connect(address=real.address) as by_address:
+            earlier.put("a", b"real")
+            with InProcessCluster():
+                leftover = connect("shop")
+                for client in earlier, leftover, connect():
+                    client.put("a", b"test")
+                with pytest.raises(ClusterNotFoundError, match="hides"):
+                    by_address.put("a", b"test")
+                with pytest.raises(ClusterNotFoundError, match="hides"):
+                    connect(address=real.address, token=token)
+                assert load_profile("shop") is None  # nor would a subprocess find it
+            with leftover, pytest.raises(ClusterNotFoundError, match="hides"):
+                leftover.put("a", b"test")
+            assert earlier.get("a").values == (b"real",)
+
+
+def test_calls_that_manage_clusters_are_refused(dynamo_ray_cluster):
+    # The arguments are invalid, so that no Ray can start if the guard is broken.
+    for call in dynamo_ray.start, dynamo_ray.delete_cluster:
+        with pytest.raises(dynamo_ray.BadRequestError, match="real clusters"):
+            call("shop", data_dir="$NOWHERE")
+    with pytest.raises(dynamo_ray.BadRequestError, match="real clusters"):
+        dynamo_ray.attach("no name")

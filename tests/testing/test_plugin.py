@@ -1,0 +1,72 @@
+"""Runs pytest as an application would, with the entry point of pyproject.toml."""
+
+import os
+import re
+import subprocess
+import sys
+import tomllib
+
+import pytest
+
+from tests.testing.pages import ROOT, code_of
+
+pytestmark = pytest.mark.extended
+# Of the installed plugins, pytest sees only ours, because the others are slow to load.
+PYTEST = """
+import importlib.metadata as metadata, sys, pytest
+metadata.distributions = lambda: [metadata.Distribution.at("installed")]
+sys.exit(pytest.main(["-q", "-W", "error", "--ignore=dynamo_ray"]))
+"""
+UNUSED = """
+import sys
+
+def test_store_is_neither_loaded_nor_recompiled():
+    ours = [name for name in sys.modules if name.startswith("dynamo_ray")]
+    assert "dynamo_ray.testing.plugin" in ours and len(ours) <= 8
+    import dynamo_ray.uris
+    assert "@pytest_ar" not in vars(dynamo_ray.uris)
+"""
+AFTERWARDS = """
+import sys, dynamo_ray, pytest, shop
+
+def test_that_forgets_the_fixture():
+    with pytest.raises(dynamo_ray.ClusterNotFoundError, match="dynamo_ray_cluster"):
+        shop.wish("ada", "milk")
+    assert "ray" not in sys.modules
+"""
+
+
+def run_pytest(folder, files, **variables):
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    ((name, module),) = project["entry-points"]["pytest11"].items()
+    installed = {
+        "installed/METADATA": "Name: dynamo-ray\nVersion: 1\n",
+        "installed/RECORD": "dynamo_ray/__init__.py,,\n",
+        "installed/entry_points.txt": f"[pytest11]\n{name} = {module}\n",
+    }
+    home = folder / "home"
+    home.mkdir()
+    (folder / "installed").mkdir()
+    (folder / "dynamo_ray").symlink_to(ROOT / "dynamo_ray")  # a RECORD's files must exist
+    for path, text in (installed | files).items():
+        (folder / path).write_text(text)
+    kept = {k: v for k, v in os.environ.items() if not k.startswith(("PYTEST", "DYNAMO_RAY_HOME"))}
+    environment = {**kept, "HOME": str(home), "TMPDIR": str(home), **variables}
+    command = [sys.executable, "-c", PYTEST]
+    done = subprocess.run(
+        command, cwd=folder, env=environment, capture_output=True, text=True, timeout=200
+    )
+    assert (done.returncode, done.stderr) == (0, ""), done.stdout
+    assert not [*home.iterdir()]
+    return done.stdout
+
+
+def test_run_without_the_fixture_does_not_load_the_store(tmp_path):
+    assert "1 passed" in run_pytest(tmp_path, {"test_other.py": UNUSED})
+
+
+@pytest.mark.parametrize("native", ["", "0"], ids=["as built", "pure Python"])
+def test_page_runs_as_printed_without_ray_or_files_in_home(tmp_path, native):
+    _, *parts = re.split(r"^# (\w+\.py)\n", code_of("testing.md"), flags=re.MULTILINE)
+    files = dict(zip(parts[::2], parts[1::2], strict=True)) | {"test_z.py": AFTERWARDS}
+    assert "5 passed" in run_pytest(tmp_path, files, DYNAMO_RAY_NATIVE=native)
