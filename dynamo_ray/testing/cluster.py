@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path
@@ -143,7 +144,7 @@ def _adapt_nodes(stack: ExitStack) -> None:
 
     def disk_at(folder: Path) -> disk.RealDisk:
         one = powered_disk_at(folder)
-        opened.callback(delattr, one, "_root")  # or its descriptor waits for the garbage collector
+        opened.callback(_close, one._root)
         return one
 
     enter(patch.object(disk, "disk_at", disk_at))
@@ -151,6 +152,12 @@ def _adapt_nodes(stack: ExitStack) -> None:
     # The nodes would take the application's memory for their own, and refuse writes.
     enter(patch.object(housekeeping, "resident", lambda: RESIDENT_BYTES))
     enter(patch.object(disk_check, "ALONE_MS", ALONE_MS))
+
+
+def _close(handle: disk.FileHandle) -> None:
+    """Close a descriptor that would otherwise wait for the garbage collector."""
+    fd, handle.fd = handle.fd, -1
+    os.close(fd)
 
 
 def _checked(node: str) -> str:
