@@ -95,10 +95,9 @@ def test_lifetimes_end_when_the_time_has_passed_and_no_node_is_suspected(cluster
 
 
 def test_ping_from_before_a_jump_expires_no_request(cluster):
-    client = connect("shop")
     for peer in cluster._members().coordinators["c1"].peers.values():
         peer.connection.remote_ms -= 3_600_000
-    client.put("a", b"1")
+        assert peer.remote_expiry(60_000) > runtime.monotonic() * 1000
 
 
 def test_jump_uses_up_no_time_out(cluster, monkeypatch):
