@@ -38,6 +38,7 @@ from ..exits import CommandError, Exit
 from ..interrupts import signals_ignored, signals_interrupt
 from ..options import JSON, Change, Target, argument, flag, known_names
 from .start_options import SiteOptions, StartOptions
+from .start_spread import confirmed_ray
 from .stop import release_ray
 
 if TYPE_CHECKING:
@@ -104,6 +105,14 @@ def _start(
     name = choice.name
     old, arguments = load_profile(name), flags.arguments()
     running, site = _find_running(old, site) if old else (None, site)
+    if arguments.spread and (stored := preparing.to_spread(choice.data_dir(), name, arguments)):
+        preparing.check_token(choice, stored.folder)
+        address = confirmed_ray(stored, running, arguments.plain(), site, change)
+        if change.dry_run:
+            return _report_dry_run(name, stored.folder, address, as_json)
+        with token_variable(choice.token), render.print_logs("dynamo_ray.upgrade"):
+            _begin(name, flags, stored.folder, None, True, address)
+        return _report_started(name, as_json)
     if running:
         managed(Target(name, None, choice.token))
         if site.data_dir and running.data_dir:
@@ -138,34 +147,9 @@ def _start(
         render.log(notice, "yellow")
     render.log(f"Ray: {f'the one at {ray_address}' if ray_address else 'a new one, here'}")
     if change.dry_run:
-        if as_json:
-            plan = {"name": name, "data_dir": str(folder), "ray_address": ray_address}
-            render.show_json({"dry_run": True, **plan})
-        return None
+        return _report_dry_run(name, folder, ray_address, as_json)
 
-    def begin(address: str) -> None:
-        with render.print_logs("dynamo_ray.start"):  # show the progress of the nodes' recovery
-            dynamo_ray.start(
-                name,
-                nodes=arguments.nodes,
-                zones=arguments.zones,
-                coordinators=flags.coordinators,
-                data_dir=folder,
-                host=site.host,
-                exist_ok=exist_ok,
-                ray_address=address,
-                node_memory=arguments.node_memory,
-                nodes_per_machine=cast(Any, arguments.nodes_per_machine),
-                ports=arguments.ports,
-                encrypt=arguments.encrypt,
-                redis_port=arguments.redis_port,
-                follow_machines=arguments.follow_machines,
-                max_machines=arguments.max_machines,
-                spot=arguments.spot,
-                spread=arguments.spread,
-                **arguments.settings,
-            )
-
+    begin = partial(_begin, name, flags, folder, site.host, exist_ok)
     if ray_address:
         with token_variable(choice.token):  # only Ray may know the cluster
             begin(ray_address)
@@ -178,6 +162,33 @@ def _start(
         with signals_interrupt(), keeping_data_dir(name), token_variable(None):
             _start_with_ray(name, folder, begin, old or load_stopped(name))
     return _report_started(name, as_json)
+
+
+def _begin(
+    name: str, flags: StartOptions, folder: Path, host: str | None, exist_ok: bool, address: str
+) -> None:
+    arguments = flags.arguments()
+    with render.print_logs("dynamo_ray.start"):  # show the progress of the nodes' recovery
+        dynamo_ray.start(
+            name,
+            nodes=arguments.nodes,
+            zones=arguments.zones,
+            coordinators=flags.coordinators,
+            data_dir=folder,
+            host=host,
+            exist_ok=exist_ok,
+            ray_address=address,
+            node_memory=arguments.node_memory,
+            nodes_per_machine=cast(Any, arguments.nodes_per_machine),
+            ports=arguments.ports,
+            encrypt=arguments.encrypt,
+            redis_port=arguments.redis_port,
+            follow_machines=arguments.follow_machines,
+            max_machines=arguments.max_machines,
+            spot=arguments.spot,
+            spread=arguments.spread,
+            **arguments.settings,
+        )
 
 
 def _adjust_running(
@@ -267,7 +278,7 @@ def _check_same_place(old: Profile, site: SiteOptions) -> None:
 
 
 def _plan(name: str, arguments: StartArguments, folder: Path) -> str:
-    from dynamo_ray.cluster.directory import encryption_in, redis_port_in
+    from dynamo_ray.cluster.directory import encryption_in, read_stored, redis_port_in
     from dynamo_ray.cluster.preparing import check_start
     from dynamo_ray.core.membership.machines import one_machine_notice
 
@@ -297,7 +308,8 @@ def _plan(name: str, arguments: StartArguments, folder: Path) -> str:
             "\neach key is on one node only, and this cannot change; for copies start a new "
             "cluster with 3 nodes"
         )
-    notice = one_machine_notice(settings.n, on)
+    stored = read_stored(folder)
+    notice = "" if stored and stored.first_machine else one_machine_notice(settings.n, on)
     return f"{plan}\n{notice}" if notice else plan
 
 
@@ -343,6 +355,12 @@ def _saved_profile(name: str) -> Profile:
         f"cluster {name!r} started, but the file with its addresses and client token is missing "
         f"from {home() / 'clusters'}; check that nothing else deletes files there",
     )
+
+
+def _report_dry_run(name: str, folder: Path, ray_address: str | None, as_json: bool) -> None:
+    if as_json:
+        plan = {"name": name, "data_dir": str(folder), "ray_address": ray_address}
+        render.show_json({"dry_run": True, **plan})
 
 
 def _report_started(name: str, as_json: bool) -> None:

@@ -26,7 +26,10 @@ class StartOptions:
         metavar="N|cores",
         empty=True,
     )
-    spread: bool = flag("Spread the nodes over the machines of the Ray cluster. Needs no labels.")
+    spread: bool = flag(
+        "Spread the nodes over the machines of the Ray cluster. Needs no labels. "
+        "Also moves a cluster that began on one machine, while it serves."
+    )
     n: int | None = option(
         "Number of copies of each key.", min=1, show_default="3, or --nodes if smaller"
     )

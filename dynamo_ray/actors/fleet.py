@@ -72,7 +72,7 @@ class ClusterInfo:
     secrets: list[bytes] = field(repr=False)
     node_memory: str = ""
     encrypt: str = ""
-    spread_dir: str = ""  # the data directory, if the cluster was created with `spread`
+    spread_dir: str = ""  # the data directory, if the machines are named by their disks
     ports: str = ""  # the range in which members listen, or "" for any port
 
     def founding(self) -> dict[str, Any]:
@@ -234,6 +234,7 @@ def locate(cluster: str, first: Collection[str] = ()) -> ClusterInfo:
     random.shuffle(members)  # spreads the clients' lookups
     members.sort(key=lambda one: (one[1] not in first, one[0] == NODE))
     calls: list[Any] = []
+    info = None
     deadline = time.monotonic() + CALL_S
     while (members or calls) and (left_s := deadline - time.monotonic()) > 0:
         if members:
@@ -248,9 +249,14 @@ def locate(cluster: str, first: Collection[str] = ()) -> ClusterInfo:
                 config = replace(config, deployment_id=data.get("deployment_id", b""))
                 memory, encrypt = data.get("node_memory", ""), data.get("encrypt", "")
                 spread_dir, ports = data.get("spread_dir", ""), data.get("ports", "")
-                return ClusterInfo(
+                info = ClusterInfo(
                     config, view, data["secrets"], memory, encrypt, spread_dir, ports
                 )
+                # While a cluster spreads, only the members that have restarted know `spread_dir`.
+                if info.has_machines or not any(one.machine for one in view.nodes().values()):
+                    return info
+    if info:
+        return info
     raise ClusterNotFoundError(
         f"no cluster {cluster!r} answers in the Ray cluster at "
         f"{attaching.ray_address()}; start it, or check RAY_ADDRESS"

@@ -284,6 +284,8 @@ class NodeActor(MemberActor):
         self.data_dir = data_dir
         self.host = host or own_machine(founding.get("spread_dir", "")).address
         self.member = RingMember(*member)
+        if founding.get("spread_dir") and not self.member.machine:  # its cluster is spreading
+            self.member = replace(self.member, machine=disk_names.name_in(Path(data_dir).parent))
         if memory := founding.get("node_memory"):
             os.environ[ENVIRONMENT] = memory
         self.recovering = RecoveryProgress(self.member.name)

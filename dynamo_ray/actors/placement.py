@@ -126,7 +126,7 @@ def named_disks(folder: str) -> list[Machine]:
 
     `folder` is the data directory. On a storage machine, it has a file with the machine's name.
     """
-    found, problems = machines_on_disks(_inspected(folder))
+    found, problems = machines_on_disks(inspected(folder))
     for problem in problems:
         if problem not in _found.get(folder, ([], []))[1]:
             _log.warning("%s", problem)
@@ -144,7 +144,7 @@ def spread_machines(
     node ids. Ray's head node is added only if fewer than `copies` other machines are usable.
     """
     hosts = {node["NodeID"]: node["NodeManagerHostname"] for node in _alive()}
-    unnamed = disks_to_name(_inspected(folder), copies)
+    unnamed = disks_to_name(inspected(folder), copies)
     disks = {one.disk.identity: one for one in unnamed if only is None or one.id in only}
     new = []
     for one in disks.values():
@@ -194,7 +194,8 @@ def forget_disks(folder: str) -> None:
     _disks.pop(folder, None)
 
 
-def _inspected(folder: str) -> list[RayNode]:
+def inspected(folder: str) -> list[RayNode]:
+    """Return the Ray nodes that answer, each with what it has in the data directory `folder`."""
     nodes, before = _alive(), _disks.get(folder, {})
     known = _disks[folder] = {n["NodeID"]: before.get(n["NodeID"], (-inf, None)) for n in nodes}
     since, draining = time.monotonic() - REPROBE_S, draining_nodes()

@@ -231,8 +231,7 @@ def restart(observed: ObservedCluster, member: MemberState, encrypt: str) -> Non
             return
         fleet.remove(cluster, member.role, [member.name])
     place = replace(observed.place, encrypt=encrypt)
-    ring = placed(place.config, place.view).ring
-    host = "" if any(one.machine for one in ring.members) else place.host
+    host = "" if place.has_machines else place.host
     fleet.recreate(place, member.role, member.name, folder_of(observed), host)
 
 

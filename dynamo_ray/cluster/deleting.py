@@ -66,6 +66,8 @@ def delete_cluster(
         find_stopped(name, data_dir, ray_address)  # it may have been started since
         if stopped.machines:
             _delete_on_machines(stopped, ray_address)
+            if stopped.first_machine:  # the emptied nodes are on a disk that has no name any more
+                delete_nodes(stopped.folder, stopped.config.cluster_id, [])
         else:
             check_free(stopped.folder)
             names = [node.name for node in node_folders(stopped.folder)]
@@ -155,7 +157,7 @@ def _nodes_by_machine(
     # The ring knows which of the first machines have left, and which were added.
     view = reduce(merge_views, map(view_from, chain(*views.values())), View())
     for node in placed(stopped.config, view).ring.members:
-        nodes.setdefault(node.machine, []).append(node.name)
+        nodes.setdefault(node.machine or stopped.first_machine, []).append(node.name)
     return {**nodes}
 
 

@@ -51,9 +51,11 @@ from dynamo_ray.storage.views import PATH as VIEW
 from dynamo_ray.storage.views import read_view
 
 SIZE_KEYS = ("kept_machines", "max_machines", "avoid_spot")
+SPREADING_KEYS = ("first_machine", "spreading")
 # A second copy of the keys that older releases drop when they rewrite CLUSTER.json. With this name,
 # they still regard the directory as empty after they have deleted the cluster.
-KEPT_FILE, KEPT_KEYS = f".{CONFIG_FILE}.kept", ("spread", "follow_machines", *SIZE_KEYS)
+KEPT_FILE = f".{CONFIG_FILE}.kept"
+KEPT_KEYS = ("spread", "follow_machines", *SIZE_KEYS, *SPREADING_KEYS)
 UNDO_S = 3.0
 
 
@@ -75,6 +77,8 @@ class StoredCluster:
     max_machines: int = 0
     avoid_spot: bool = False
     started_in: str = ""  # the real path of the directory at its last start, or "" if unknown
+    first_machine: str = ""  # the name that its only machine got when it began to spread
+    spreading: bool = False  # it has begun to spread from one machine, and has not finished
 
     @property
     def following(self) -> Following:
@@ -82,11 +86,13 @@ class StoredCluster:
 
     @property
     def machines(self) -> list[str]:
-        return sorted({member.machine for member in self.config.members} - {""})
+        return sorted({one.machine or self.first_machine for one in self.config.members} - {""})
 
     def placement(self, machines: Iterable[str], do_on: Callable[..., Any]) -> Placement:
         rows = (self.ask(do_on, machine, views_in, self.folder) for machine in machines)
-        return placed(self.config, reduce(merge_views, map(view_from, rows), View()))
+        found = placed(self.config, reduce(merge_views, map(view_from, rows), View()))
+        nodes = (replace(m, machine=m.machine or self.first_machine) for m in found.ring.members)
+        return replace(found, ring=replace(found.ring, members=tuple(nodes)))
 
     def ask(
         self, do_on: Callable[..., Any], machine: str, function: Callable[..., Any], where: Any
@@ -134,7 +140,7 @@ def save_defaults(started: StoredCluster) -> None:
 
 def _defaults(cluster: StoredCluster) -> dict[str, Any]:
     names = "node_memory", "encrypt", "redis_port", "follow_machines", "deleting", "ports"
-    return {name: getattr(cluster, name) for name in (*names, *SIZE_KEYS)}
+    return {name: getattr(cluster, name) for name in (*names, *SIZE_KEYS, *SPREADING_KEYS)}
 
 
 def keep_config(folder: Path, config: ClusterConfig) -> bool:
@@ -213,7 +219,8 @@ class Saved:
 
     @property
     def has_machines(self) -> bool:
-        return any(one["machine"] for one in self.content["members"])
+        content = self.content
+        return bool(content.get("spread")) or any(one["machine"] for one in content["members"])
 
 
 def latest(found: Iterable[Saved]) -> Saved:
@@ -471,6 +478,10 @@ def read_file(path: Path, name: str = "", given: Content | None = None) -> Store
             ports,
         )
         stored = replace(stored, started_in=str(content.get("started_in", "")))
+        first, spreading = str(content.get("first_machine", "")), bool(content.get("spreading"))
+        if spread and not (machines or first):  # release 0.7 has rewritten the file
+            first = name_in(path.parent) or "unnamed"
+        stored = replace(stored, first_machine=first, spreading=spreading)
         kept, most, avoid_spot = (int(content.get(key, 0)) for key in SIZE_KEYS)
         return replace(stored, kept_machines=kept, max_machines=most, avoid_spot=bool(avoid_spot))
     except DataDirectoryError:

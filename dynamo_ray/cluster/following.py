@@ -19,6 +19,7 @@ from dynamo_ray.cluster.start_arguments import StartArguments
 from dynamo_ray.core.following.setting import Following
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.ring import Member
+from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.errors import BadRequestError
 from dynamo_ray.profiles.files import CONFIG_FILE
 
@@ -31,6 +32,8 @@ def to_start_with(stored: StoredCluster, arguments: StartArguments) -> StoredClu
     That setting comes from `arguments` as far as they give it. Otherwise the saved value applies,
     unless Ray's key-value store shows that it has since been switched off.
     """
+    if stored.spreading:  # until that ends, only the command adds nodes
+        return stored
     setting = stored.following
     if stored.is_new and stored.machines:
         setting = Following(
@@ -62,7 +65,9 @@ def change(
     info, nodes = actors.fleet.survey(cluster)
     setting = current(info.config).with_options(replace_after_s, most, spot)
     if setting.replace_after_s:  # nothing may prevent switching off
-        start_arguments.check_can_follow(info.config, most)
+        if not info.has_machines:
+            raise SettingsError(start_arguments.CANNOT_FOLLOW)
+        start_arguments.check_max_machines(most, info.config.settings.n)
         coordinators = actors.fleet.members(cluster, actors.fleet.COORDINATOR)
         pool = actors.fleet.describe(coordinators, actors.fleet.POLL_S).values()
         able = [one for one in pool if "following" in one]

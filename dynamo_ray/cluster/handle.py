@@ -204,9 +204,8 @@ class Cluster(NodeChanges, ClusterAddOns):
         plan = actors.pool.plan(place, names or [*actors.fleet.default_homes(place)])
         if dry_run:
             return plan
-        has_machines = any(member.machine for member in place.config.members)
-        check_no_host(host, has_machines)
-        pool_setting.set_automatic(place.config.cluster_id, has_machines and not names)
+        check_no_host(host, place.has_machines)
+        pool_setting.set_automatic(place.config.cluster_id, place.has_machines and not names)
         self.addresses = actors.pool.scale(place, plan, host or place.host).addresses
         files.save_addresses(self.name, self.config.cluster_id, self.addresses)
         return plan

@@ -13,7 +13,7 @@ from typing import Any
 from dynamo_ray.actors import current_secrets, fleet, placement, pool, pool_setting, rate_limits
 from dynamo_ray.actors.ray_cluster import attaching, head
 from dynamo_ray.actors.ray_cluster.signal_shield import uninterrupted
-from dynamo_ray.cluster import directory, following, preparing
+from dynamo_ray.cluster import directory, following, preparing, spread_checks
 from dynamo_ray.cluster.add_ons import PORTS
 from dynamo_ray.cluster.directory import StoredCluster
 from dynamo_ray.cluster.finding import on_disks
@@ -67,6 +67,15 @@ def planned(arguments: StartArguments, folder: Path, ray_address: str) -> StartA
     return replace(arguments, machines=shown)
 
 
+def spread_plan(
+    stored: StoredCluster, arguments: StartArguments, ray_address: str, with_checks: bool
+) -> str:
+    """Describe how a cluster on one machine would spread over the machines at `ray_address`."""
+    attaching.attach_ray(ray_address)
+    find = spread_checks.checked if with_checks else spread_checks.find
+    return find(stored, arguments).describe(stored.config.nodes_per_machine)
+
+
 def name_disks(name: str, arguments: StartArguments, folder: Path) -> None:
     """Write a generated machine name to each new machine's disk, to recognise it after restarts.
 
@@ -87,7 +96,8 @@ def with_machines(arguments: StartArguments, folder: Path, host: str | None) -> 
         if head.has_workers() and not head.is_here():
             raise SettingsError(
                 f"cluster {stored.config.name!r} was created on one machine, so it runs on Ray's"
-                " head, but its data is on this machine; use a Ray cluster whose head is here"
+                " head, but its data is on this machine; add --spread to use all machines, or use a"
+                " Ray cluster whose head is here"
             )
         if not placement.has_labels():
             return arguments
@@ -139,7 +149,7 @@ def default_host(arguments: StartArguments, folder: Path) -> str | None:
         return None
     _log.warning(
         "all members run on Ray's head, and listen at its address %s; to store the data on the"
-        " workers, create a cluster with --spread (spread=True) once they have joined",
+        " workers, start it with --spread (spread=True, exist_ok=True) once they have joined",
         address,
     )
     return address

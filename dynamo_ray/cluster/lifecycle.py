@@ -22,8 +22,9 @@ from dynamo_ray.cluster.choice import Choice, choose
 from dynamo_ray.cluster.finding import on_disks, originals
 from dynamo_ray.cluster.handle import Cluster
 from dynamo_ray.cluster.running import clear_abandoned, data_dirs_in_ray
-from dynamo_ray.cluster.start_arguments import StartArguments, coordinator_pool
-from dynamo_ray.core.settings import Limits, Times, check_names
+from dynamo_ray.cluster.start_arguments import StartArguments, check_no_host, coordinator_pool
+from dynamo_ray.core.membership.spreading import too_few_machines
+from dynamo_ray.core.settings import Limits, SettingsError, Times, check_names
 from dynamo_ray.errors import ClusterExistsError, ClusterNotFoundError, WrongTypeError
 from dynamo_ray.profiles import files, locks, lookup
 from dynamo_ray.ray_compat.ray_options import AttachOptions, StartOptions
@@ -85,9 +86,12 @@ def start(
 
     With `spread`, or if the Ray nodes have machine labels (docs/operating/machines.md), each
     machine of the Ray cluster gets one node by default, with that machine's zone and address.
-    Otherwise all copies share one machine. This is fixed at creation. A node uses at most one core,
-    so to use more, set `nodes_per_machine` to a number or to "cores"; this also works on a single
-    machine.
+    Otherwise all copies share one machine. A node uses at most one core, so to use more, set
+    `nodes_per_machine` to a number or to "cores"; this also works on a single machine.
+
+    `spread` also moves a cluster that began on this machine to several, and with `exist_ok` one
+    that is running (docs/operating/growing.md). The cluster serves meanwhile, and the call returns
+    when the data has moved. After an interruption or an error, repeat it.
 
     `coordinators` sets the number of coordinators. On several machines, the default is one beside
     each node. On a single machine, the default is two coordinators; if `nodes_per_machine` is set
@@ -141,9 +145,17 @@ def start(
     check_names(Times, "times", arguments.settings["times"])
     folder = choice.data_dir()
     with locks.starting(str(folder.absolute()), name, wait=exist_ok), files.keeping_data_dir(name):
-        return _start(
+        if stored := preparing.to_spread(folder, name, arguments):
+            check_no_host(host, True)
+        cluster = _start(
             choice, arguments, coordinator_names, folder, host, exist_ok, ray_address, ray_options
         )
+    # This may take long, so it must not keep other programs waiting for the lock.
+    if stored:
+        from dynamo_ray.cluster import spreading  # loads Ray
+
+        spreading.run(cluster, stored, arguments, coordinator_names)
+    return cluster
 
 
 def _start(
@@ -169,6 +181,8 @@ def _start(
                 address_lookup.follow_head(name)
                 ray_selection.attach_to_ray_of(name, None, ray_options)
             return _running(choice, arguments, exist_ok, host)
+        if alone := preparing.to_spread(folder, name, arguments):
+            raise too_few_machines(alone.config.settings.n, 1)
         preparing.check_token(choice, folder)
         preparing.check_writable(folder)
         for add_on in PORTS:
@@ -176,7 +190,7 @@ def _start(
     clear_abandoned()
     owns_ray = ray_selection.ensure(ray_address, ray_options)
     from dynamo_ray.actors.ray_cluster import attaching
-    from dynamo_ray.cluster import launch  # loads Ray
+    from dynamo_ray.cluster import launch, spreading  # loads Ray
 
     if actors.fleet.member_names(name, actors.fleet.NODE):
         return _running(choice, arguments, exist_ok, host)
@@ -192,6 +206,8 @@ def _start(
     preparing.check_token(choice, folder)
     for notice in preparing.notices(choice, folder):
         _log.warning("%s", notice)
+    if (alone := preparing.to_spread(folder, name, arguments)) and not alone.spread:
+        spreading.prepare_start(alone, arguments)
     arguments = launch.with_machines(arguments, folder, host)
     machines = arguments.machines
     if not machines:
@@ -207,6 +223,8 @@ def _start(
     leaves_ports = originals.keep_apart(folder.absolute(), names, actors.placement.do_on)
     leaves_ports = leaves_ports and not machines
     stored = originals.started_here(preparing.create_or_read(folder, name, arguments))
+    if stored.spreading and not arguments.spread:
+        _log.warning("%s", preparing.unfinished_spread(name))
     if leaves_ports and not arguments.redis_port:
         stored = originals.without_redis_port(stored)
     machines = [one for one in machines if one.name in stored.machines or not one.is_new]
@@ -247,8 +265,10 @@ def _running(
 ) -> Cluster:
     """Attach to an already running cluster if `exist_ok`, or else raise ClusterExistsError."""
     name = choice.name
+    spreads = preparing.to_spread(choice.data_dir(), name, arguments)
     if not exist_ok:
         aim = "set its Redis port" if arguments.redis_port else "attach to it"
+        aim = "spread it" if spreads else aim
         raise ClusterExistsError(
             f"cluster {name!r} is running already; pass exist_ok=True to {aim}, or stop it first"
         )
@@ -258,10 +278,14 @@ def _running(
         originals.check_is_running_one(folder, cluster.config.cluster_id.hex(), used)
         preparing.check_same_dir(name, folder, used)
     preparing.check_same_host(name, host, cluster.addresses)
-    check_running(cluster, arguments)
+    if spreads and spreads.config.cluster_id != cluster.config.cluster_id:
+        raise ClusterExistsError(
+            f"another cluster named {name!r} runs in this Ray cluster; stop it, or use another Ray"
+        )
+    check_running(cluster, replace(arguments, spread=False) if spreads else arguments)
     if arguments.redis_port:
         cluster.set_redis_port(arguments.redis_port)
-    if arguments.changes_following:
+    if arguments.changes_following and not spreads:
         following.change(name, *arguments.following)
     return cluster
 
@@ -270,6 +294,11 @@ def check_running(cluster: Cluster, arguments: StartArguments) -> None:
     """Raise SettingsError if the arguments of `start` conflict with a running cluster."""
     arguments.check(cluster.config)
     arguments.check_running(cluster.name, cluster.node_memory, cluster.encrypt)
+    if arguments.spread and not actors.fleet.locate(cluster.name).has_machines:
+        raise SettingsError(
+            f"cluster {cluster.name!r} runs on one machine, and its data directory was not found"
+            " here; to spread it, run the command on that machine, with --data-dir"
+        )
     if arguments.ports:
         arguments.check_running_ports(cluster.name, actors.fleet.locate(cluster.name).ports)
 

@@ -21,6 +21,7 @@ from dynamo_ray.client.arguments import bool_of, seconds_of
 from dynamo_ray.cluster import following, node_plans, reconfiguring, upgrading
 from dynamo_ray.cluster.arguments import plain_list, plain_number, plain_text, short_repr
 from dynamo_ray.cluster.node_plans import Planner, member_of
+from dynamo_ray.cluster.preparing import unfinished_spread
 from dynamo_ray.cluster.reconfiguring import Restart
 from dynamo_ray.cluster.start_arguments import plain_settings
 from dynamo_ray.cluster.upgrading import Upgrade
@@ -192,6 +193,10 @@ def _pick_machine(placement: Placement, replaced: Member | None) -> Machine | No
     used = [member.machine for member in placement.ring.members]
     if not any(used):
         return None
+    if not all(used):  # some nodes may still listen where no other machine reaches them
+        if replaced:
+            return None
+        raise BadRequestError(unfinished_spread(placement.config.name))
     lost = replaced.machine if replaced else None
     staying = [member for member in placement.ring.members if member.machine != lost]
     present = presence.machines_for_node(actors.fleet.locate(placement.config.name), staying)

@@ -71,6 +71,7 @@ def check_start(folder: Path, name: str, arguments: StartArguments) -> ClusterCo
             )
         arguments.config(name)
         return None
+    arguments.check_can_follow(bool(stored.machines))
     config = arguments.applied_to(stored.config)
     owner, partitions = data_id(config.cluster_id), config.settings.partitions
     for member in remaining_founders(folder, config):
@@ -79,6 +80,19 @@ def check_start(folder: Path, name: str, arguments: StartArguments) -> ClusterCo
         except (StorageError, OSError) as error:
             raise DataDirectoryError(str(error)) from error
     return config
+
+
+def to_spread(folder: Path, name: str, arguments: StartArguments) -> StoredCluster | None:
+    """Return the cluster in `folder` if `arguments` ask to spread it, or to finish doing so."""
+    stored = read_stored(folder, name) if arguments.spread else None
+    return stored if stored and (stored.spreading or not stored.machines) else None
+
+
+def unfinished_spread(name: str) -> str:
+    return (
+        f"cluster {name!r} has not finished spreading to several machines; run `dynamo-ray start"
+        f" {name} --spread` to go on"
+    )
 
 
 def check_token(choice: Choice, folder: Path) -> None:
@@ -209,7 +223,7 @@ def absent_nodes(
         raise SettingsError(
             f"cluster {name!r} was created on one machine without the Ray label {MACHINE}, so its"
             f" data cannot be located among the {len(machines)} machines of the Ray cluster at"
-            f" {ray_address}; use a Ray cluster that consists only of the original machine"
+            f" {ray_address}; add --spread to use them, or use a Ray cluster of only that machine"
         )
     away = [node for node, machine in homes.items() if machine not in present]
     if away and len(away) == len(homes):

@@ -52,7 +52,7 @@ OFF = "off"
 ENCRYPTIONS = f'"{SECRET}", "{RAY}", "{OFF}", or the path of a folder with certificates'
 MIN_REPLACE_S, MAX_REPLACE_S = 10, 30 * 86_400
 CANNOT_FOLLOW = (
-    "a cluster on one machine cannot follow Ray's machines; create it with --spread in a Ray"
+    "a cluster on one machine cannot follow Ray's machines; start it with --spread in a Ray"
     " cluster of several machines, or omit --follow-machines and --max-machines"
 )
 PORTS = f'a number from 1 to 65535, or "{OFF}"'
@@ -165,9 +165,8 @@ class StartArguments:
 
     def _places(self, copies: int) -> list[tuple[str, str]]:
         """Return (zone, machine) for each node. Raises SettingsError if there are too few nodes."""
-        if (self.follow_machines or self.max_machines) and not (self.machines or self.spread):
-            raise SettingsError(CANNOT_FOLLOW)
-        _check_max_machines(self.max_machines, copies)
+        self.check_can_follow(bool(self.machines))
+        check_max_machines(self.max_machines, copies)
         if self.spread and len(self.machines) < copies:
             raise SettingsError(
                 f"each key needs n={copies} copies on separate machines, but --spread found"
@@ -195,6 +194,10 @@ class StartArguments:
             )
         return [(zone, "") for zone in self._zones(count)]
 
+    def check_can_follow(self, has_machines: bool) -> None:
+        if (self.follow_machines or self.max_machines) and not (has_machines or self.spread):
+            raise SettingsError(CANNOT_FOLLOW)
+
     def check(self, config: ClusterConfig) -> None:
         """Raise SettingsError if an argument differs from the config of a running cluster."""
         self._check_fixed(config)
@@ -219,13 +222,7 @@ class StartArguments:
         return config.with_settings(settings)
 
     def _check_fixed(self, config: ClusterConfig) -> None:
-        if self.follow_machines or self.max_machines:
-            check_can_follow(config, self.max_machines)
-        if self.spread and not any(member.machine for member in config.members):
-            raise SettingsError(
-                f"cluster {config.name!r} was created on one machine, and this cannot be changed;"
-                " omit --spread, or restore a backup into a new cluster"
-            )
+        check_max_machines(self.max_machines, config.settings.n)
         for what, given, actual in self._pairs(config):
             if given != actual:
                 raise SettingsError(
@@ -347,13 +344,7 @@ def plain_following(given: object) -> float | None:
     return seconds
 
 
-def check_can_follow(config: ClusterConfig, max_machines: int | None = None) -> None:
-    if not any(member.machine for member in config.members):
-        raise SettingsError(CANNOT_FOLLOW)
-    _check_max_machines(max_machines, config.settings.n)
-
-
-def _check_max_machines(most: int | None, copies: int) -> None:
+def check_max_machines(most: int | None, copies: int) -> None:
     if most is not None and most < copies:
         raise SettingsError(
             f"max_machines is {most}, but each key needs n={copies} copies on separate machines;"

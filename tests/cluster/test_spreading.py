@@ -149,7 +149,7 @@ def test_node_does_not_open_an_empty_or_foreign_disk(tmp_path: Path, is_named: b
     assert not (tmp_path / "n1").exists()
 
 
-def test_choice_of_one_or_many_machines_is_fixed_when_the_cluster_is_created(
+def test_spread_is_remembered_and_changes_only_a_cluster_on_one_machine(
     tmp_path: Path,
 ) -> None:
     spread = replace(arguments(3), spread=True)
@@ -157,8 +157,9 @@ def test_choice_of_one_or_many_machines_is_fixed_when_the_cluster_is_created(
     preparing.create_or_read(tmp_path / "a", "c", spread)
     assert preparing.create_or_read(tmp_path / "a", "c", arguments(3)).spread
     preparing.create_or_read(tmp_path / "b", "c", arguments(0))
-    with pytest.raises(SettingsError, match="created on one machine"):
-        preparing.check_start(tmp_path / "b", "c", spread)
+    assert preparing.to_spread(tmp_path / "b", "c", spread)
+    assert not preparing.to_spread(tmp_path / "b", "c", arguments(3))
+    assert not preparing.to_spread(tmp_path / "a", "c", spread)
     with pytest.raises(SettingsError, match="--spread found 2"):
         replace(arguments(2), spread=True).config("c")
 

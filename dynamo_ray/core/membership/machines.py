@@ -150,7 +150,7 @@ def one_machine_notice(copies: int, machines: Iterable[str]) -> str:
     """Return a warning if a replicated cluster has all its nodes on one machine, or else ""."""
     if copies < 2 or len({*machines}) > 1:
         return ""
-    return f"all {copies} copies share one machine; for several, create a cluster with --spread"
+    return f"all {copies} copies share one machine; for several, use `start --spread`"
 
 
 def interleave_zones(machines: Iterable[Machine]) -> list[Machine]:

@@ -1,0 +1,220 @@
+"""Spreads a cluster that began on one machine over Ray's machines, while it serves.
+
+1. The first machine's disk gets a name, and CLUSTER.json records that the change has begun.
+2. The members start, or restart one at a time, with that name and at the machine's Ray address.
+3. Nodes and coordinators start on the other machines.
+4. The first machine's surplus nodes are emptied by ordinary transfers, and removed.
+5. CLUSTER.json records that the change has ended.
+
+Each step skips what is done already, so an interrupted change can be run again. The first nodes in
+the cluster config keep their empty machine names, because the first ring is computed from them.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, replace
+from math import inf
+from pathlib import Path
+
+from dynamo_ray.actors import disk_names, fleet, placement, pool, pool_setting, rolling_restart
+from dynamo_ray.actors.following_store import write_setting
+from dynamo_ray.actors.rolling_restart import ObservedCluster
+from dynamo_ray.cluster import (
+    directory,
+    node_changes,
+    node_plans,
+    preparing,
+    reconfiguring,
+    spread_checks,
+    upgrading,
+)
+from dynamo_ray.cluster.directory import StoredCluster
+from dynamo_ray.cluster.finding import originals
+from dynamo_ray.cluster.handle import Cluster
+from dynamo_ray.cluster.spread_checks import Destination
+from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.core.following.setting import Following
+from dynamo_ray.core.membership.machines import Machine
+from dynamo_ray.core.membership.membership import View
+from dynamo_ray.core.membership.pool import default_pool, serving
+from dynamo_ray.core.membership.ring import Member
+from dynamo_ray.core.membership.spreading import plan_nodes
+from dynamo_ray.errors import DataDirectoryError
+from dynamo_ray.profiles import files
+
+STALL_S = 600.0  # how long a step may go without progress
+REPORT_S = 10.0
+_log = logging.getLogger("dynamo_ray.start")
+
+
+def prepare_start(stored: StoredCluster, arguments: StartArguments) -> None:
+    """Begin the change in a stopped cluster, so that its members need no second start."""
+    preparing.check_start(stored.folder, stored.config.name, arguments)
+    preparing.check_not_running(stored.folder, stored.config.name)
+    originals.keep_apart(stored.folder.absolute(), dry_run=True)
+    first = spread_checks.checked(stored, arguments).first
+    _begin(stored.folder.absolute(), first, arguments.encrypted(stored.encrypt))
+
+
+def run(
+    cluster: Cluster, before: StoredCluster, arguments: StartArguments, coordinators: Sequence[str]
+) -> None:
+    """Spread a running cluster, or go on with that. Without `coordinators`, each node gets one.
+
+    `before` is the cluster as `start` found it.
+    """
+    stored = preparing.to_spread(before.folder, cluster.name, arguments)
+    if stored is None:  # the nodes' disks knew that it had finished
+        return
+    is_checked = stored.spread and not before.spread  # by `prepare_start`
+    to = (spread_checks.find if is_checked else spread_checks.checked)(stored, arguments)
+    try:
+        _restart_members(stored, to)
+        _move(cluster, stored.folder.absolute(), to, arguments, coordinators)
+    except BaseException:
+        _log.warning("%s", preparing.unfinished_spread(cluster.name))
+        raise
+
+
+def _begin(folder: Path, first: Machine, encrypt: str) -> None:
+    """Tie the cluster's nodes to the disk of the `first` machine, from their next start on."""
+    if not encrypt:
+        _log.warning(
+            "the members will talk over the network without encryption; if you do not trust it,"
+            " use `dynamo-ray upgrade --encrypt`"
+        )
+    placement.name_disks(str(folder), [first])
+    stored = directory.read_file(folder / files.CONFIG_FILE)
+    directory.write_stored(replace(stored, spread=True, first_machine=first.name, spreading=True))
+
+
+def _restart_members(stored: StoredCluster, to: Destination) -> None:
+    """Begin the change in a running cluster, and restart the members that do not know of it."""
+    name, folder = stored.config.name, stored.folder.absolute()
+    rollout = _Rollout(name, folder, to.first)
+    has_others = {one.machine for one in to.ring.members} - {"", to.first.name}
+    if has_others or not rollout.is_needed():
+        return
+    with rolling_restart.upgrade_lock(name):
+        if not stored.spread:
+            for risk in reconfiguring.restart(name, None, True, STALL_S).risks:  # checks releases
+                _log.warning("%s", risk)
+            _begin(folder, to.first, stored.encrypt)
+        directory.save_anywhere([folder], directory.keep_all, stored.config.cluster_id)
+        rollout.run(())
+
+
+class _Rollout(upgrading.Rollout):
+    """A rolling restart of the members that are not yet tied to the disk of the first machine."""
+
+    def __init__(self, cluster: str, folder: Path, first: Machine) -> None:
+        super().__init__(cluster, STALL_S, task="command")
+        self._folder, self._first = folder, first
+        self._target = "the settings for several machines"
+
+    def is_needed(self) -> bool:
+        return bool(self._observe()[1])
+
+    def _observe(self) -> tuple[ObservedCluster, set[str]]:
+        observed = super()._observe()[0]
+        place = replace(observed.place, spread_dir=str(self._folder))
+        records = [*place.view.nodes().values(), *serving(place.view)]
+        named = {one.name for one in fleet.known_machines(place)} | {self._first.name}
+        untied = {one.name for one in records if one.machine not in named}
+        # They need new actors, because Ray would restart the old ones with the old arguments.
+        return replace(observed, place=place, lasting=observed.lasting - untied), untied
+
+
+def _move(
+    cluster: Cluster,
+    folder: Path,
+    to: Destination,
+    arguments: StartArguments,
+    coordinators: Sequence[str],
+) -> None:
+    """Move the data and the coordinators to their machines, and record that the change is done."""
+    name, cluster_id = cluster.name, cluster.config.cluster_id
+    with rolling_restart.upgrade_lock(name):
+        pool_setting.set_automatic(cluster_id, False)  # the leaving nodes need no coordinators
+        _wait_for_nodes(name)
+        ring, each = node_changes.observe(name)[0].ring, cluster.config.nodes_per_machine
+        add, remove = plan_nodes(ring, to.first.name, to.machines, each)
+        placement.name_disks(str(folder), to.machines)
+        staying = [one for one in ring.members if one not in remove]
+        staying += [_add_node(name, folder, machine) for machine in add]
+        homes, used = default_pool(staying, each), {one.machine for one in staying}
+        _start_coordinators(name, homes)
+    for node in remove:  # all at once, so that no copy moves twice
+        fleet.set_weight(name, node.name, 0.0)
+    node_changes.settle(name, inf, _Progress())
+    for node in remove:
+        cluster.remove_node(node.name, timeout_s=STALL_S)
+        _log.info("%s is empty, and has left the cluster", node.name)
+    if to.first.name not in used and disk_names.name_in(folder) == to.first.name:
+        (folder / disk_names.NAME_FILE).unlink()  # or the next new node would be placed here
+        placement.forget_disks(str(folder))
+    cluster.scale_coordinators("auto")
+    if coordinators:
+        _start_coordinators(name, dict.fromkeys(coordinators, ""))
+        cluster.scale_coordinators(len(coordinators))
+    setting = Following(kept_machines=len(used), avoid_spot=True).with_options(*arguments.following)
+    write_setting(cluster_id, setting)
+    done = asdict(setting) | {"spreading": False}
+    if why := directory.save_anywhere([folder], directory.keep_machines, cluster_id, done):
+        raise DataDirectoryError(
+            f"the data has moved, but {files.CONFIG_FILE} could not be saved ({why}); fix that, and"
+            " run the command again"
+        )
+    _log.info("each key now has its copies on different machines")
+
+
+def _wait_for_nodes(name: str) -> None:
+    """Let the nodes that an interrupted command was starting join, and end those that have left."""
+    present, _, described = node_changes.observe(name)
+    outside = described.keys() - {one.name for one in present.ring.members}
+    ended = [one for one in outside if described[one]["state"] in ("removed", "ending", "failed")]
+    fleet.remove(name, fleet.NODE, ended)
+    fleet.wait_until_up(fleet.members(name, fleet.NODE))
+
+
+def _add_node(name: str, folder: Path, machine: Machine) -> Member:
+    taken = placement.do_on(machine.name, node_changes.names_in, folder, is_slow=True)
+    node = node_plans.name_for(None, node_changes.observe(name)[0], taken)
+    member = node_plans.new_member(node, machine.zone, machine=machine.name)
+    fleet.join(name, member, str(folder / node), View())
+    _log.info("%s has joined on %s", node, machine.address)
+    return member
+
+
+def _start_coordinators(name: str, homes: Mapping[str, str]) -> None:
+    """Start the missing coordinators, and let clients learn of them before any other stops."""
+    info, running = fleet.survey(name)[0], fleet.member_names(name, fleet.COORDINATOR)
+    if missing := {one: home for one, home in homes.items() if one not in running}:
+        info = replace(info, view=pool.begin(info, missing, "")[1])
+        fleet.publish(name, info.view)
+        time.sleep(upgrading.DETECT_S)
+    files.save_addresses(name, info.config.cluster_id, info.addresses)
+
+
+class _Progress:
+    """A callback that logs the progress of transfers, and raises TimeoutError if they stall."""
+
+    def __init__(self) -> None:
+        self._last = 0, 0  # the copies left and the bytes sent, which last changed at `_moved_at`
+        self._moved_at, self._logged_at = time.monotonic(), -inf
+
+    def __call__(self, transfers: node_changes.Transfers) -> None:
+        now, left = time.monotonic(), transfers.left
+        if (left, transfers.bytes) != self._last:
+            self._last, self._moved_at = (left, transfers.bytes), now
+        if now > self._moved_at + STALL_S:
+            raise TimeoutError(
+                f"{left} partition copies have not moved for {STALL_S:g} s; check with `dynamo-ray"
+                " status` whether a node is down or full, then run the command again"
+            )
+        if left and now > self._logged_at + REPORT_S:
+            self._logged_at = now
+            _log.info("partition copies left to move: %d", left)

@@ -1,0 +1,82 @@
+"""Tests of what `start --spread` checks and saves for a stopped cluster on one machine."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from dynamo_ray.actors import disk_names, placement
+from dynamo_ray.cluster import directory, preparing, spread_checks, spreading, upgrading
+from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.core.membership.machines import MACHINE, RAY_MARKET, Disk, RayNode
+from dynamo_ray.core.settings import SettingsError
+from dynamo_ray.errors import DynamoError
+
+PLAIN = StartArguments({"partitions": 16}, None, (), ())
+SPREAD = replace(PLAIN, spread=True, encrypt="ray")
+
+
+class FakeRay:
+    """Ray's `nodes`, the `answers` of tasks by function name, and the `named` machines."""
+
+    def __init__(self, folder: Path) -> None:
+        self.stored = preparing.create_or_read(folder, "c", PLAIN)
+        self.nodes = [RayNode("h", {}, "h", True, disk_names.inspect(folder))]
+        self.nodes += [RayNode(one, {}, one, False, Disk("", one)) for one in "abc"]
+        self.named: list[Any] = []
+        version, level = upgrading.RELEASE
+        self.answers: dict[str, Any] = {
+            "installed": {"installed": version, "installed_level": level},
+            "node_folders": [],
+            "tried": {"problem": "", "authority": ""},
+        }
+
+    def do_on(self, machine: str, function: Any, *args: Any, is_slow: bool = False) -> Any:
+        return self.answers[function.__name__] if machine else function(*args)
+
+
+@pytest.fixture
+def fake(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeRay:
+    fake = FakeRay(tmp_path / "data")
+    monkeypatch.setattr(placement, "inspected", lambda _: fake.nodes)
+    monkeypatch.setattr(placement, "name_disks", lambda _, new: fake.named.extend(new))
+    for name, value in {"do_on": fake.do_on, "_alive": list, "_found": {}, "_planned": {}}.items():
+        monkeypatch.setattr(placement, name, value)
+    return fake
+
+
+def test_nodes_get_the_first_machine_but_the_config_and_the_secret_stay(fake: FakeRay) -> None:
+    spreading.prepare_start(fake.stored, SPREAD)
+    after = preparing.to_spread(fake.stored.folder, "c", SPREAD)
+    assert after and (after.config, after.secrets) == (fake.stored.config, fake.stored.secrets)
+    (first,), ring = fake.named, after.placement([""], directory.do_here).ring
+    assert first.address == "h" and {one.machine for one in ring.members} == {first.name}
+
+
+@pytest.mark.parametrize(
+    ("answer", "text"),
+    [
+        ({"installed": {"installed": "0.6.0"}}, "not installed on every machine"),
+        ({"node_folders": [Path("n1")]}, "has a node's data"),
+        ({"tried": {"problem": "no certificate"}}, "no certificate"),
+        ({}, "not in that Ray cluster"),
+    ],
+)
+def test_refusal_changes_nothing(fake: FakeRay, answer: dict[str, Any], text: str) -> None:
+    fake.answers |= answer
+    fake.nodes = fake.nodes if answer else fake.nodes[1:]
+    with pytest.raises((DynamoError, SettingsError), match=text):
+        spreading.prepare_start(fake.stored, SPREAD)
+    assert directory.read_stored(fake.stored.folder) == replace(fake.stored, is_new=False)
+    assert not fake.named
+
+
+@pytest.mark.parametrize(
+    "labels", [[{}, {}, {}, {RAY_MARKET: "spot"}], [{}, {MACHINE: "a"}, {MACHINE: "b"}, {}]]
+)
+def test_spot_and_unlabelled_workers_get_no_data(fake: FakeRay, labels: list[Any]) -> None:
+    fake.nodes = [replace(one, labels=own) for one, own in zip(fake.nodes, labels, strict=True)]
+    assert {one.address for one in spread_checks.find(fake.stored, SPREAD).machines} == {*"hab"}
