@@ -56,6 +56,8 @@ i=0; for kept in "$@"; do i=$((i + 1)); mkdir /mnt/$i; mount --bind "$kept" /mnt
 mount --bind /mnt/tmp /tmp
 mount --bind /mnt/home "$home"
 mount --bind /mnt/lib /var/lib
+# No name server can be reached, and waiting for one makes Ray's start time out.
+[ ! -e /etc/resolv.conf ] || mount --bind /dev/null /etc/resolv.conf
 mount -t tmpfs tmpfs /run
 mount -t tmpfs tmpfs /dev/shm
 i=0; for kept in "$@"; do i=$((i + 1)); mkdir -p "$kept"; mount --bind /mnt/$i "$kept"; done

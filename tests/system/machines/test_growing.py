@@ -102,8 +102,8 @@ def test_running_cluster_takes_two_workers_and_outlives_its_first_machine(carts:
     spread_until(carts, "n2 is restarting")
     call = 'dynamo_ray.start("carts", spread=True, exist_ok=True)'
     carts.head.run(f"python -c 'import dynamo_ray; {call}'", 500)
-    expect(carts, {4: carts.head, 5: carts.hosts["m1"], 6: carts.hosts["m2"]})
-    store(carts, "restart n4 --yes")
+    expect(carts, {4: carts.hosts["m1"], 5: carts.hosts["m2"], 6: carts.head})
+    store(carts, "restart n6 --yes")
     store(carts, "status")
     carts.head.crash()
     check_client(client)

@@ -15,11 +15,7 @@ from tests.system.machines.hosts import Host, missing
 from tests.system.machines.running import wait
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(900)]
-# Without its agents' ports, a raylet on a busy machine gives up waiting for them.
-RAY_START = (
-    "ray start --num-cpus=0 --object-store-memory=100000000 --disable-usage-stats"
-    " --metrics-export-port=8080 --dashboard-agent-grpc-port=8081 --runtime-env-agent-port=8082"
-)
+RAY_START = "ray start --num-cpus=0 --object-store-memory=100000000 --disable-usage-stats"
 DATA = "lib/dynamo_ray/carts"
 
 
