@@ -141,10 +141,20 @@ def test_both_nodes_of_a_lost_machine_are_replaced(machines, spare, monkeypatch)
     assert cluster.least("machine") == 3
 
 
+def test_no_node_is_added_while_one_is_not_yet_tied_to_its_machine(monkeypatch) -> None:
+    cluster = Fake(monkeypatch, "abc", "a")
+    record = MemberRecord(b"i" * 16, FIRST_REVISION, b"\2" * 8, NODE_ROLE, "n2", "127.0.0.1", 1)
+    cluster.known = cluster.known.learn(View().with_records([record]))
+    with pytest.raises(BadRequestError, match="start carts --spread"):
+        cluster.add_node()
+
+
 def test_no_node_starts_on_a_machine_with_an_earlier_release(monkeypatch) -> None:
     """It would ignore what newer nodes store with their data, such as a compaction's cutoff."""
     cluster = Fake(monkeypatch, "abc", "a")
-    record = MemberRecord(b"i" * 16, FIRST_REVISION, b"\2" * 8, NODE_ROLE, "n2", "h", 1)
+    record = MemberRecord(
+        b"i" * 16, FIRST_REVISION, b"\2" * 8, NODE_ROLE, "n2", "h", 1, machine="m2"
+    )
     cluster.known = cluster.known.learn(View().with_records([record]))
     cluster.installed["installed_level"] = LATEST - 1
     for change in (cluster.add_node, lambda: cluster.replace_node("n1")):
