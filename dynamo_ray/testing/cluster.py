@@ -16,7 +16,7 @@ from dynamo_ray.cluster.connecting import Location, disconnect_blocking_clients
 from dynamo_ray.core.node import disk_check
 from dynamo_ray.core.settings import settings_from
 from dynamo_ray.errors import BadRequestError, ClosedError, ClusterExistsError, shown
-from dynamo_ray.server.node import housekeeping, synced_appends
+from dynamo_ray.server.node import housekeeping, storage, synced_appends
 from dynamo_ray.storage import disk
 from dynamo_ray.testing.clock import Clock
 from dynamo_ray.testing.faults import FIRST_SIDE, NODES, FaultyLoopback
@@ -151,6 +151,7 @@ def _adapt_nodes(stack: ExitStack) -> None:
     enter(patch.object(synced_appends, "new_thread", lambda *_: None))  # it would fsync
     # The nodes would take the application's memory for their own, and refuse writes.
     enter(patch.object(housekeeping, "resident", lambda: RESIDENT_BYTES))
+    enter(patch.object(storage, "warm_up", lambda: None))  # few tests need pandas
     enter(patch.object(disk_check, "ALONE_MS", ALONE_MS))
 
 
