@@ -84,9 +84,7 @@ class Cluster:
         if not with_fast_path:
             self.server._fast_path = None
         elif not batches_late_work:  # which only the fast path does; see test_late_work.py
-            self.server._fast_path._compiled.max_lingering = 0
-            self.server._fast_path._compiled.repairs_left = 1 << 30
-        self._batches_late_work = batches_late_work
+            self._keep_late_work_single()
         # The fast path counts requests and the slow path groups, so disable the concurrency limit.
         self.server.coordinator._limit.size = 1 << 40
         # The fast path reports latencies only at each tick, so keep the first estimate on both.
@@ -115,6 +113,16 @@ class Cluster:
         self.server.on_open(self.client)
         for node in NODES:
             self.connect(node)
+
+    def _keep_late_work_single(self) -> None:
+        in_c, on_tick = self.server._fast_path._compiled, self.server._fast_path.on_tick
+        in_c.max_lingering, in_c.repairs_left = 0, 1 << 30
+
+        def tick(now: float) -> None:
+            on_tick(now)
+            in_c.repairs_left = 1 << 30
+
+        self.server._fast_path.on_tick = tick
 
     def _count(self) -> None:
         """Wrap the coordinator to count the requests that start in C, and those that fall back."""
@@ -238,8 +246,6 @@ class Cluster:
     def tick(self) -> None:
         self.server.on_tick()
         if self.server._fast_path is not None:
-            if not self._batches_late_work:
-                self.server._fast_path._compiled.repairs_left = 1 << 30
             self.server._fast_path._late._due = self.clock.now
             self.server._fast_path._late._on_timer()
         self.server.ordinary._wake()

@@ -158,8 +158,7 @@ CAUGHT_BY: dict[str, list[Mutant]] = {
         (PARSER, "!= count) reader->failed = `true`;\n}", "false"),
         (PARSER, "fields == 0", "0"),
     ],
-    ROUTING
-    + "fast_path_is_skipped_for_retries_and_restores_and_oversized_values_and_quorum_loss": [
+    ROUTING + "fast_path_is_skipped_for_retries_and_oversized_values_and_quorum_loss": [
         (PARSER, "if (`read_bool(reader)`", "read_bool(reader) && 0"),
         (PARSER, "`!reader.failed` && within_limits", "1"),
         (PARSER, "!reader.failed && `within_limits(request, limits)`", "1"),

@@ -128,7 +128,9 @@ PyObject *coord_fall_back_if_answered(Coordinator *coord, PyObject *args) {
         if (!req->is_answered || req->answered_at > before) continue;
         Py_ssize_t weight = held_weight(req);
         bool has_room = coord->lingering_weight + weight <= coord->max_lingering;
-        if (may_drop(coord, req) || (!has_room && !is_write(req) && !req->has_stale_copies)) {
+        /* Python limits only the number of calls, so it must not keep large reads. */
+        bool is_too_large = !has_room && found_bytes(req) > LONG_BYTES && !req->has_stale_copies;
+        if (may_drop(coord, req) || is_too_large) {
             free_pending(coord, req);
         } else if (has_room && !req->has_stale_copies) {
             list_remove(coord, req);

@@ -66,7 +66,7 @@ _log = logging.getLogger("dynamo_ray.server")
 # tick. A refusal must arrive within the client's GRACE_S, however short the request's time-out is.
 MAX_BACKLOG_S = 0.12
 NO_ROOM = Refused(Code.OVERLOADED, "the request timed out in an overloaded coordinator's queue")
-MAX_LINGERING = 32 << 20  # the weight of the answered requests in C; further puts go to Python
+MAX_LINGERING = 32 << 20  # the weight of the answered requests in C; Python continues the rest
 RESTART_S = 0.002  # the time between attempts to restart a backlog that is not served inline
 ANSWERS = {
     ClientGet.KIND: GetDone,
