@@ -15,6 +15,7 @@ MAX_PAUSE_S = 1.0
 MIN_SHARE = 0.2  # so that a recovery ends under any load
 SATURATED = 0.8  # the load that leaves no idle time
 SMOOTHING_S = 0.3
+FIRST_SAMPLES = 6
 WAIT_WEIGHT = 3  # a request waits for a processor at its client and its coordinator too
 TRANSFER_SHARE = 1.0  # divided among the sources on one machine (repair/contention.py)
 BUSY_BLOCK_KEYS = 300  # with clients, whose requests wait for the block in hand
@@ -57,7 +58,8 @@ class IdleTime:
 
     def __init__(self) -> None:
         self.share = 1.0
-        self._load = SATURATED  # until it is measured, because a node has most to do at its start
+        self._load = 0.0
+        self._samples = 0
         self._last: tuple[float, float] | None = None
 
     @property
@@ -71,8 +73,11 @@ class IdleTime:
         if last is not None and (passed_s := now_s - last[0]) > 0:
             load = min(1.0, max(0.0, (busy_s - last[1]) / passed_s))
             self._load += (load - self._load) * min(1.0, passed_s / SMOOTHING_S)
+        # A node has most to do at its start, before its load is measured.
+        assumed = SATURATED * (1 - self._samples / FIRST_SAMPLES)
+        self._samples = min(FIRST_SAMPLES, self._samples + 1)
         # The load includes the background work, which thus never fills the node.
-        self.share = 1.0 if is_quiet else max(MIN_SHARE, 1 - self._load / SATURATED)
+        self.share = 1.0 if is_quiet else max(MIN_SHARE, 1 - max(self._load, assumed) / SATURATED)
 
 
 class RateLimiter:

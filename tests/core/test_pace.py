@@ -130,6 +130,6 @@ def test_timers_of_other_work_do_not_multiply():
 @pytest.mark.parametrize(("ran_s", "waited_s", "share"), [(0.4, 0.0, 0.5), (0.2, 0.2, 0.2)])
 def test_waiting_for_a_processor_lowers_the_share_more_than_running(ran_s, waited_s, share):
     idle = IdleTime()
-    idle.on_sample(0, 0, is_quiet=False)
-    idle.on_sample(1, busy_time_s(ran_s, waited_s), is_quiet=False)
+    for second in range(10):
+        idle.on_sample(second, second * busy_time_s(ran_s, waited_s), is_quiet=False)
     assert idle.share == pytest.approx(share)
