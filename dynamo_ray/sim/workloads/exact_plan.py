@@ -19,6 +19,7 @@ EARLIER_RELEASES = (
     Level.EARLY_REMOVAL,
     Level.CUTOFFS,
     Level.BLOCKS,
+    Level.SURVIVORS,
     Level.MORE_EXACT,
     Level.EXACT,
 )

@@ -225,7 +225,7 @@ def published_at_once(patch: Patch) -> None:
     ) -> object:
         effects = original(self, request, reply, now_ms)
         if isinstance(request, Offer) and isinstance(reply, Offered):
-            self.close(now_ms)
+            self.close(now_ms, transfer_source.MAX_CLOSED_MS)
             self.step = transfer_source.Step.COMMITTED
         return effects
 
