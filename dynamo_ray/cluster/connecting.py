@@ -234,13 +234,13 @@ def client_of(arguments: ConnectArguments, lazily: bool = False) -> Client:
     With `lazily`, the client does not connect until its first request.
     """
     known: Location | None = None  # lets a forked process reconnect without a lookup
-    made_under = redirection  # a client that outlives its test must not find a real cluster
-    if made_under and not made_under.has_cluster:  # the application is being imported
+    redirected = redirection  # a client that a test has used must never again find a real cluster
+    if redirected and not redirected.has_cluster:  # the application is being imported
         lazily = True
 
     async def connected() -> AsyncClient:
-        nonlocal known
-        if redirected := made_under or redirection:
+        nonlocal known, redirected
+        if redirected := redirected or redirection:
             return _client(arguments, (await _connect_redirected(redirected, arguments))[0])
         shared, known = await _reuse_or_connect(arguments, known)
         return _client(arguments, shared)

@@ -16,13 +16,12 @@ from dynamo_ray.cluster.choice import CLUSTER_VARIABLE, TOKEN_VARIABLE
 from dynamo_ray.cluster.connecting import ConnectArguments, Location
 from dynamo_ray.errors import BadRequestError, ClusterNotFoundError
 from dynamo_ray.server import host
-from dynamo_ray.wire.keys import is_read_only, read_only_token
+from dynamo_ray.wire.keys import client_token, is_read_only, read_only_token
 from dynamo_ray.wire.tls import encryption
 
 NAME = "test"
 UNSET = (
     "RAY_ADDRESS",
-    TOKEN_VARIABLE,
     encryption.ENVIRONMENT,
     encryption.AUTHORITY,
     host.ENVIRONMENT,
@@ -30,7 +29,7 @@ UNSET = (
 
 
 class Lookup:
-    """Finds the running in-process cluster under every name. `location` is None between tests."""
+    """Finds the in-process cluster for any name or address. `location` is None without one."""
 
     def __init__(self) -> None:
         self.location: Location | None = None
@@ -44,11 +43,6 @@ class Lookup:
             raise ClusterNotFoundError(
                 "no in-process cluster is running, and dynamo_ray.testing hides all others; give"
                 " the test the fixture dynamo_ray_cluster, or use `with InProcessCluster():`"
-            )
-        if arguments.address not in (None, *location.addresses):
-            raise ClusterNotFoundError(
-                f"dynamo_ray.testing hides the cluster at {arguments.address}; connect by name, or"
-                " with the `address` and `token` of the in-process cluster"
             )
         # An application may be configured with a real token, of which only the kind counts here.
         if is_read_only(arguments.token):
@@ -77,6 +71,7 @@ def isolated() -> Iterator[None]:
         # A subprocess inherits only the variables, and finds no profile in this empty folder.
         home = stack.enter_context(TemporaryDirectory(prefix="dynamo_ray-testing-"))
         variables = {**dict.fromkeys(UNSET), "DYNAMO_RAY_HOME": home, CLUSTER_VARIABLE: NAME}
+        variables[TOKEN_VARIABLE] = client_token(os.urandom(32))  # an address needs some token
         stack.callback(_set_variables, {name: os.environ.get(name) for name in variables})
         _set_variables(variables)
         stack.enter_context(patch.object(connecting, "redirection", LOOKUP))

@@ -22,16 +22,15 @@ def test_cluster_of_the_same_name_is_untouched(tmp_path, monkeypatch):
             earlier.put("a", b"real")
             with InProcessCluster():
                 leftover = connect("shop")
-                for client in earlier, leftover, connect():
+                clients = earlier, by_address, leftover, connect(), connect(address=real.address)
+                for client in clients:
                     client.put("a", b"test")
-                with pytest.raises(ClusterNotFoundError, match="hides"):
-                    by_address.put("a", b"test")
-                with pytest.raises(ClusterNotFoundError, match="hides"):
-                    connect(address=real.address, token=token)
                 assert load_profile("shop") is None  # nor would a subprocess find it
-            with leftover, pytest.raises(ClusterNotFoundError, match="hides"):
-                leftover.put("a", b"test")
-            assert earlier.get("a").values == (b"real",)
+            for client in clients:  # as in the teardown of another fixture
+                with client, pytest.raises(ClusterNotFoundError, match="hides"):
+                    client.delete("a")
+        with connect("shop") as later:
+            assert later.get("a").values == (b"real",)
 
 
 def test_calls_that_manage_clusters_are_refused(dynamo_ray_cluster):

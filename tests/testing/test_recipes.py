@@ -87,6 +87,8 @@ def test_racing_callers_compute_once_after_one_has_failed(page):
 
     with pytest.raises(ZeroDivisionError):
         page.computed_once("report", lambda: 1 / 0)
+    with pytest.raises(page.dynamo_ray.ConditionFailedError):
+        page.computed_once("report", lambda: page.exact.renew("absent", 1))
     with ThreadPoolExecutor(6) as threads:
         assert {*threads.map(lambda _: page.computed_once("report", compute), range(6))} == {1}
     assert len(runs) == 1
