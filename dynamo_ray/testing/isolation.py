@@ -71,7 +71,9 @@ def isolated() -> Iterator[None]:
         # A subprocess inherits only the variables, and finds no profile in this empty folder.
         home = stack.enter_context(TemporaryDirectory(prefix="dynamo_ray-testing-"))
         variables = {**dict.fromkeys(UNSET), "DYNAMO_RAY_HOME": home, CLUSTER_VARIABLE: NAME}
-        variables[TOKEN_VARIABLE] = client_token(os.urandom(32))  # an address needs some token
+        token = client_token(os.urandom(32))  # an address needs some token
+        was_read_only = is_read_only(os.environ.get(TOKEN_VARIABLE))
+        variables[TOKEN_VARIABLE] = read_only_token(token) if was_read_only else token
         stack.callback(_set_variables, {name: os.environ.get(name) for name in variables})
         _set_variables(variables)
         stack.enter_context(patch.object(connecting, "redirection", LOOKUP))

@@ -40,3 +40,11 @@ def test_calls_that_manage_clusters_are_refused(dynamo_ray_cluster):
             call("shop", data_dir="$NOWHERE")
     with pytest.raises(dynamo_ray.BadRequestError, match="real clusters"):
         dynamo_ray.attach("no name")
+
+
+def test_application_with_a_read_only_token_in_its_environment_cannot_write(monkeypatch):
+    with InProcessCluster() as other:
+        token = other.read_only_token
+    monkeypatch.setenv("DYNAMO_RAY_TOKEN", token)
+    with InProcessCluster(), pytest.raises(dynamo_ray.ReadOnlyTokenError):
+        connect("shop").put("a", b"")
