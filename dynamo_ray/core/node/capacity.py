@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
+from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.core.node.dead_data import how_to_make_room, split_of
 from dynamo_ray.core.node.memory import estimate_memory
 from dynamo_ray.core.node.node import Node
@@ -13,6 +14,17 @@ from dynamo_ray.core.node.space import DiskSpace
 from dynamo_ray.core.node.trend import Trend
 
 ADVICE_EVERY_S = 1.0
+
+
+def nodes_on_host(view: View, own: MemberRecord | None) -> tuple[int, int]:
+    """Return how many nodes share a node's disk, and among how many its memory is divided.
+
+    A node that stays gets the memory of those that are being emptied, as it may get their data.
+    """
+    if own is None:
+        return 1, 1
+    weights = [one.weight for one in view.nodes().values() if one.host == own.host]
+    return len(weights), sum(weight > 0 or own.weight == 0 for weight in weights)
 
 
 class Capacity:

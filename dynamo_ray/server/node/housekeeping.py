@@ -6,7 +6,7 @@ import asyncio
 import logging
 from typing import Any
 
-from dynamo_ray.core.node.capacity import Capacity
+from dynamo_ray.core.node.capacity import Capacity, nodes_on_host
 from dynamo_ray.core.node.contents import Contents
 from dynamo_ray.core.node.space import for_admission
 from dynamo_ray.native import module
@@ -66,9 +66,9 @@ class Housekeeping:
 
     def check_usage(self, now_s: float) -> None:
         self._next_check_s = now_s + CHECK_EVERY_S
-        nodes = self._nodes_on_host()
+        nodes, shares = nodes_on_host(self._member.view, self._member.record)
         taken = resident()
-        count = self._capacity.on_memory(now_s, self._budget.own, taken, self._budget.bound(nodes))
+        count = self._capacity.on_memory(now_s, self._budget.own, taken, self._budget.bound(shares))
         self._trimmer.on_sample(now_s, count, taken)
         held = self._contents.snapshot_bytes()
         exact = self._registers.measure(nodes, held)
@@ -114,9 +114,3 @@ class Housekeeping:
     def _on_snapshot_end(self, stall_s: float) -> None:
         self._member.longest_stall_s = max(self._member.longest_stall_s, stall_s)
         self._next_check_s = 0.0  # the measurement that caused this snapshot would cause another
-
-    def _nodes_on_host(self) -> int:
-        member = self._member
-        if member.record is None:
-            return 1
-        return sum(record.host == member.record.host for record in member.view.nodes().values())
