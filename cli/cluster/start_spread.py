@@ -26,7 +26,8 @@ def confirmed_ray(
     change: Change,
 ) -> str:
     """Show where the cluster would spread, ask unless it is a dry run, and return Ray's address."""
-    from dynamo_ray.cluster import launch, preparing
+    from dynamo_ray.cluster import launch, preparing, spread_checks
+    from dynamo_ray.cluster.finding import originals
     from dynamo_ray.cluster.start_arguments import check_no_host
     from dynamo_ray.core.membership.spreading import too_few_machines
 
@@ -47,6 +48,12 @@ def confirmed_ray(
         raise too_few_machines(stored.config.settings.n, 1)
     plan = launch.spread_plan(stored, arguments, address, with_checks=change.dry_run)
     render.log(f"cluster {name}: {plan}")
+    if not stored.spread and (change.dry_run or not change.yes):  # the change itself logs them too
+        for risk in spread_checks.risks(stored, arguments):
+            render.log(risk, "yellow")
+        if not running:
+            with render.print_logs("dynamo_ray.start"):  # a copied directory gets new tokens
+                originals.keep_apart(stored.folder.absolute(), dry_run=True)
     if not change.dry_run:
         confirmed(change, f"spread cluster {name} over these machines")
     return address

@@ -83,7 +83,7 @@ def check(folder: Path, machine: str) -> None:
 
     A file in the directory records its machine's name, which reveals a wrong or unmounted disk.
     """
-    if (found := name_in(folder)) != machine:
+    if (found := name_in(folder)) != machine or not found:
         raise DataDirectoryError(
             f"the node's data is on the disk named {machine!r}, but {folder / NAME_FILE}"
             f" {f'says {found!r}' if found else 'is missing'}; mount the right disk, or use"

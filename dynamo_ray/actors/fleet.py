@@ -160,6 +160,9 @@ def recreate(place: ClusterInfo, role: str, name: str, folder: Path, host: str =
         placement.named_disks(place.spread_dir)  # finds the Ray node to pin the actor to
     for member in placed(place.config, place.view).ring.members:
         if member.name == name:
+            if place.spread_dir and not member.machine:  # its cluster is spreading from Ray's head
+                heads = (one for one in placement.inspected(place.spread_dir) if one.is_head)
+                member = replace(member, machine=next((one.disk.name for one in heads), ""))
             create_node(place, member, str(folder / name), host)
 
 

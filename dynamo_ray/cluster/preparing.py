@@ -91,7 +91,7 @@ def to_spread(folder: Path, name: str, arguments: StartArguments) -> StoredClust
 def unfinished_spread(name: str) -> str:
     return (
         f"cluster {name!r} has not finished spreading to several machines; run `dynamo-ray start"
-        f" {name} --spread` to go on"
+        f" {name} --spread` again, with the same options"
     )
 
 
@@ -176,10 +176,7 @@ def create_or_read(folder: Path, name: str, arguments: StartArguments) -> Stored
             _log.warning("%s changes from %s to %s", setting, *values)
         stored = replace(stored, config=config)
         save_defaults(stored)  # before any member uses the new settings
-        stored = replace(stored, ports=arguments.member_ports(stored.ports))
-        memory = arguments.node_memory or stored.node_memory
-        encrypt, port = arguments.encrypted(stored.encrypt), arguments.redis(stored.redis_port)
-        return replace(stored, node_memory=memory, encrypt=encrypt, redis_port=port, deleting={})
+        return replace(with_options(stored, arguments), deleting={})
     config, secret = arguments.config(name), secrets.token_bytes(SECRET_BYTES)
     memory, encrypt = arguments.node_memory, arguments.encrypted("")
     created = StoredCluster(folder, config, [secret], True, memory, encrypt, arguments.redis(None))
@@ -189,6 +186,17 @@ def create_or_read(folder: Path, name: str, arguments: StartArguments) -> Stored
     stored = read_file(folder / CONFIG_FILE, name)
     arguments.check(stored.config)
     return stored
+
+
+def with_options(stored: StoredCluster, arguments: StartArguments) -> StoredCluster:
+    """Return `stored` with the given options of `start` that later starts keep."""
+    return replace(
+        stored,
+        ports=arguments.member_ports(stored.ports),
+        node_memory=arguments.node_memory or stored.node_memory,
+        encrypt=arguments.encrypted(stored.encrypt),
+        redis_port=arguments.redis(stored.redis_port),
+    )
 
 
 def check_encryption(folder: Path, arguments: StartArguments, host: str) -> None:

@@ -77,6 +77,24 @@ def checked(stored: StoredCluster, arguments: StartArguments) -> Destination:
     return found
 
 
+def risks(stored: StoredCluster, arguments: StartArguments) -> list[str]:
+    """Return what a user should know before the cluster leaves its one machine."""
+    found, settings = [], stored.config.settings
+    if not arguments.encrypted(stored.encrypt):
+        found.append(
+            "the members will talk over the network without encryption; if you do not trust it,"
+            " use `dynamo-ray upgrade --encrypt`"
+        )
+    if port := arguments.redis(stored.redis_port):
+        found.append(f"the Redis port {port} will move to the machines' network addresses")
+    if settings.n < 3:
+        found.append(
+            f"the cluster keeps N={settings.n}, so requests can fail while one node is down or"
+            " restarts; for more copies, restore a backup into a new cluster"
+        )
+    return found
+
+
 def _release_on(machine: Machine) -> MemberState:
     found = placement.do_on(machine.name, release_check.installed, None, is_slow=True)
     return MemberState("", NODE_ROLE, "", "", machine=machine.address, **found)

@@ -24,6 +24,7 @@ from dynamo_ray.actors.following_store import write_setting
 from dynamo_ray.actors.rolling_restart import ObservedCluster
 from dynamo_ray.cluster import (
     directory,
+    launch,
     node_changes,
     node_plans,
     preparing,
@@ -31,6 +32,7 @@ from dynamo_ray.cluster import (
     spread_checks,
     upgrading,
 )
+from dynamo_ray.cluster.add_ons import PORTS
 from dynamo_ray.cluster.directory import StoredCluster
 from dynamo_ray.cluster.finding import originals
 from dynamo_ray.cluster.handle import Cluster
@@ -43,7 +45,7 @@ from dynamo_ray.core.membership.pool import default_pool, serving
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.spreading import plan_nodes
 from dynamo_ray.errors import DataDirectoryError
-from dynamo_ray.profiles import files
+from dynamo_ray.profiles import files, locks
 
 STALL_S = 600.0  # how long a step may go without progress
 REPORT_S = 10.0
@@ -56,7 +58,9 @@ def prepare_start(stored: StoredCluster, arguments: StartArguments) -> None:
     preparing.check_not_running(stored.folder, stored.config.name)
     originals.keep_apart(stored.folder.absolute(), dry_run=True)
     first = spread_checks.checked(stored, arguments).first
-    _begin(stored.folder.absolute(), first, arguments.encrypted(stored.encrypt))
+    for add_on in PORTS:
+        add_on.check_free(arguments, first.address)
+    _begin(stored.folder.absolute(), first, arguments)
 
 
 def run(
@@ -66,32 +70,36 @@ def run(
 
     `before` is the cluster as `start` found it.
     """
-    stored = preparing.to_spread(before.folder, cluster.name, arguments)
-    if stored is None:  # the nodes' disks knew that it had finished
-        return
-    is_checked = stored.spread and not before.spread  # by `prepare_start`
-    to = (spread_checks.find if is_checked else spread_checks.checked)(stored, arguments)
-    try:
-        _restart_members(stored, to)
-        _move(cluster, stored.folder.absolute(), to, arguments, coordinators)
-    except BaseException:
-        _log.warning("%s", preparing.unfinished_spread(cluster.name))
-        raise
+    folder = before.folder.absolute()
+    # The lock has no cluster name, or other commands would show the cluster as starting.
+    with locks.starting(f"{folder} spreads", "", wait=True):
+        stored = preparing.to_spread(folder, cluster.name, arguments)
+        if stored is None:  # another process has finished it, or the nodes' disks said so
+            return
+        is_checked = stored.spread and not before.spread  # by `prepare_start`
+        to = (spread_checks.find if is_checked else spread_checks.checked)(stored, arguments)
+        try:
+            _restart_members(stored, to, arguments)
+            for add_on in PORTS:  # an interrupted start may not have come that far
+                add_on.publish(add_on.to_start_with(stored, arguments))
+            _move(cluster, folder, to, arguments, coordinators)
+        except BaseException:
+            _log.warning("%s", preparing.unfinished_spread(cluster.name))
+            raise
 
 
-def _begin(folder: Path, first: Machine, encrypt: str) -> None:
+def _begin(folder: Path, first: Machine, arguments: StartArguments) -> None:
     """Tie the cluster's nodes to the disk of the `first` machine, from their next start on."""
-    if not encrypt:
-        _log.warning(
-            "the members will talk over the network without encryption; if you do not trust it,"
-            " use `dynamo-ray upgrade --encrypt`"
-        )
-    placement.name_disks(str(folder), [first])
     stored = directory.read_file(folder / files.CONFIG_FILE)
+    for risk in spread_checks.risks(stored, arguments):
+        _log.warning("%s", risk)
+    placement.name_disks(str(folder), [first])
+    # Saved together, or after an interruption the members could leave loopback without TLS.
+    stored = preparing.with_options(stored, arguments)
     directory.write_stored(replace(stored, spread=True, first_machine=first.name, spreading=True))
 
 
-def _restart_members(stored: StoredCluster, to: Destination) -> None:
+def _restart_members(stored: StoredCluster, to: Destination, arguments: StartArguments) -> None:
     """Begin the change in a running cluster, and restart the members that do not know of it."""
     name, folder = stored.config.name, stored.folder.absolute()
     rollout = _Rollout(name, folder, to.first)
@@ -102,7 +110,8 @@ def _restart_members(stored: StoredCluster, to: Destination) -> None:
         if not stored.spread:
             for risk in reconfiguring.restart(name, None, True, STALL_S).risks:  # checks releases
                 _log.warning("%s", risk)
-            _begin(folder, to.first, stored.encrypt)
+            rollout.check_health()
+            _begin(folder, to.first, arguments)
         directory.save_anywhere([folder], directory.keep_all, stored.config.cluster_id)
         rollout.run(())
 
@@ -117,6 +126,10 @@ class _Rollout(upgrading.Rollout):
 
     def is_needed(self) -> bool:
         return bool(self._observe()[1])
+
+    def check_health(self) -> None:
+        """Raise UnavailableError if no member may be stopped now."""
+        self._next()
 
     def _observe(self) -> tuple[ObservedCluster, set[str]]:
         observed = super()._observe()[0]
@@ -168,7 +181,7 @@ def _move(
             f"the data has moved, but {files.CONFIG_FILE} could not be saved ({why}); fix that, and"
             " run the command again"
         )
-    _log.info("each key now has its copies on different machines")
+    _log.info("the data is now on %d machines, and none has two copies of a key", len(used))
 
 
 def _wait_for_nodes(name: str) -> None:
@@ -196,7 +209,10 @@ def _start_coordinators(name: str, homes: Mapping[str, str]) -> None:
         info = replace(info, view=pool.begin(info, missing, "")[1])
         fleet.publish(name, info.view)
         time.sleep(upgrading.DETECT_S)
-    files.save_addresses(name, info.config.cluster_id, info.addresses)
+    if (profile := files.load_profile(name)) and profile.token:
+        files.save_addresses(name, info.config.cluster_id, info.addresses)
+    else:  # the start was interrupted
+        launch.save_profile(name)
 
 
 class _Progress:

@@ -80,3 +80,22 @@ def test_refusal_changes_nothing(fake: FakeRay, answer: dict[str, Any], text: st
 def test_spot_and_unlabelled_workers_get_no_data(fake: FakeRay, labels: list[Any]) -> None:
     fake.nodes = [replace(one, labels=own) for one, own in zip(fake.nodes, labels, strict=True)]
     assert {one.address for one in spread_checks.find(fake.stored, SPREAD).machines} == {*"hab"}
+
+
+def test_encryption_and_ports_outlast_an_interruption_before_any_member_starts(
+    fake: FakeRay,
+) -> None:
+    spreading.prepare_start(fake.stored, replace(SPREAD, ports="7400-7499", node_memory="2GB"))
+    after = preparing.create_or_read(fake.stored.folder, "c", PLAIN)
+    assert (after.encrypt, after.ports, after.node_memory) == ("ray", "7400-7499", "2GB")
+
+
+def test_risks_name_plain_text_and_the_redis_port(fake: FakeRay) -> None:
+    assert not spread_checks.risks(fake.stored, SPREAD)
+    plain, port = spread_checks.risks(replace(fake.stored, redis_port=6380), PLAIN)
+    assert "without encryption" in plain and "6380" in port
+
+
+def test_node_without_a_machine_name_refuses_a_disk_without_one(tmp_path: Path) -> None:
+    with pytest.raises(DynamoError, match="is missing"):
+        disk_names.check(tmp_path, "")

@@ -29,10 +29,8 @@ class FileWatch:
         self._next_check_s = 0.0
         self._logged_loss = ""
         self._is_rewriting = False
-        # On several machines, the nodes' copies make up for this file.
         path = Path(log.storage.disk.name).absolute().parent / "CLUSTER.json"
-        is_only_copy = not any(node.machine for node in member.config.members)
-        self._config_file = path if is_only_copy and os.path.exists(path) else None
+        self._config_file = path if os.path.exists(path) else None
 
     def on_tick(self) -> None:
         if (now_s := runtime.monotonic()) < self._next_check_s:
@@ -60,7 +58,9 @@ class FileWatch:
     def _check(self) -> str:
         losses, votes = [log.check_files() for log in self._logs().values()], self._registers.log
         self._voting.on_log_checked(is_lost=bool(votes and votes.store.loss))
-        if self._config_file and not _has_content(self._config_file):
+        # On several machines, the nodes' copies make up for CLUSTER.json.
+        is_only_copy = not (self._member.record and self._member.record.machine)
+        if is_only_copy and self._config_file and not _has_content(self._config_file):
             losses.append(f"{self._config_file} was deleted, moved or emptied")
         return next(filter(None, losses), "")
 

@@ -93,7 +93,7 @@ def test_default_cluster_moves_to_the_workers_of_another_ray(carts: Machines) ->
 
 
 def test_running_cluster_takes_two_workers_and_outlives_its_first_machine(carts: Machines) -> None:
-    store(carts, f"{CREATE} --zones a,b,c")
+    store(carts, f"{CREATE} --redis-port 6380")
     join(carts, carts.hosts["m1"])
     assert "needs 3 machines" in carts.head.refused(f"dynamo-ray {SPREAD}")
     join(carts, carts.hosts["m2"])
@@ -102,8 +102,9 @@ def test_running_cluster_takes_two_workers_and_outlives_its_first_machine(carts:
     spread_until(carts, "n2 is restarting")
     call = 'dynamo_ray.start("carts", spread=True, exist_ok=True)'
     carts.head.run(f"python -c 'import dynamo_ray; {call}'", 500)
-    expect(carts, {4: carts.hosts["m1"], 5: carts.hosts["m2"], 6: carts.head})
-    store(carts, "restart n6 --yes")
+    expect(carts, {1: carts.head, 4: carts.hosts["m1"], 5: carts.hosts["m2"]})
+    assert f"{carts.hosts['m2'].address}:6380" in store(carts, "start carts --exist-ok")
+    store(carts, "restart n1 --yes")
     store(carts, "status")
     carts.head.crash()
     check_client(client)
