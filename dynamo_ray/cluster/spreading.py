@@ -185,7 +185,7 @@ def _move(
 
 
 def _wait_for_nodes(name: str) -> None:
-    """Let the nodes that an interrupted command was starting join, and end those that have left."""
+    """Wait for the nodes that an interrupted command was starting; stop those that have left."""
     present, _, described = node_changes.observe(name)
     outside = described.keys() - {one.name for one in present.ring.members}
     ended = [one for one in outside if described[one]["state"] in ("removed", "ending", "failed")]

@@ -76,7 +76,7 @@ class Worker:
         return sum((one.result(seconds + FINISH_S) for one in running), Counter[str]())
 
     def _press(self, load: Load, seconds: float) -> Turn:
-        """Let writers fill a new key and go on, and time the calls for other keys meanwhile."""
+        """Time the calls for other keys while writers keep one key at its limit of siblings."""
         store, key = self._stores[False], os.urandom(16)
         others = [key_of(b"beside", number) for number in range(round(seconds / BESIDE_PERIOD_S))]
         store.put_many(dict.fromkeys([key, *others], VALUE))
