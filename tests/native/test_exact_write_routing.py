@@ -129,6 +129,8 @@ RENEWAL = {"kinds": [int(Kind.RENEW)], "values": [None], "ttls_ms": [900]}
 NOT_NUMBERS = None, b"-", b"1:", b"1/", b"+1", b"1" * 20
 INVALID_FIELDS: dict[str, list[dict[str, Any]]] = {
     "kind": [
+        {"kinds": [99]},
+        {"kinds": [int(Kind.INSPECT)], "values": [None]},
         {"kinds": [int(Kind.SET)]},
         {"kinds": [int(Kind.EXPIRE)], "values": [None]},
         {"kinds": [int(Kind.RESTORE)]},
