@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import asyncio
 import gc
 import os
@@ -10,7 +11,7 @@ import signal
 import sys
 import time
 from collections.abc import Generator, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -124,6 +125,23 @@ def pytest_collection_finish() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(50_000, 20, 50)  # as in members
+
+
+@contextmanager
+def _collector_paused() -> Iterator[None]:
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
+
+
+if sys.version_info < (3, 11, 8):
+    # `ast.parse` raises SystemError there if the collector interrupts it with a finalizer that
+    # formats a traceback (CPython issue 106905). One test's garbage could then fail any later test.
+    ast.parse = _collector_paused()(ast.parse)
 
 
 # --- shared Ray cluster -----------------------------------------------------------------------
