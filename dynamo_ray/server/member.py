@@ -408,7 +408,12 @@ class Member:
                 _log.exception("unexpected error in the periodic tick; retrying at the next tick")
             wait_s = self._schedule.wait_s(tick_s)
             due = runtime.monotonic() + wait_s
-            await asyncio.sleep(wait_s)
+            try:
+                await asyncio.sleep(wait_s)
+            except asyncio.CancelledError:  # the loop of a client that coordinates may be ending
+                for peer in self.peers.values():
+                    peer.pause()
+                raise
             self._stalls.on_tick(runtime.monotonic(), due)
 
     def _run_tick(self, now: float) -> None:

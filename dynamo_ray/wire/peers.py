@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from random import Random
@@ -35,6 +36,7 @@ Address = tuple[str, int]
 MIN_MISSED_PINGS = 3  # tolerate at least this many missed pings, however long the interval
 PASSIVE_INTERVALS = 2  # resume pinging if the other side has not pinged for this many intervals
 MAX_HANDSHAKE_S = 30.0  # the upper limit of the handshake timeout, which doubles on overload
+PAUSE_S = 1.0  # outlasts the usual shutdown of a loop, and delays no more than a client's backoff
 MAX_SKIPPED_PINGS = 5  # in a row; the limit ensures that our own connection is tested too
 
 
@@ -76,6 +78,7 @@ class Peer(Channel):
         self._backoff = Backoff(options.backoff_first_s, options.backoff_max_s, rng, JITTER)
         self._patience_s = options.handshake_s
         self.closed = False
+        self._paused_until = -math.inf  # in the loop's time
         self._attempt: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None  # for the next attempt or the next ping
         self._missed = 0
@@ -105,6 +108,16 @@ class Peer(Channel):
         if not self.closed and not self._is_active():
             self._loop = asyncio.get_running_loop()
             self._begin()
+
+    def pause(self) -> None:
+        """Cancel an attempt to connect, and retry only after PAUSE_S. A connection stays open."""
+        # asyncio.run cancels all tasks once, and then runs the loop a little longer. An attempt
+        # that a timer starts in that time would be destroyed unfinished, and logged as an error.
+        if self._is_active():
+            self._paused_until = self._loop.time() + PAUSE_S
+            if self.connection is None:
+                self._stop(CLOSED_HERE)
+                self._retry_later()
 
     def call(
         self,
@@ -199,7 +212,8 @@ class Peer(Channel):
                 _log.warning("%s", error)
 
     def _retry_later(self) -> None:
-        self._timer = self._loop.call_later(self._backoff.next_s(), self._begin)
+        wait_s = max(self._backoff.next_s(), self._paused_until - self._loop.time())
+        self._timer = self._loop.call_later(wait_s, self._begin)
 
     def _up(self, connection: Connection) -> None:
         if not connection.connected:  # it was closed right after the handshake

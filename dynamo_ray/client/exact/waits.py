@@ -115,6 +115,9 @@ class SessionWaits:
         self._is_scheduled = False
         if self._is_closed:
             return
+        waiters = (one for some in self._waiters.values() for one in some)
+        if self._waiters and all(one.done() for one in waiters):
+            return  # the loop may be ending, and each of them schedules a step as it leaves
         machine, now = self._machine, self._loop.time()
         for key in machine.take_reads(now):
             self._spawn(self._read(key))

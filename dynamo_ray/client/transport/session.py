@@ -195,6 +195,8 @@ class Session:
             raise
         if self._follows:
             self._refreshing = asyncio.get_running_loop().create_task(self._refresh_loop())
+            # Other than `close`, the usual end of this task is the shutdown of the event loop.
+            self._refreshing.add_done_callback(lambda _: self._pause_peers())
 
     async def _connect(self, timeout_s: float, members_only: bool) -> None:
         assert self._credentials is not None
@@ -333,6 +335,10 @@ class Session:
     def _peers(self) -> list[Peer]:
         channels = *self.channels.values(), *self._seed_peers.peers, self._second_peer
         return [one for one in channels if isinstance(one, Peer)]
+
+    def _pause_peers(self) -> None:
+        for peer in self._peers():
+            peer.pause()
 
     def _connections(self) -> list[Connection]:
         return [peer.connection for peer in self._peers() if peer.connection]

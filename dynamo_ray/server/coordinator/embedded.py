@@ -171,7 +171,11 @@ async def embedded_channel(
     """Start a coordinator inside this process, and return a channel to it."""
     server = CoordinatorServer(config, secrets, runtime.random_bytes(8), view)
     server.start_embedded()
-    await server.wait_for_nodes(config.settings.times.suspect_s)
-    if server.peers:  # or else nobody can tell it of any node
-        await server.wait_for_nodes(READY_S, at_least=config.settings.n)
+    try:
+        await server.wait_for_nodes(config.settings.times.suspect_s)
+        if server.peers:  # or else nobody can tell it of any node
+            await server.wait_for_nodes(READY_S, at_least=config.settings.n)
+    except asyncio.CancelledError:
+        await server.close()
+        raise
     return EmbeddedChannel(server)
