@@ -140,6 +140,37 @@ def test_distant_member_and_large_request_get_more_time():
     assert lateness.late_s("far") == MIN_LATE_S
 
 
+@pytest.mark.parametrize(
+    "host, ping_s, distance_s", [("old", 0.2, 0.001), ("new", 0.2, 0.2), ("new", 2.5, 0.3)]
+)
+def test_member_that_returns_is_farther_away_only_at_another_host(host, ping_s, distance_s):
+    lateness = Lateness()
+    lateness.on_round_trip("a", 0.001, "old")
+    lateness.on_disconnected("a")
+    assert lateness.on_round_trip("a", ping_s, host) == (host == "new")
+    assert lateness.distance_s("a") == distance_s
+
+
+@pytest.mark.parametrize(
+    "pings_s, congested",
+    [
+        ((0.001, 0.001, 0.25), []),
+        ((0.001, 0.001, 0.4), [2]),
+        ((0.001, 0.4), [1]),
+        ((0.3, 0.5, 0.9), []),
+        ((2.0,), []),
+    ],
+)
+def test_member_is_congested_if_its_ping_is_much_slower_than_the_others(pings_s, congested):
+    lateness = Lateness()
+    for member, ping_s in enumerate(pings_s):
+        lateness.on_round_trip(member, 0.001)
+        lateness.on_round_trip(member, ping_s)
+    assert lateness.congested() == congested
+    lateness.on_disconnected(len(pings_s) - 1)
+    assert lateness.congested() == []
+
+
 def test_memory_is_bounded_while_members_come_and_go():
     lateness = Lateness()
     for member in range(1000):

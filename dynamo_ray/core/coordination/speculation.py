@@ -80,12 +80,15 @@ class Speculation:
     def on_end(self, call: int) -> None:
         self._open.pop(call, None)
 
-    def on_heard(self, node: bytes, at: float, round_trip_s: float | None) -> bool:
+    def on_heard(self, node: bytes, at: float, round_trip_s: float | None, host: str = "") -> bool:
         """Note a sign of life from `node`. Return whether its ping has changed its distance."""
         self.lateness.on_heard(node, at)
-        return round_trip_s is not None and self.lateness.on_round_trip(node, round_trip_s)
+        return round_trip_s is not None and self.lateness.on_round_trip(node, round_trip_s, host)
 
     def on_tick(self, now: float) -> None:
+        # Requests that cannot be hedged would time out behind a link that is slow but not silent.
+        for node in self.lateness.congested():
+            self.lateness.on_late(node, now)
         self.lateness.on_tick(now)
         self.budget.on_tick(now)
 

@@ -216,11 +216,12 @@ class CoordinatorServer(SlowPath):
 
     def _on_heard(self, node: bytes, at: float) -> None:
         super()._on_heard(node, at)
-        took_s = self.peers[node].round_trip_s if node in self.peers else None
+        peer = self.peers.get(node)
+        took_s, host = (peer.round_trip_s, peer.address[0]) if peer else (None, "")
         for speculation in self._speculations:
-            is_nearer = speculation.on_heard(node, at, took_s)
-            self._must_rank |= is_nearer
-            if is_nearer and self._fast_path is not None:
+            has_changed = speculation.on_heard(node, at, took_s, host)
+            self._must_rank |= has_changed
+            if has_changed and self._fast_path is not None:
                 self._fast_path.update_distance(node)
 
     def on_suspicion(self, new: frozenset[bytes]) -> None:
