@@ -9,6 +9,7 @@ from collections.abc import Callable, Hashable, Sequence
 from contextvars import copy_context
 from dataclasses import dataclass, replace
 from functools import partial
+from math import inf
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -154,6 +155,10 @@ class _Recorder:
 
     def hedge_after_s(self, traced: _TracedChannel) -> float:
         return self.session.channels.hedge_after_s(traced.channel)
+
+    def overdue_s(self, traced: _TracedChannel, size: int, timeout_s: float) -> float:
+        """Return infinity, because a traced request waits for slow nodes by design."""
+        return inf
 
     def on_latency(self, traced: _TracedChannel, request: Any, took_s: float) -> None:
         """Ignore a traced request's latency, because its reply waits for the end of the trace."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from itertools import islice
+from math import inf
 from typing import Any, Protocol, cast
 
 from dynamo_ray.client.transport.shared_timer import SharedTimer
@@ -208,6 +209,11 @@ class Channels:
 
     def hedge_after_s(self, channel: Channel) -> float:
         return self._hedging.hedge_after_s(channel, sum(self._outstanding.values()))
+
+    def overdue_s(self, channel: Channel, size: int, timeout_s: float) -> float:
+        if not isinstance(channel, Peer):  # without pings, it could stay avoided for good
+            return inf
+        return self._hedging.overdue_s(channel, size, timeout_s, sum(self._outstanding.values()))
 
     def on_answers(self, channel: Channel, count: int, quickest_s: float, slowest_s: float) -> None:
         """Record `count` answers to small requests, and the range of their latencies."""

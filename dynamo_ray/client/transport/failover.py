@@ -153,7 +153,8 @@ class Request:
                                  ▲                                 │ alive
                                  └────────after `_patience_s`──────┘
 
-    The request waits for a coordinator that answers pings, because the delay may be the nodes'.
+    The request waits for a coordinator that answers pings, because the delay may be the nodes'. A
+    small request does so only until it is overdue (`Hedging.overdue_s`).
 
     `_patience_s` never exceeds `_max_patience_s`. It starts lower for the first attempt of a small
     request, and doubles with each ping. So short a silence counts only if `_try_hedge` agrees.
@@ -365,15 +366,16 @@ class Request:
     def _after_ping(
         self, channel: Channel, is_alive: IsAlive, is_other_alive: IsAlive | None, due: float
     ) -> None:
-        """Ask the next coordinator too if `channel` has stayed silent, and plan the next ping."""
+        """Ask another coordinator too if `channel` is silent or overdue, and plan the next ping."""
         loop = asyncio.get_running_loop()
         waited_s = self._patience_s
         self._patience_s = min(self._max_patience_s, 2 * waited_s)
         was_blocked = loop.time() > due + waited_s  # the event loop may then have unread replies
         if was_blocked or is_alive():
-            self._set_timer(self._ping)
-            return
-        if is_other_alive is not None and not self._try_hedge(channel, is_other_alive, waited_s):
+            if was_blocked or not self._try_overdue_hedge(channel):
+                self._set_timer(self._ping)
+                return
+        elif is_other_alive is not None and not self._try_hedge(channel, is_other_alive, waited_s):
             self._ping()  # at once, or pauses would double the time until failover
             return
         if is_other_alive is None and small_size(self._original):
@@ -389,6 +391,15 @@ class Request:
         channels = self._pool.channels
         is_late = self._attempts.is_first and channels.hedge_after_s(channel) <= 2 * waited_s
         return is_late and is_other_alive() and channels.try_hedge(channel, self._key_count)
+
+    def _try_overdue_hedge(self, channel: Channel) -> bool:
+        """Return whether to hedge although `channel` answers pings. If so, spend the budget."""
+        if not self._attempts.is_first or not (size := small_size(self._original)):
+            return False
+        channels, timeout_s = self._pool.channels, self._ends_at - GRACE_S - self.sent_at
+        waited_s = asyncio.get_running_loop().time() - self.sent_at
+        is_overdue = channels.overdue_s(channel, size, timeout_s) <= waited_s < timeout_s
+        return is_overdue and channels.try_hedge(channel, self._key_count)
 
     def _set_timer(self, act: Callable[..., None], *args: Any) -> None:
         """Call `act` after `_patience_s`, unless the deadline comes first."""

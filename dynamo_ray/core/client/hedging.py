@@ -1,7 +1,9 @@
 """Decides when a client sends a small request to a second coordinator, and which ones it avoids.
 
 A late answer may be the nodes' fault, so the client first pings the coordinator, and hedges only if
-that ping is late too, while another coordinator answers one. Times are monotonic, in seconds.
+that ping is late too, while another coordinator answers one. It also hedges a request that is about
+to time out, because the coordinator's links to the nodes may be stalled. Times are monotonic, in
+seconds.
 """
 
 from __future__ import annotations
@@ -11,7 +13,15 @@ from itertools import islice
 from math import inf
 from typing import Generic, TypeVar
 
-from dynamo_ray.core.lateness import FACTOR, MAX_KEYS, MIN_LATE_S, HedgeBudget, Lateness, load_s
+from dynamo_ray.core.lateness import (
+    FACTOR,
+    MAX_KEYS,
+    MAX_LATE_S,
+    MIN_LATE_S,
+    HedgeBudget,
+    Lateness,
+    load_s,
+)
 from dynamo_ray.core.messages.exact import ClientExact
 from dynamo_ray.core.messages.messages import ClientGet, ClientPut
 from dynamo_ray.core.messages.sizes import adds_many_siblings, size_of
@@ -20,6 +30,8 @@ from dynamo_ray.core.messages.unions import ClientRequest
 BURST = 64  # keys
 MIN_ANSWERS = 20  # of fewer, even the quickest may have been delayed by load
 SHARE = 0.75  # of the time after which an answer is late; two such waits come before a hedge
+OVERDUE_SHARE = 1 / 3  # of the time-out; the rest is left for a second coordinator
+OVERDUE_FACTOR = 4  # times a late answer; below that, overload may explain the wait
 
 C = TypeVar("C")  # what identifies a coordinator
 
@@ -51,6 +63,11 @@ class Hedging(Generic[C]):
     def hedge_after_s(self, coordinator: C, keys: int = 0) -> float:
         """Return how long to wait for the answer to that ping, with `keys` in progress in all."""
         return max(self._late_ping_s(coordinator), load_s(keys))
+
+    def overdue_s(self, coordinator: C, size: int, timeout_s: float, keys: int = 0) -> float:
+        """Return how long to wait for a coordinator that answers pings, with `keys` in progress."""
+        late_s = self._answers.late_s(coordinator, size) + load_s(keys)
+        return max(OVERDUE_FACTOR * late_s, min(MAX_LATE_S, OVERDUE_SHARE * timeout_s))
 
     def _late_ping_s(self, coordinator: C) -> float:
         distance_s = self._answers.distance_s(coordinator)

@@ -32,6 +32,14 @@ def test_late_coordinator_is_not_avoided_if_all_others_are_far_away():
     assert hedging.try_hedge("near", ["near", "far"], 1.0) and not hedging.slow(1.0)
 
 
+def test_request_is_overdue_in_time_for_a_second_coordinator_unless_load_explains_the_wait():
+    idle, overloaded = client_at(a=0.0, b=0.0), client_at(0.3, a=0.0, b=0.0)
+    assert idle.overdue_s("a", 0, timeout_s=1.5) == 0.5
+    assert idle.overdue_s("a", 0, timeout_s=60) == 1.0
+    assert idle.overdue_s("a", 0, timeout_s=2, keys=1000) > 2
+    assert overloaded.overdue_s("a", 0, timeout_s=2) > 2
+
+
 def test_number_of_hedges_is_limited():
     hedging = client_at(a=0.0, b=0.0)
     assert sum(hedging.try_hedge("a", "ab", 1.0) for _ in range(1000)) == BURST
