@@ -43,6 +43,8 @@ class Network:
     def __init__(self, world: World, link_quality: LinkQuality = DEFAULT_LINKS) -> None:
         self.world = world
         self.link_quality = link_quality
+        # The further delay of a write on a slow link, by source host, target host and size.
+        self.extra_delay_s: Callable[[str, str, int], float] = lambda source, target, size: 0.0
         self.rng = world.stream("network")
         self._streams: dict[Stream, None] = {}
         self._listeners: dict[Address, SimListener] = {}
@@ -138,12 +140,12 @@ class Network:
         self.deliver(process.host, host, None, arrive)
         return await connected
 
-    def delay_s(self, size: int = 0) -> float:
+    def delay_s(self, size: int = 0, extra_s: float = 0.0) -> float:
         link_quality, rng = self.link_quality, self.rng
         delay_us = link_quality.delay_us + 4 * link_quality.tail_us * rng.random() * rng.random()
         if link_quality.slow_share and rng.random() < link_quality.slow_share:
             delay_us += link_quality.slow_us * rng.random()
-        delay_s = delay_us / SECOND + size / BYTES_PER_S
+        delay_s = delay_us / SECOND + size / BYTES_PER_S + extra_s
         while link_quality.loss and rng.random() < link_quality.loss:
             delay_s += RESEND_S * rng.random()
         self.last_arrival = max(self.last_arrival, self.world.now + delay_s)
@@ -285,7 +287,9 @@ class Stream(asyncio.Transport):
             self._held.append(what)
             return
         size = len(what) if isinstance(what, bytes) else 0
-        self._arrives_at = max(self._arrives_at, self._world.now + self._network.delay_s(size))
+        extra_s = self._network.extra_delay_s(self.host, self.other.host, size)
+        delay_s = self._network.delay_s(size, extra_s)
+        self._arrives_at = max(self._arrives_at, self._world.now + delay_s)
         arrival = ScheduledCall(self.other.process, self.other._arrive, (what,))
         self._world.schedule(self._arrives_at, arrival)
 
