@@ -14,7 +14,7 @@ from typing import Generic, NamedTuple, TypeVar
 MIN_LATE_S = 0.01  # a shorter delay is a time slice of another process
 FIRST_LATE_S = 0.1  # until any member has answered
 MAX_LATE_S = 1.0
-MAX_DISTANCE_S = 0.3  # a round trip between continents; a longer one has waited in a queue
+CONGESTED_S = 0.3  # a round trip between continents; a longer one has probably been queued
 FACTOR = 2  # an answer is late at this multiple of the usual peak
 # A member's peak is its slowest answer in the last WINDOW_S. The window reaches further back if it
 # would have fewer than MIN_STEPS with an answer, or the peak would be lost between rare requests.
@@ -70,7 +70,7 @@ class Lateness(Generic[M]):
         """The members that were late recently, and should be asked last."""
         self._usual_s: float | None = FIRST_LATE_S
         self._distances_s: dict[M, float] = {}
-        self._hosts: dict[M, str] = {}  # where each distance was measured
+        self._incarnations: dict[M, bytes] = {}  # those to which the distances were measured
         self._pings_s: dict[M, float] = {}  # the last round trip of each connected member
         self._peaks: dict[M, deque[_Step]] = {}  # in the order of their last answers
         self._periods: dict[M, _SlowPeriod] = {}  # also those that have just ended
@@ -89,7 +89,7 @@ class Lateness(Generic[M]):
         return self._usual_s
 
     def distance_s(self, member: M) -> float:
-        """Return the quickest round trip to `member`, up to MAX_DISTANCE_S, or 0 if unknown."""
+        """Return the quickest round trip to `member`, or 0 if none is known."""
         return self._distances_s.get(member, 0.0)
 
     def late_s(self, member: M, size: int = 0) -> float:
@@ -102,14 +102,14 @@ class Lateness(Generic[M]):
             one: now - period.since for one, period in self._periods.items() if one in self.slow
         }
 
-    def on_round_trip(self, member: M, took_s: float, host: str = "") -> bool:
-        """Record the duration of a ping to `host`. Return whether the member's distance is new."""
+    def on_round_trip(self, member: M, took_s: float, incarnation: bytes = b"") -> bool:
+        """Record a ping's duration. Return whether the member's distance has changed."""
         self._pings_s[member] = took_s
-        took_s = min(took_s, MAX_DISTANCE_S)
-        is_new = host != self._hosts.get(member) or took_s < self._distances_s[member]
-        if is_new:
-            self._hosts[member], self._distances_s[member] = host, took_s
-        return is_new
+        if incarnation == self._incarnations.get(member) and took_s >= self._distances_s[member]:
+            return False
+        # A restarted member may be elsewhere, so its first ping counts even if it is slower.
+        self._incarnations[member], self._distances_s[member] = incarnation, took_s
+        return True
 
     def on_disconnected(self, member: M) -> None:
         """Stop counting a member among those that could answer."""
@@ -118,10 +118,10 @@ class Lateness(Generic[M]):
 
     def congested(self) -> list[M]:
         """Return the members whose last ping took longer than distance or general load explains."""
-        if max(self._pings_s.values(), default=0.0) <= MAX_DISTANCE_S:
+        if max(self._pings_s.values(), default=0.0) <= CONGESTED_S:
             return []
         median_s = sorted(self._pings_s.values())[(len(self._pings_s) - 1) // 2]
-        limit_s = MAX_DISTANCE_S + FACTOR * median_s
+        limit_s = CONGESTED_S + FACTOR * median_s
         return [one for one, took_s in self._pings_s.items() if took_s > limit_s]
 
     def may_learn(self, member: M, took_s: float, now: float) -> bool:
@@ -212,7 +212,7 @@ class Lateness(Generic[M]):
         """Drop what is known about members that are gone."""
         for member in members:
             self._distances_s.pop(member, None)
-            self._hosts.pop(member, None)
+            self._incarnations.pop(member, None)
             self._pings_s.pop(member, None)
             if len(self._peaks) > 1 and member in self._peaks:
                 del self._peaks[member]

@@ -140,14 +140,12 @@ def test_distant_member_and_large_request_get_more_time():
     assert lateness.late_s("far") == MIN_LATE_S
 
 
-@pytest.mark.parametrize(
-    "host, ping_s, distance_s", [("old", 0.2, 0.001), ("new", 0.2, 0.2), ("new", 2.5, 0.3)]
-)
-def test_member_that_returns_is_farther_away_only_at_another_host(host, ping_s, distance_s):
+@pytest.mark.parametrize("incarnation, distance_s", [(b"old", 0.001), (b"new", 0.2)])
+def test_member_that_returns_is_farther_away_only_after_a_restart(incarnation, distance_s):
     lateness = Lateness()
-    lateness.on_round_trip("a", 0.001, "old")
+    lateness.on_round_trip("a", 0.001, b"old")
     lateness.on_disconnected("a")
-    assert lateness.on_round_trip("a", ping_s, host) == (host == "new")
+    assert lateness.on_round_trip("a", 0.2, incarnation) == (incarnation == b"new")
     assert lateness.distance_s("a") == distance_s
 
 

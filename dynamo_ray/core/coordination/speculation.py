@@ -80,17 +80,25 @@ class Speculation:
     def on_end(self, call: int) -> None:
         self._open.pop(call, None)
 
-    def on_heard(self, node: bytes, at: float, round_trip_s: float | None, host: str = "") -> bool:
+    def on_heard(
+        self, node: bytes, at: float, round_trip_s: float | None, incarnation: bytes
+    ) -> bool:
         """Note a sign of life from `node`. Return whether its ping has changed its distance."""
         self.lateness.on_heard(node, at)
-        return round_trip_s is not None and self.lateness.on_round_trip(node, round_trip_s, host)
+        if round_trip_s is None or not self.lateness.on_round_trip(node, round_trip_s, incarnation):
+            return False
+        self._avoid_congested(at)  # before a write takes the congestion for distance
+        return True
 
     def on_tick(self, now: float) -> None:
-        # Requests that cannot be hedged would time out behind a link that is slow but not silent.
-        for node in self.lateness.congested():
-            self.lateness.on_late(node, now)
+        self._avoid_congested(now)
         self.lateness.on_tick(now)
         self.budget.on_tick(now)
+
+    def _avoid_congested(self, now: float) -> None:
+        # Writes that cannot be hedged would time out behind a link that is slow but not silent.
+        for node in self.lateness.congested():
+            self.lateness.on_late(node, now)
 
     def late(self, now: float) -> Iterator[int]:
         """Yield the calls that are late, for as long as the budget allows hedging them."""

@@ -20,7 +20,7 @@ from dynamo_ray.core.coordination.requests import RoutingContext
 from dynamo_ray.core.coordination.steps import TraceRecorder
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.levels import FIRST_REVISION, Level, config_bits, published_configs
-from dynamo_ray.core.membership.membership import COORDINATOR_ROLE, MemberRecord, View
+from dynamo_ray.core.membership.membership import COORDINATOR_ROLE, NODE_ROLE, MemberRecord, View
 from dynamo_ray.core.membership.missed_copies import RELAY_EVERY_S
 from dynamo_ray.core.membership.pool import find_leave_record, leave_record
 from dynamo_ray.core.messages.encoding import (
@@ -216,10 +216,11 @@ class CoordinatorServer(SlowPath):
 
     def _on_heard(self, node: bytes, at: float) -> None:
         super()._on_heard(node, at)
-        peer = self.peers.get(node)
-        took_s, host = (peer.round_trip_s, peer.address[0]) if peer else (None, "")
+        took_s = self.peers[node].round_trip_s if node in self.peers else None
+        record = self.view.records.get((NODE_ROLE, node))
+        incarnation = b"" if record is None else record.incarnation
         for speculation in self._speculations:
-            has_changed = speculation.on_heard(node, at, took_s, host)
+            has_changed = speculation.on_heard(node, at, took_s, incarnation)
             self._must_rank |= has_changed
             if has_changed and self._fast_path is not None:
                 self._fast_path.update_distance(node)

@@ -61,3 +61,10 @@ def test_calls_beyond_the_budget_wait_for_it() -> None:
     for _ in range(30):
         hedge(speculation.wakes_at() or 1000.0)
     assert sorted(hedged) == list(range(BURST + 10))
+
+
+def test_node_whose_first_ping_is_congested_is_slow_before_the_next_tick():
+    speculation = Speculation()
+    for node, ping_s in (b"a", 0.001), (b"b", 0.001), (b"c", 2.0):
+        speculation.on_heard(node, ping_s, ping_s, b"first")
+    assert speculation.slow == {b"c"}
