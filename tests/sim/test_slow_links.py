@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import pytest
 
+from dynamo_ray import ConditionFailedError
+from dynamo_ray.core.client.attempts import Attempts
 from tests.sim.test_hedging import (
     KEYS,
     PATHS,
     UNNOTICED_S,
     Caller,
+    calls_to,
     first_owner,
+    put_during_stall,
     speculations,
     started,
 )
@@ -95,3 +99,34 @@ def test_write_leaves_a_coordinator_that_answers_pings_but_has_stalled_links_to_
         assert 2 / 3 < max(caller.time(write, 4, 0.02)) < 1.2
         for key in KEYS:  # the delayed attempts have arrived by now, and changed nothing
             run.world.call(caller.worker.process, caller.add(key) if is_exact else caller.put(key))
+
+
+def test_node_that_restarts_farther_away_is_not_slow():
+    with started(coordinators=1) as run:
+        caller, node = Caller(run), first_owner(run)
+        node.stop()
+        delay(run, node, 0.02)
+        node.start()
+        caller.time(Caller.put, 5, 0.05)
+        assert max(caller.time(Caller.put, 1)) > 0.04
+        assert not any(one.slow for one in speculations(run))
+
+
+def test_failed_condition_stays_certain_while_all_nodes_answer_slowly():
+    with started(suspect_s=3.0) as run:
+        caller = Caller(run)
+        caller.time(lambda caller, _: caller.add(KEYS[0]), 0.4)
+        nodes = {one.process.host for one in run.cluster.nodes}
+        process, client = caller.worker.process, caller.worker.client
+        process.network.extra_delay_s = lambda source, target, size: (
+            1.3 if source in nodes and target not in nodes else 0.0
+        )
+        with pytest.raises(ConditionFailedError):
+            run.world.call(process, client.exact.put(KEYS[0], b"v", if_absent=True))
+
+
+def test_overdue_requests_are_hedged_within_the_budget(monkeypatch):
+    hedges = calls_to(monkeypatch, Attempts, "on_silence")
+    with started(suspect_s=3.0) as run:
+        put_during_stall(run, run.cluster.nodes, 1.5, 10, 16)
+    assert sum(len(attempts.rows) for attempts, *_ in hedges) == 64

@@ -156,7 +156,7 @@ class _Recorder:
     def hedge_after_s(self, traced: _TracedChannel) -> float:
         return self.session.channels.hedge_after_s(traced.channel)
 
-    def overdue_s(self, traced: _TracedChannel, size: int, timeout_s: float) -> float:
+    def overdue_s(self, traced: _TracedChannel, request: Any, timeout_s: float) -> float:
         """Return infinity, because a traced request waits for slow nodes by design."""
         return inf
 

@@ -210,10 +210,10 @@ class Channels:
     def hedge_after_s(self, channel: Channel) -> float:
         return self._hedging.hedge_after_s(channel, sum(self._outstanding.values()))
 
-    def overdue_s(self, channel: Channel, size: int, timeout_s: float) -> float:
+    def overdue_s(self, channel: Channel, request: Any, timeout_s: float) -> float:
         if not isinstance(channel, Peer):  # without pings, it could stay avoided for good
             return inf
-        return self._hedging.overdue_s(channel, size, timeout_s, sum(self._outstanding.values()))
+        return self._hedging.overdue_s(channel, request, timeout_s, sum(self._outstanding.values()))
 
     def on_answers(self, channel: Channel, count: int, quickest_s: float, slowest_s: float) -> None:
         """Record `count` answers to small requests, and the range of their latencies."""

@@ -394,11 +394,11 @@ class Request:
 
     def _try_overdue_hedge(self, channel: Channel) -> bool:
         """Return whether to hedge although `channel` answers pings. If so, spend the budget."""
-        if not self._attempts.is_first or not (size := small_size(self._original)):
+        if not self._attempts.is_first:
             return False
         channels, timeout_s = self._pool.channels, self._ends_at - GRACE_S - self.sent_at
         waited_s = asyncio.get_running_loop().time() - self.sent_at
-        is_overdue = channels.overdue_s(channel, size, timeout_s) <= waited_s < timeout_s
+        is_overdue = channels.overdue_s(channel, self._original, timeout_s) <= waited_s < timeout_s
         return is_overdue and channels.try_hedge(channel, self._key_count)
 
     def _set_timer(self, act: Callable[..., None], *args: Any) -> None:

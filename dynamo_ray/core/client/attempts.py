@@ -1,7 +1,7 @@
 """Client-side failover: sends a request to one coordinator after another until one answers.
 
-If a coordinator refuses or disconnects, the next one is tried. If it is unresponsive, the next one
-is tried in parallel.
+If a coordinator refuses or disconnects, the next one is tried. If it is unresponsive or its answer
+is overdue (hedging.py), the next one is tried in parallel.
 
 Nodes deduplicate puts by id, but keep the id for long only if the put is flagged as a retry. If the
 original put succeeds while a retry is still in transit, that retry could arrive after the id is

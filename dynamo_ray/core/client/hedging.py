@@ -1,9 +1,9 @@
 """Decides when a client sends a small request to a second coordinator, and which ones it avoids.
 
-A late answer may be the nodes' fault, so the client first pings the coordinator, and hedges only if
-that ping is late too, while another coordinator answers one. It also hedges a request that is about
-to time out, because the coordinator's links to the nodes may be stalled. Times are monotonic, in
-seconds.
+A late answer may be the nodes' fault, so the client first pings the coordinator, and hedges if that
+ping is late too, while another coordinator answers one. A request that has used much of its
+time-out is *overdue*. It is hedged anyway, because the coordinator's links to the nodes may be
+stalled. Times are monotonic, in seconds.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from dynamo_ray.core.lateness import (
     Lateness,
     load_s,
 )
-from dynamo_ray.core.messages.exact import ClientExact
+from dynamo_ray.core.messages.exact import ClientExact, Kind
 from dynamo_ray.core.messages.messages import ClientGet, ClientPut
 from dynamo_ray.core.messages.sizes import adds_many_siblings, size_of
 from dynamo_ray.core.messages.unions import ClientRequest
@@ -45,6 +45,13 @@ def small_size(request: ClientRequest) -> int:
     return size_of(request)
 
 
+def has_conditions(request: ClientRequest) -> bool:
+    """Return whether a request has exact writes that depend on their keys' state."""
+    if not isinstance(request, ClientExact):
+        return False
+    return Kind.RENEW in request.kinds or any(one is not None for one in request.conditions)
+
+
 class Hedging(Generic[C]):
     def __init__(self) -> None:
         self._answers = Lateness[C]()
@@ -64,10 +71,15 @@ class Hedging(Generic[C]):
         """Return how long to wait for the answer to that ping, with `keys` in progress in all."""
         return max(self._late_ping_s(coordinator), load_s(keys))
 
-    def overdue_s(self, coordinator: C, size: int, timeout_s: float, keys: int = 0) -> float:
+    def overdue_s(
+        self, coordinator: C, request: ClientRequest, timeout_s: float, keys: int = 0
+    ) -> float:
         """Return how long to wait for a coordinator that answers pings, with `keys` in progress."""
-        late_s = self._answers.late_s(coordinator, size) + load_s(keys)
-        return max(OVERDUE_FACTOR * late_s, min(MAX_LATE_S, OVERDUE_SHARE * timeout_s))
+        # Beside a hedge, a failed condition is not final, so slow nodes would make it "unknown".
+        if not (size := small_size(request)) or has_conditions(request):
+            return inf
+        explained_s = OVERDUE_FACTOR * self._answers.late_s(coordinator, size) + load_s(keys)
+        return max(explained_s, min(MAX_LATE_S, OVERDUE_SHARE * timeout_s))
 
     def _late_ping_s(self, coordinator: C) -> float:
         distance_s = self._answers.distance_s(coordinator)

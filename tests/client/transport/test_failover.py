@@ -184,3 +184,16 @@ def test_only_a_request_that_waits_gets_a_timer_of_its_own(monkeypatch) -> None:
         assert replies == [DONE] * 101
 
     run_scenario(scenario)
+
+
+def test_request_is_never_overdue_on_a_channel_without_pings() -> None:
+    async def scenario() -> None:
+        both = Coordinator(), Coordinator()
+        replies: list[Any] = []
+        Request(Coordinators(*both), PUT, 2.0, replies.append, lambda row: True)
+        await asyncio.sleep(1.5)
+        [asked] = [one for one in both if one.asked]
+        asked.answer(DONE)
+        assert replies == [DONE]
+
+    run_scenario(scenario)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dynamo_ray.core.client.hedging import BURST, MIN_ANSWERS, Hedging
 from dynamo_ray.core.lateness import MAX_SLOW_S, MIN_LATE_S
+from dynamo_ray.core.messages.messages import ClientGet
 
 
 def client_at(answer_s=0.001, **distances_s):
@@ -33,11 +34,12 @@ def test_late_coordinator_is_not_avoided_if_all_others_are_far_away():
 
 
 def test_request_is_overdue_in_time_for_a_second_coordinator_unless_load_explains_the_wait():
+    get = ClientGet([b"k"])
     idle, overloaded = client_at(a=0.0, b=0.0), client_at(0.3, a=0.0, b=0.0)
-    assert idle.overdue_s("a", 0, timeout_s=1.5) == 0.5
-    assert idle.overdue_s("a", 0, timeout_s=60) == 1.0
-    assert idle.overdue_s("a", 0, timeout_s=2, keys=1000) > 2
-    assert overloaded.overdue_s("a", 0, timeout_s=2) > 2
+    assert idle.overdue_s("a", get, timeout_s=1.5) == 0.5
+    assert idle.overdue_s("a", get, timeout_s=60) == 1.0
+    assert idle.overdue_s("a", get, timeout_s=2, keys=1000) > 2
+    assert overloaded.overdue_s("a", get, timeout_s=2) > 2
 
 
 def test_number_of_hedges_is_limited():
