@@ -112,7 +112,8 @@ def test_node_that_restarts_farther_away_is_not_slow():
         assert not any(one.slow for one in speculations(run))
 
 
-def test_failed_condition_stays_certain_while_all_nodes_answer_slowly():
+@pytest.mark.parametrize("is_renewal", [False, True])
+def test_failed_condition_stays_certain_while_all_nodes_answer_slowly(is_renewal):
     with started(suspect_s=3.0) as run:
         caller = Caller(run)
         caller.time(lambda caller, _: caller.add(KEYS[0]), 0.4)
@@ -121,8 +122,12 @@ def test_failed_condition_stays_certain_while_all_nodes_answer_slowly():
         process.network.extra_delay_s = lambda source, target, size: (
             1.3 if source in nodes and target not in nodes else 0.0
         )
+        if is_renewal:
+            write = client.exact.renew("absent", ttl_s=5)
+        else:
+            write = client.exact.put(KEYS[0], b"v", if_absent=True)
         with pytest.raises(ConditionFailedError):
-            run.world.call(process, client.exact.put(KEYS[0], b"v", if_absent=True))
+            run.world.call(process, write)
 
 
 def test_overdue_requests_are_hedged_within_the_budget(monkeypatch):

@@ -46,7 +46,7 @@ def small_size(request: ClientRequest) -> int:
 
 
 def has_conditions(request: ClientRequest) -> bool:
-    """Return whether a request has exact writes that depend on their keys' state."""
+    """Return whether a request has a conditional write. A renewal needs its key to exist."""
     if not isinstance(request, ClientExact):
         return False
     return Kind.RENEW in request.kinds or any(one is not None for one in request.conditions)
