@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from itertools import islice
 from math import inf
 from typing import Generic, NamedTuple, TypeVar
 
@@ -15,6 +16,7 @@ MIN_LATE_S = 0.01  # a shorter delay is a time slice of another process
 FIRST_LATE_S = 0.1  # until any member has answered
 MAX_LATE_S = 1.0
 CONGESTED_S = 0.3  # a round trip between continents; a longer one has probably been queued
+CONGESTED_PINGS, KEPT_PINGS = 2, 10
 FACTOR = 2  # an answer is late at this multiple of the usual peak
 # A member's peak is its slowest answer in the last WINDOW_S. The window reaches further back if it
 # would have fewer than MIN_STEPS with an answer, or the peak would be lost between rare requests.
@@ -71,7 +73,7 @@ class Lateness(Generic[M]):
         self._usual_s: float | None = FIRST_LATE_S
         self._distances_s: dict[M, float] = {}
         self._incarnations: dict[M, bytes] = {}  # those to which the distances were measured
-        self._pings_s: dict[M, float] = {}  # the last round trip of each connected member
+        self._pings_s: dict[M, deque[float]] = {}  # of each connected member, newest first
         self._peaks: dict[M, deque[_Step]] = {}  # in the order of their last answers
         self._periods: dict[M, _SlowPeriod] = {}  # also those that have just ended
         self._first_late_at: dict[M, float] = {}
@@ -104,7 +106,9 @@ class Lateness(Generic[M]):
 
     def on_round_trip(self, member: M, took_s: float, incarnation: bytes = b"") -> bool:
         """Record a ping's duration. Return whether the member's distance has changed."""
-        self._pings_s[member] = took_s
+        pings_s = self._pings_s.setdefault(member, deque(maxlen=KEPT_PINGS))
+        if not pings_s or took_s != pings_s[0]:  # callers repeat a duration until the next ping
+            pings_s.appendleft(took_s)
         if incarnation == self._incarnations.get(member) and took_s >= self._distances_s[member]:
             return False
         # A restarted member may be elsewhere, so its first ping counts even if it is slower.
@@ -117,12 +121,14 @@ class Lateness(Generic[M]):
         self._pings_s.pop(member, None)
 
     def congested(self) -> list[M]:
-        """Return the members whose last ping took longer than distance or general load explains."""
-        if max(self._pings_s.values(), default=0.0) <= CONGESTED_S:
+        """Return the members whose last pings were all far slower than the median member's peak."""
+        # Where all links are erratic, single pings would keep changing the node that mints a key.
+        pings_s = self._pings_s
+        delayed = [one for one in pings_s if pings_s[one][0] > CONGESTED_S]
+        if not delayed:
             return []
-        median_s = sorted(self._pings_s.values())[(len(self._pings_s) - 1) // 2]
-        limit_s = CONGESTED_S + FACTOR * median_s
-        return [one for one, took_s in self._pings_s.items() if took_s > limit_s]
+        limit_s = CONGESTED_S + FACTOR * sorted(map(max, pings_s.values()))[(len(pings_s) - 1) // 2]
+        return [one for one in delayed if min(islice(pings_s[one], CONGESTED_PINGS)) > limit_s]
 
     def may_learn(self, member: M, took_s: float, now: float) -> bool:
         """Return False if `on_answer` is needless, as it is for most answers under load."""

@@ -164,8 +164,22 @@ def test_member_is_congested_if_its_ping_is_much_slower_than_the_others(pings_s,
     for member, ping_s in enumerate(pings_s):
         lateness.on_round_trip(member, 0.001)
         lateness.on_round_trip(member, ping_s)
+        lateness.on_round_trip(member, ping_s + 0.001)
     assert lateness.congested() == congested
     lateness.on_disconnected(len(pings_s) - 1)
+    assert lateness.congested() == []
+
+
+@pytest.mark.parametrize(
+    "own_s, others_s",
+    [((0.001, 0.9, 0.9), (0.001,)), ((0.8, 0.9), (0.7, 0.001, 0.002))],
+    ids=["one ping, reported twice", "all links erratic"],
+)
+def test_erratic_pings_are_no_congestion(own_s, others_s):
+    lateness = Lateness()
+    for member, pings_s in enumerate((own_s, others_s, others_s)):
+        for ping_s in pings_s:
+            lateness.on_round_trip(member, ping_s)
     assert lateness.congested() == []
 
 
