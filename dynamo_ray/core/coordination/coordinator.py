@@ -238,6 +238,9 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             assert isinstance(results, PutRequest)
             if outcome.failures:
                 slow = self.speculation.slow
+                if operation.may_restart(outcome, self.routing.ring, self._now):
+                    self._begin_all(operation, results.restart(group, self.routing, slow))
+                    return
                 if again := results.retry_elsewhere(group, outcome, self.routing, slow):
                     self._begin_all(operation, again)
                     return

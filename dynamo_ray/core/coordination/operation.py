@@ -14,7 +14,7 @@ from dynamo_ray.core.coordination.put import Put
 from dynamo_ray.core.coordination.requests import GetRequest, Group, PutRequest, RoutingContext
 from dynamo_ray.core.coordination.rerouting import TRIES, Part, reroute
 from dynamo_ray.core.membership.ring import Ring
-from dynamo_ray.core.messages.effects import OperationEffect, Send
+from dynamo_ray.core.messages.effects import OperationEffect, PutOutcome, Send
 from dynamo_ray.core.messages.messages import Code, Fetched, Merge, Merged, Mint, Minted, Refused
 from dynamo_ray.core.messages.unions import DataRequest
 from dynamo_ray.core.versions.digests import with_value
@@ -97,6 +97,15 @@ class Operation(KeyGroup):
         if ring is self.ring or not isinstance(message, Mint):
             return False
         return len({ring.owners(partition) for partition in message.partitions}) > 1
+
+    def may_restart(self, outcome: PutOutcome, ring: Ring, now: float) -> bool:
+        """Return whether a put without a quorum has time left, and other owners in `ring`."""
+        # Rerouting fails if a stand-in has become an owner, and no client retries an unknown put.
+        assert isinstance(self.state_machine, Put)
+        unknown = sum(failure.code == Code.UNKNOWN for failure in outcome.failures)
+        if ring is self.ring or unknown < len(self.rows) or now >= self.deadline:
+            return False
+        return any(ring.owners(one) != self.owners for one in self.state_machine.partitions)
 
     def retry_parts(
         self, call: NodeCall, ring: Ring, suspected: frozenset[bytes]

@@ -103,6 +103,10 @@ class PutRequest(RowResults):
         assert isinstance(group.state_machine, Put)
         return self._groups(group.rows, routing, slow, group.state_machine.maybe_applied)
 
+    def restart(self, group: Group, routing: RoutingContext, slow: frozenset[bytes]) -> list[Group]:
+        """Return batches that repeat the puts of `group` as retries, at the current owners."""
+        return self._groups(group.rows, routing, slow, maybe_applied=True)
+
     def retry_elsewhere(
         self, group: Group, outcome: PutOutcome, routing: RoutingContext, slow: frozenset[bytes]
     ) -> list[Group]:

@@ -80,6 +80,7 @@ class Driver:
         self.exchanges: list[bytes] = []
         self.asked: list[Any] = []
         self.expiries: list[float] = []
+        self.first_rings: list[int] = []  # the coordinator's ring when each request arrived
         self.answered: list[int] = []
         # Tracked per put id: the number of nodes that may have minted it, its dots, whether the
         # coordinator has seen a mint, and the nodes whose copies count toward the quorum.
@@ -101,6 +102,7 @@ class Driver:
     def ask(self, message: Any) -> None:
         to = len(self.asked)
         self.asked.append(message)
+        self.first_rings.append(self.knows[HERE])
         self.expiries.append(self.now + 2.0)
         client = len(message.keys)  # an arbitrary client id
         self.take(self.at.on_request(to, message, self.now + 2.0, self.now, WALL, client))
@@ -249,7 +251,10 @@ class Driver:
         assert call.timeout_s >= 0
         assert self.has_one_epoch(message.partitions, call.epoch), "keys have different owners"
         if isinstance(message, Mint):
-            assert self.known.isdisjoint(message.put_ids), "a minted put was sent again"
+            for put_id in self.known.intersection(message.put_ids):
+                assert message.again, "a minted put was sent again, but not as a retry"
+                has_changed = self.knows[HERE] > self.first_rings[put_id[0]]
+                assert has_changed, "a minted put was sent again without a change of the ring"
             for put_id in message.put_ids:
                 self.doubts[put_id] += 1
         elif isinstance(message, Merge):

@@ -405,6 +405,34 @@ def test_request_to_a_node_carries_the_current_ring_epoch_of_the_keys_partition(
     assert (mint.node, mint.epoch) == (SPARES[0], GIVEN.epoch_of(PARTITION))
 
 
+def put_whose_stand_ins_become_owners(at: Coordinator) -> list[Any]:
+    """Let two owners leave during a put's mint. Return the effects after all copies are refused."""
+    (mint,) = ask(at, put_of(keys=[b"k"]))
+    at.on_suspected(frozenset(OWNERS[1:]), frozenset(OWNERS[1:]), 0.1, WALL)
+    out = reply(at, mint, MINTED)
+    while isinstance(out[0].message, Merge):
+        reply(at, copy := out.pop(0), OTHER)
+        out += exchanged(at, copy.node, ring_with(OWNERS[0], *SPARES[:2]))
+    return out
+
+
+def test_put_whose_stand_ins_have_become_owners_restarts_as_a_retry() -> None:
+    at = coordinator()
+    (again,) = put_whose_stand_ins_become_owners(at)
+    assert isinstance(again.message, Mint) and again.message.again
+    copies = {call.node: call for call in reply(at, again, MINTED)}
+    (done,) = to_client(reply(at, copies[SPARES[0]], Merged()))
+    assert not done.failures
+
+
+def test_restarted_put_that_reaches_no_node_stays_unknown() -> None:
+    at = coordinator()
+    (effect,) = put_whose_stand_ins_become_owners(at)
+    while isinstance(effect, ToNode):
+        (effect,) = at.on_failure(effect.call, False, 0.2, WALL)
+    assert [failure.code for failure in effect.message.failures] == [Code.UNKNOWN]
+
+
 def test_write_refused_for_an_outdated_ring_is_retried_at_the_current_owner() -> None:
     at = coordinator()
     (mint,) = ask(at, put_of(keys=[b"k"]))
