@@ -237,10 +237,10 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         if isinstance(outcome, PutOutcome):
             assert isinstance(results, PutRequest)
             if outcome.failures:
-                slow = self.speculation.slow
-                if operation.may_restart(outcome, self.routing.ring, self._now):
-                    self._begin_all(operation, results.restart(group, self.routing, slow))
+                if operation.may_restart(outcome, self.routing, self._now):
+                    self._begin_all(operation, results.restart(group, self.routing))
                     return
+                slow = self.speculation.slow
                 if again := results.retry_elsewhere(group, outcome, self.routing, slow):
                     self._begin_all(operation, again)
                     return

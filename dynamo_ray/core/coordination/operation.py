@@ -98,14 +98,17 @@ class Operation(KeyGroup):
             return False
         return len({ring.owners(partition) for partition in message.partitions}) > 1
 
-    def may_restart(self, outcome: PutOutcome, ring: Ring, now: float) -> bool:
-        """Return whether a put without a quorum has time left, and other owners in `ring`."""
-        # Rerouting fails if a stand-in has become an owner, and no client retries an unknown put.
-        assert isinstance(self.state_machine, Put)
-        unknown = sum(failure.code == Code.UNKNOWN for failure in outcome.failures)
-        if ring is self.ring or unknown < len(self.rows) or now >= self.deadline:
+    def may_restart(self, outcome: PutOutcome, routing: RoutingContext, now: float) -> bool:
+        """Return whether a put with too few copies can be repeated at its minter for new owners."""
+        put, ring = self.state_machine, routing.ring
+        assert isinstance(put, Put)
+        stored = sum(one.code == Code.UNKNOWN and one.received > 0 for one in outcome.failures)
+        if ring is self.ring or stored < len(self.rows) or now >= self.deadline:
             return False
-        return any(ring.owners(one) != self.owners for one in self.state_machine.partitions)
+        # Only the minter recognises the put. A second version could replace a later write.
+        present = {ring.owners(partition) for partition in put.partitions}
+        is_owner = all(put.minter in owners for owners in present)
+        return present != {self.owners} and is_owner and put.minter not in routing.suspected
 
     def retry_parts(
         self, call: NodeCall, ring: Ring, suspected: frozenset[bytes]

@@ -103,9 +103,11 @@ class PutRequest(RowResults):
         assert isinstance(group.state_machine, Put)
         return self._groups(group.rows, routing, slow, group.state_machine.maybe_applied)
 
-    def restart(self, group: Group, routing: RoutingContext, slow: frozenset[bytes]) -> list[Group]:
-        """Return batches that repeat the puts of `group` as retries, at the current owners."""
-        return self._groups(group.rows, routing, slow, maybe_applied=True)
+    def restart(self, group: Group, routing: RoutingContext) -> list[Group]:
+        """Return batches that retry `group` at the current owners, and ask its minter first."""
+        assert isinstance(group.state_machine, Put)
+        others = frozenset(one.node for one in routing.ring.members) - {group.state_machine.minter}
+        return self._groups(group.rows, routing, others, maybe_applied=True)
 
     def retry_elsewhere(
         self, group: Group, outcome: PutOutcome, routing: RoutingContext, slow: frozenset[bytes]

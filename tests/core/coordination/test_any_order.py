@@ -252,6 +252,7 @@ class Driver:
         assert self.has_one_epoch(message.partitions, call.epoch), "keys have different owners"
         if isinstance(message, Mint):
             for put_id in self.known.intersection(message.put_ids):
+                assert put_id[0] not in self.answered, "an answered put was minted again"
                 assert message.again, "a minted put was sent again, but not as a retry"
                 has_changed = self.knows[HERE] > self.first_rings[put_id[0]]
                 assert has_changed, "a minted put was sent again without a change of the ring"

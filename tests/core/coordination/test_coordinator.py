@@ -405,14 +405,14 @@ def test_request_to_a_node_carries_the_current_ring_epoch_of_the_keys_partition(
     assert (mint.node, mint.epoch) == (SPARES[0], GIVEN.epoch_of(PARTITION))
 
 
-def put_whose_stand_ins_become_owners(at: Coordinator) -> list[Any]:
+def put_whose_stand_ins_become_owners(at: Coordinator, last: bytes = OWNERS[0]) -> list[Any]:
     """Let two owners leave during a put's mint. Return the effects after all copies are refused."""
     (mint,) = ask(at, put_of(keys=[b"k"]))
     at.on_suspected(frozenset(OWNERS[1:]), frozenset(OWNERS[1:]), 0.1, WALL)
     out = reply(at, mint, MINTED)
     while isinstance(out[0].message, Merge):
         reply(at, copy := out.pop(0), OTHER)
-        out += exchanged(at, copy.node, ring_with(OWNERS[0], *SPARES[:2]))
+        out += exchanged(at, copy.node, ring_with(*SPARES[:2], last))
     return out
 
 
@@ -420,9 +420,23 @@ def test_put_whose_stand_ins_have_become_owners_restarts_as_a_retry() -> None:
     at = coordinator()
     (again,) = put_whose_stand_ins_become_owners(at)
     assert isinstance(again.message, Mint) and again.message.again
+    assert again.node == OWNERS[0], "another owner would make a second version"
     copies = {call.node: call for call in reply(at, again, MINTED)}
     (done,) = to_client(reply(at, copies[SPARES[0]], Merged()))
     assert not done.failures
+
+
+def test_put_does_not_restart_if_its_minter_is_no_longer_an_owner() -> None:
+    (done,) = to_client(put_whose_stand_ins_become_owners(coordinator(), SPARES[2]))
+    assert [failure.code for failure in done.failures] == [Code.UNKNOWN]
+
+
+def test_put_that_its_minter_calls_unknown_does_not_restart() -> None:
+    at = coordinator()
+    (mint,) = ask(at, put_of(keys=[b"k"]))
+    at.on_ring(ring_with(*OWNERS[:2], SPARES[0]), 0.1, WALL)
+    (done,) = to_client(reply(at, mint, Minted([None], [None], [Code.UNKNOWN])))
+    assert [failure.code for failure in done.failures] == [Code.UNKNOWN]
 
 
 def test_restarted_put_that_reaches_no_node_stays_unknown() -> None:
