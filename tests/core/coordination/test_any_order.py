@@ -254,8 +254,12 @@ class Driver:
             for put_id in self.known.intersection(message.put_ids):
                 assert put_id[0] not in self.answered, "an answered put was minted again"
                 assert message.again, "a minted put was sent again, but not as a retry"
-                has_changed = self.knows[HERE] > self.first_rings[put_id[0]]
-                assert has_changed, "a minted put was sent again without a change of the ring"
+                partition = message.partitions[message.put_ids.index(put_id)]
+                rings = self.rings[self.first_rings[put_id[0]] : self.knows[HERE] + 1]
+                asked = {partition_of(key, 16) for key in self.asked[put_id[0]].keys}
+                batch = [p for p in asked if any(r.owners(p) == r.owners(partition) for r in rings)]
+                has_changed = any(r.owners(p) != rings[0].owners(p) for r in rings for p in batch)
+                assert has_changed, "a minted put was sent again, although its batch has not moved"
             for put_id in message.put_ids:
                 self.doubts[put_id] += 1
         elif isinstance(message, Merge):

@@ -406,7 +406,7 @@ def test_request_to_a_node_carries_the_current_ring_epoch_of_the_keys_partition(
 
 
 def put_whose_stand_ins_become_owners(at: Coordinator, last: bytes = OWNERS[0]) -> list[Any]:
-    """Let two owners leave during a put's mint. Return the effects after all copies are refused."""
+    """Return a put's effects after two owners have left, and all its copies were refused."""
     (mint,) = ask(at, put_of(keys=[b"k"]))
     at.on_suspected(frozenset(OWNERS[1:]), frozenset(OWNERS[1:]), 0.1, WALL)
     out = reply(at, mint, MINTED)
