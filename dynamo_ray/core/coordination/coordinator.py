@@ -238,10 +238,12 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             assert isinstance(results, PutRequest)
             if outcome.failures:
                 if operation.may_restart(outcome, self.routing, self._now):
-                    self._begin_all(operation, results.restart(group, self.routing))
+                    self._begin_all(
+                        operation, results.restart(group, self.routing, operation.minter)
+                    )
                     return
-                slow = self.speculation.slow
-                if again := results.retry_elsewhere(group, outcome, self.routing, slow):
+                last = self.speculation.slow | {operation.minter}
+                if again := results.retry_elsewhere(group, outcome, self.routing, last):
                     self._begin_all(operation, again)
                     return
             results.on_outcome(group, outcome)
@@ -440,7 +442,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             else:
                 effects = machine.on_deadline()
         else:
-            effects = operation.on_end(sent.send, result)
+            effects = operation.on_end(sent, result)
             if isinstance(operation.state_machine, Get) and operation.state_machine.missed:
                 self._count_missed(operation, operation.state_machine)
         self._perform(operation, effects)

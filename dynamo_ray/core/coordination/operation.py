@@ -47,6 +47,7 @@ class Operation(KeyGroup):
         "group",
         "has_digests",
         "has_siblings",
+        "minted_by",
         "reached",
         "ring",
         "state_machine",
@@ -79,6 +80,14 @@ class Operation(KeyGroup):
         # Whether a node has answered the mint with the key's other versions, as for a retry.
         self.has_siblings = False
         self.has_digests = False  # whether a node has answered the get with a digest
+        # For each node for which a mint was meant, the node that has answered it.
+        self.minted_by: dict[bytes, bytes] = {}
+
+    @property
+    def minter(self) -> bytes:
+        """The node that has minted the put, also if the mint was rerouted, or b"" if none has."""
+        assert isinstance(self.state_machine, Put)
+        return self.minted_by.get(self.state_machine.minter, b"")
 
     def is_obsolete(self, send: Send[DataRequest]) -> bool:
         if not isinstance(send.message, Mint):
@@ -105,10 +114,10 @@ class Operation(KeyGroup):
         stored = sum(one.code == Code.UNKNOWN and one.received > 0 for one in outcome.failures)
         if ring is self.ring or stored < len(self.rows) or now >= self.deadline:
             return False
-        # Only the minter recognises the put. A second version could replace a later write.
+        # Only the minter can recognise the put. Without it, a second version would be certain.
         present = {ring.owners(partition) for partition in put.partitions}
-        is_owner = all(put.minter in owners for owners in present)
-        return present != {self.owners} and is_owner and put.minter not in routing.suspected
+        is_owner = all(self.minter in owners for owners in present)
+        return present != {self.owners} and is_owner and self.minter not in routing.suspected
 
     def retry_parts(
         self, call: NodeCall, ring: Ring, suspected: frozenset[bytes]
@@ -128,8 +137,8 @@ class Operation(KeyGroup):
     def on_sent(self, call: NodeCall) -> None:
         self.reached.setdefault(call.part.node, set()).add(call.send.node)
 
-    def on_end(self, send: Send[DataRequest], reply: CallResult) -> list[OperationEffect]:
-        machine, node, message = self.state_machine, send.node, send.message
+    def on_end(self, call: NodeCall, reply: CallResult) -> list[OperationEffect]:
+        machine, node, message = self.state_machine, call.send.node, call.send.message
         if isinstance(reply, Refused) and reply.code != Code.UNKNOWN:
             return machine.on_refused(node, reply.code, message, reply.text)
         if isinstance(machine, Put):
@@ -140,6 +149,7 @@ class Operation(KeyGroup):
                     reply = replace(reply, states=[*map(with_value, reply.states, message.values)])
                 if reply.contexts:
                     self.has_siblings |= any(siblings(x) > 1 for x in reply.states if x)
+                self.minted_by[node] = call.node
                 return machine.on_minted(node, reply)
         elif isinstance(reply, Fetched):
             return machine.on_fetched(node, reply)

@@ -36,6 +36,7 @@ coordinator.py passes in these events and all others.
   The key is "unknown" if that node becomes suspected first.
 - A copy gets a stand-in only if one is free, at most `times.linger_s` after the answer.
 - Clients show the two versions of one put as one value (core/versions/duplicate_puts.py).
+- If a change of owners leaves too few copies, a new put may retry it (`Operation.may_restart`).
 - After the put has closed, hints and anti-entropy bring the owner up to date.
 
 A put without a context must replace older values that its minter lacks, the *survivors*. So the

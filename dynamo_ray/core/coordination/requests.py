@@ -103,18 +103,17 @@ class PutRequest(RowResults):
         assert isinstance(group.state_machine, Put)
         return self._groups(group.rows, routing, slow, group.state_machine.maybe_applied)
 
-    def restart(self, group: Group, routing: RoutingContext) -> list[Group]:
-        """Return batches that retry `group` at the current owners, and ask its minter first."""
-        assert isinstance(group.state_machine, Put)
-        others = frozenset(one.node for one in routing.ring.members) - {group.state_machine.minter}
+    def restart(self, group: Group, routing: RoutingContext, minter: bytes) -> list[Group]:
+        """Return batches that retry `group` at the current owners, and ask `minter` first."""
+        others = frozenset(one.node for one in routing.ring.members) - {minter}
         return self._groups(group.rows, routing, others, maybe_applied=True)
 
     def retry_elsewhere(
-        self, group: Group, outcome: PutOutcome, routing: RoutingContext, slow: frozenset[bytes]
+        self, group: Group, outcome: PutOutcome, routing: RoutingContext, last: frozenset[bytes]
     ) -> list[Group]:
         """Return new batches that retry the puts that a node refused in the batch `group`.
 
-        That node and the nodes in `slow` are tried last. The other puts' results become final.
+        The nodes in `last` are tried last. The other puts' results become final.
 
         Does nothing and returns [] if no put was refused, or if all were. The caller then reports
         `outcome` as it is. Each retry is thus smaller than the last, which prevents endless loops.
@@ -122,9 +121,7 @@ class PutRequest(RowResults):
         refused = {f.index for f in outcome.failures if f.code in RETRIED_ELSEWHERE}
         if not 0 < len(refused) < len(group.rows):
             return []
-        assert isinstance(group.state_machine, Put)
-        elsewhere = slow | {group.state_machine.minter}
-        groups = self._groups([group.rows[at] for at in sorted(refused)], routing, elsewhere)
+        groups = self._groups([group.rows[at] for at in sorted(refused)], routing, last)
         final = [at for at in range(len(group.rows)) if at not in refused]
         index = {at: i for i, at in enumerate(final)}
         final_outcome = PutOutcome(

@@ -431,6 +431,36 @@ def test_put_does_not_restart_if_its_minter_is_no_longer_an_owner() -> None:
     assert [failure.code for failure in done.failures] == [Code.UNKNOWN]
 
 
+def rerouted_mint(at: Coordinator, put: Any) -> ToNode:
+    """Return the mint of `put` at the node that has taken the first owner's place."""
+    (mint,) = ask(at, put)
+    reply(at, mint, OTHER)
+    (mint,) = exchanged(at, OWNERS[0])
+    assert mint.node == SPARES[0]
+    return mint
+
+
+@pytest.mark.parametrize("first", [SPARES[2], OWNERS[0]], ids=["new owner", "former owner"])
+def test_rerouted_put_restarts_at_the_node_that_has_minted_it(first: bytes) -> None:
+    at = coordinator()
+    mint = rerouted_mint(at, put_of(keys=[b"k"], w=3))
+    at.on_suspected(frozenset(OWNERS[1:]), frozenset(OWNERS[1:]), 0.1, WALL)
+    out = reply(at, mint, MINTED)
+    while isinstance(out[0].message, Merge):
+        reply(at, copy := out.pop(0), OTHER)
+        out += exchanged(at, copy.node, ring_with(first, *SPARES[:2]))
+    (again,) = out
+    assert isinstance(again.message, Mint) and again.node == SPARES[0]
+
+
+def test_key_that_a_rerouted_mint_refuses_is_retried_at_another_node() -> None:
+    at = coordinator()
+    mint = rerouted_mint(at, put_of(keys=[b"k", b"k"], w=1))
+    partly = Minted([HELD, None], [clock_of(HELD), None], [0, Code.OVERLOADED])
+    (again,) = [call for call in reply(at, mint, partly) if isinstance(call.message, Mint)]
+    assert again.node in OWNERS[1:]
+
+
 def test_put_that_its_minter_calls_unknown_does_not_restart() -> None:
     at = coordinator()
     (mint,) = ask(at, put_of(keys=[b"k"]))
