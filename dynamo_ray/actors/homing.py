@@ -1,10 +1,11 @@
 """Keeps storage nodes and coordinators running on their assigned machines.
 
-It handles three cases that Ray's automatic actor restarts do not:
+It handles four cases that Ray's automatic actor restarts do not:
 
 - A `--spread` cluster pins its actors to Ray node ids, but a machine gets a new id whenever Ray
   restarts on it. This module recreates the actors on the Ray node that now has their disk.
 - It moves a failed-over coordinator back to its own machine, once a storage node is up there.
+- It tells the members each other's addresses, if all machines have returned at new ones.
 - It completes an interrupted resize of the coordinator pool.
 
 Of the coordinators that respond, the one whose name sorts first does this work. If that coordinator
@@ -87,8 +88,8 @@ def needed(cluster: str, me: str) -> list[Repair]:
                 repairs[name] = Repair(name, partial(pool.move, info, name, home))
     if before:  # the first moves last, or two coordinators could stop each other
         return list(repairs.values()) if [*repairs] == before else []
+    _share_addresses(info)
     if info.spread_dir:
-        _share_addresses(info)
         repairs = {one.member: one for one in _stranded(info)} | repairs  # nodes first
     repairs.pop(me, None)
     names = {*fleet.member_names(cluster, COORDINATOR)}

@@ -115,3 +115,17 @@ def test_coordinator_on_a_machine_that_stores_no_data_is_moved_only_if_the_sprea
     assert fake.due() == [("c1", "c3")], "with spread, it runs on a Ray node without data"
     monkeypatch.setattr(fleet, "locate", lambda name: replace(fake.locate(name), spread_dir=""))
     assert fake.due() == []
+
+
+@pytest.mark.parametrize("spread_dir", ["/data", ""], ids=["spread", "labels"])
+def test_new_address_that_only_its_node_knows_is_sent_to_all_members(fake, monkeypatch, spread_dir):
+    info, sent = replace(fake.locate("carts"), spread_dir=spread_dir), []
+    monkeypatch.setattr(fleet, "locate", lambda _: info)
+    monkeypatch.setattr(fleet, "publish", lambda _, view: sent.append(view))
+    homing.needed("carts", "c1")
+    assert sent == []
+    moved = MemberRecord(bytes(16), 2, NODES[1].node, fleet.NODE, "n2", "new", 1)
+    statuses = {"n2": {"view": View().with_records([moved]).to_rows()}}
+    monkeypatch.setattr(fleet, "brief", lambda actors, *_: {n: statuses.get(n, {}) for n in actors})
+    homing.needed("carts", "c1")
+    assert [view.nodes()[NODES[1].node].host for view in sent] == ["new"]

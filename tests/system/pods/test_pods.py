@@ -122,6 +122,21 @@ def test_every_pod_returns_with_its_disk_at_a_new_address(platform, labels):
     assert platform.status()["following"]["max_machines"] == (0 if labels[0] else 3)
 
 
+def test_nodes_at_new_addresses_find_each_other_without_a_restart_of_a_coordinator(platform):
+    platform.new_head().start().joined()
+    pods = [pod.ready() for pod in [platform.worker(label) for label in LABELS]]
+    # Coordinators of a fixed number do not move to the machines that return later.
+    platform.store(f"{START} --coordinators 2")
+    platform.store("put cart milk -c carts")
+    for pod in pods:
+        pod.terminate()
+    for pod in pods:
+        pod.ended()
+    pods = [platform.worker(LABELS[at], disk_of=pod).ready() for at, pod in enumerate(pods)]
+    assert platform.used() == addresses(pods)
+    assert "milk" in platform.store("get cart -c carts")
+
+
 def test_autoscaler_grows_for_a_job_and_shrinks_back(platform):
     fixed = group("m1", 1) | group("m2", 1) | group("m3", 1)
     with autoscaled(platform, fixed | group("spot", market="spot") | group("burst")) as pods:
