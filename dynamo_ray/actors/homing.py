@@ -8,7 +8,7 @@ It handles four cases that Ray's automatic actor restarts do not:
 - It tells the members each other's addresses, if all machines have returned at new ones.
 - It completes an interrupted resize of the coordinator pool.
 
-Of the coordinators that respond, the one whose name sorts first does this work. If that coordinator
+Of the coordinators that run, the one whose name sorts first does this work. If that coordinator
 has to move, the second one moves it.
 """
 

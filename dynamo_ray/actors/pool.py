@@ -16,7 +16,13 @@ from dynamo_ray.actors import fleet, pool_setting
 from dynamo_ray.actors.fleet import COORDINATOR, ClusterInfo
 from dynamo_ray.actors.replies import replies
 from dynamo_ray.core.membership.membership import View
-from dynamo_ray.core.membership.pool import Scaling, scaling_to, serving, with_leave_records
+from dynamo_ray.core.membership.pool import (
+    LEAVING,
+    Scaling,
+    scaling_to,
+    serving,
+    with_leave_records,
+)
 from dynamo_ray.core.membership.rolling import TEMP_COORDINATOR
 from dynamo_ray.errors import ClusterExistsError
 from dynamo_ray.server.member import wall_ms
@@ -79,10 +85,16 @@ def move(info: ClusterInfo, name: str, home: str) -> None:
 
 
 def answering_before(cluster: str, me: str, limit: int) -> list[str]:
-    """Return the first `limit` coordinators that answer and whose names sort before `me`."""
+    """Return the first `limit` coordinators that work and whose names sort before `me`."""
     earlier = [name for name in fleet.member_names(cluster, COORDINATOR) if name < me]
     found = (name for name in earlier if fleet.answering(cluster, COORDINATOR, [name]))
-    return list(islice(found, limit))
+    return list(islice((name for name in found if not _has_stopped(cluster, name)), limit))
+
+
+def _has_stopped(cluster: str, name: str) -> bool:
+    """Return whether a coordinator's actor does no work, as after an interrupted move."""
+    actors = {name: fleet.find(cluster, COORDINATOR, name)}
+    return fleet.brief(actors, View(), ANSWER_S)[name]["state"] in (LEAVING, "failed")
 
 
 def scale(place: ClusterInfo, change: Scaling, host: str) -> ClusterInfo:

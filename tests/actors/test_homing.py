@@ -129,3 +129,14 @@ def test_new_address_that_only_its_node_knows_is_sent_to_all_members(fake, monke
     monkeypatch.setattr(fleet, "brief", lambda actors, *_: {n: statuses.get(n, {}) for n in actors})
     homing.needed("carts", "c1")
     assert [view.nodes()[NODES[1].node].host for view in sent] == ["new"]
+
+
+@pytest.mark.parametrize("state", ["leaving", "failed"])
+def test_next_coordinator_takes_over_from_one_that_has_stopped(fake, monkeypatch, state):
+    def brief(actors, *_):
+        return {name: {"state": state if name == "c1" else "up"} for name in actors}
+
+    fake.on["c3"] = "m2"
+    assert homing.needed("carts", "c2") == []
+    monkeypatch.setattr(fleet, "brief", brief)
+    assert [one.member for one in homing.needed("carts", "c2")] == ["c3"]

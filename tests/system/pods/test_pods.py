@@ -14,6 +14,12 @@ from tests.system.pods.platform import START, WAIT_S, Platform
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(1800)]
 LABELS = [f"dynamo-ray/machine=m{i}" for i in (1, 2, 3)]
+HALF_A_MOVE = """
+import ray
+from dynamo_ray.actors import fleet
+ray.init("auto")
+ray.get(fleet.find("carts", fleet.COORDINATOR, "c1").leave.remote(1))
+"""
 JOB = """
 import ray, time
 ray.init("auto")
@@ -135,6 +141,16 @@ def test_nodes_at_new_addresses_find_each_other_without_a_restart_of_a_coordinat
     pods = [platform.worker(LABELS[at], disk_of=pod).ready() for at, pod in enumerate(pods)]
     assert platform.used() == addresses(pods)
     assert "milk" in platform.store("get cart -c carts")
+
+
+def test_first_coordinator_returns_if_its_move_is_interrupted(platform):
+    platform.new_head().start().joined()
+    for pod in [platform.worker(label) for label in LABELS]:
+        pod.ready()
+    platform.store(START)
+    platform.head.host.run(f"python -c '{HALF_A_MOVE}'")
+    assert "c1  up" not in platform.store("status -c carts || true")
+    platform.shows("c1  up", "HEALTHY")
 
 
 def test_autoscaler_grows_for_a_job_and_shrinks_back(platform):
