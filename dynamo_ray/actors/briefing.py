@@ -46,6 +46,10 @@ def brief(actor: Any, known: list[bytes]) -> dict[str, Any]:
     return answer
 
 
+def state(actor: Any) -> str:
+    return str(actor.describe()["state"])
+
+
 def learn_before(actor: Any, view_rows: list[Any], deadline: float) -> None:
     """Merge a membership view into `actor`'s view, unless `deadline` (Unix seconds) has passed."""
     if time.time() < deadline:

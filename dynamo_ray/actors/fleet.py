@@ -308,6 +308,12 @@ def answering(cluster: str, role: str, names: Iterable[str]) -> set[str]:
     return {*_ask(calls, POLL_S)}
 
 
+def state_of(cluster: str, role: str, name: str) -> str:
+    """Return a member's state, or "down" if it does not answer. Raises ClusterNotFoundError."""
+    call = find(cluster, role, name).__ray_call__.remote(briefing.state)
+    return str(_ask({name: call}, POLL_S).get(name, "down"))
+
+
 def _ask(calls: dict[str, Any], timeout_s: float) -> dict[str, Any]:
     answers = replies(calls, timeout_s)
     for name in calls.keys() - answers.keys():

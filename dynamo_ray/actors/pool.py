@@ -6,7 +6,7 @@ All members learn of new coordinators before old ones stop.
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
@@ -85,16 +85,18 @@ def move(info: ClusterInfo, name: str, home: str) -> None:
 
 
 def answering_before(cluster: str, me: str, limit: int) -> list[str]:
-    """Return the first `limit` coordinators that work and whose names sort before `me`."""
+    """Return the first `limit` coordinators that run and whose names sort before `me`."""
     earlier = [name for name in fleet.member_names(cluster, COORDINATOR) if name < me]
-    found = (name for name in earlier if fleet.answering(cluster, COORDINATOR, [name]))
-    return list(islice((name for name in found if not _has_stopped(cluster, name)), limit))
+    return list(islice(running(cluster, earlier), limit))
 
 
-def _has_stopped(cluster: str, name: str) -> bool:
-    """Return whether a coordinator's actor does no work, as after an interrupted move."""
-    actors = {name: fleet.find(cluster, COORDINATOR, name)}
-    return fleet.brief(actors, View(), ANSWER_S)[name]["state"] in (LEAVING, "failed")
+def running(cluster: str, names: Iterable[str]) -> Iterator[str]:
+    """Yield those of the coordinators `names` that answer, and have neither left nor failed."""
+    # An actor also answers if its coordinator could not start, or if its move was interrupted.
+    for name in names:
+        answers = fleet.answering(cluster, COORDINATOR, [name])
+        if answers and fleet.state_of(cluster, COORDINATOR, name) not in (LEAVING, "failed"):
+            yield name
 
 
 def scale(place: ClusterInfo, change: Scaling, host: str) -> ClusterInfo:

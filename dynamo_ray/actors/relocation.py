@@ -10,7 +10,7 @@ import logging
 import time
 from collections.abc import Callable, Collection
 
-from dynamo_ray.actors import fleet, placement
+from dynamo_ray.actors import fleet, placement, pool
 from dynamo_ray.actors.fleet import COORDINATOR
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.pool import find_leave_record, serving
@@ -51,7 +51,7 @@ def relocate(
 ) -> None:
     """Restart the members of the dead Ray nodes `lost` on the machines that replaced them.
 
-    Only the surviving coordinator whose name sorts first does this; `me` is the caller's name.
+    Only the running coordinator whose name sorts first does this; `me` is the caller's name.
     `killed` keeps the (role, name) of members whose recreation failed, for the next call to retry.
     """
     killed = set() if killed is None else killed
@@ -61,7 +61,9 @@ def relocate(
     unaffected = [
         c for c in fleet.member_names(cluster, COORDINATOR) if (COORDINATOR, c) not in moving
     ]
-    moving = killed | (moving if unaffected[:1] == [me] else set())
+    # If none runs, one that has left must act: it may be the only one that can bring others back.
+    is_first = moving and me in unaffected and next(pool.running(cluster, unaffected), me) == me
+    moving = killed | (moving if is_first else set())
     if not moving:
         return
     place, described = fleet.survey(cluster)

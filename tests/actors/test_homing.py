@@ -27,6 +27,8 @@ class Fake:
         self.disks = {one.machine: one.machine for one in NODES}
         self.alive, self.silent = {*self.disks}, set[str]()
         self.is_automatic, self.is_upgrading = True, False
+        self.states = {}
+        patch.setattr(fleet, "state_of", lambda _, role, name: self.states.get(name, "up"))
         patch.setattr(fleet, "locate", self.locate)
         patch.setattr(fleet, "find", lambda cluster, role, name: name)
         patch.setattr(
@@ -132,11 +134,8 @@ def test_new_address_that_only_its_node_knows_is_sent_to_all_members(fake, monke
 
 
 @pytest.mark.parametrize("state", ["leaving", "failed"])
-def test_next_coordinator_takes_over_from_one_that_has_stopped(fake, monkeypatch, state):
-    def brief(actors, *_):
-        return {name: {"state": state if name == "c1" else "up"} for name in actors}
-
+def test_next_coordinator_takes_over_from_one_that_has_stopped(fake, state):
     fake.on["c3"] = "m2"
     assert homing.needed("carts", "c2") == []
-    monkeypatch.setattr(fleet, "brief", brief)
+    fake.states["c1"] = state
     assert [one.member for one in homing.needed("carts", "c2")] == ["c3"]

@@ -24,6 +24,7 @@ class FakeRay:
     """A fake Ray with the actors of two clusters. `where` maps actor names to Ray node ids."""
 
     where: dict[str, str]
+    states: dict[str, str] = field(default_factory=dict)  # of the members that are not "up"
     ended: list[str] = field(default_factory=list)
     begun: list[tuple[str, dict[str, Any], tuple[Any, ...]]] = field(default_factory=list)
 
@@ -38,6 +39,9 @@ class FakeRay:
     def names(self, cluster: str, role: str) -> list[str]:
         prefix = f"{cluster}/{role}/"
         return sorted(name.removeprefix(prefix) for name in self.where if name.startswith(prefix))
+
+    def answering(self, cluster, role, names):
+        return {name for name in names if self.states.get(name) != "down"}
 
     def survey(self, cluster: str) -> tuple[ClusterInfo, dict[str, dict[str, Any]]]:
         place = ClusterInfo(
@@ -69,6 +73,8 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> FakeRay:
     monkeypatch.setattr("ray._private.state.actors", ray.actors)
     monkeypatch.setattr(relocation.fleet, "ray", ray)
     monkeypatch.setattr(relocation.fleet, "member_names", ray.names)
+    monkeypatch.setattr(relocation.fleet, "answering", ray.answering)
+    monkeypatch.setattr(relocation.fleet, "state_of", lambda *name: ray.states.get(name[2], "up"))
     monkeypatch.setattr(relocation.fleet, "survey", ray.survey)
     monkeypatch.setattr(relocation.fleet, "find", lambda *name: "/".join(name))
     monkeypatch.setattr(relocation.fleet, "create", ray.create)
@@ -94,6 +100,23 @@ def test_only_the_first_surviving_coordinator_by_name_relocates_a_lost_machines_
 ) -> None:
     relocation.relocate("carts", me, lost)
     assert (fake.ended, fake.begun) == ([], [])
+
+
+@pytest.mark.parametrize("state", ["down", "failed", "leaving"])
+def test_next_coordinator_relocates_if_the_first_does_not_run(fake, state):
+    fake.states["c2"] = state
+    relocation.relocate("carts", "c2", [LOST])
+    assert fake.ended == []
+    relocation.relocate("carts", "c3", [LOST])
+    assert [name for name, *_ in fake.begun] == ["carts/node/n3", "carts/coordinator/c1"]
+
+
+def test_coordinator_that_has_left_relocates_if_no_other_runs(fake):
+    fake.states = {"c2": "leaving", "c3": "down"}
+    relocation.relocate("carts", "c1", [LOST])
+    assert fake.ended == [], "c1 would kill itself"
+    relocation.relocate("carts", "c2", [LOST])
+    assert [name for name, *_ in fake.begun] == ["carts/node/n3", "carts/coordinator/c1"]
 
 
 def test_actors_are_relocated_only_after_their_machine_has_been_unresponsive_for_a_while(
