@@ -93,6 +93,7 @@ def answering_before(cluster: str, me: str, limit: int) -> list[str]:
 def running(cluster: str, names: Iterable[str]) -> Iterator[str]:
     """Yield those of the coordinators `names` that answer, and have neither left nor failed."""
     # An actor also answers if its coordinator could not start, or if its move was interrupted.
+    # One that is too busy to tell its state still repairs, because that has its own threads.
     for name in names:
         answers = fleet.answering(cluster, COORDINATOR, [name])
         if answers and fleet.state_of(cluster, COORDINATOR, name) not in (LEAVING, "failed"):

@@ -75,6 +75,8 @@ def relocate(
         if role == COORDINATOR and (role, name) in killed and find_leave_record(name, place.view):
             killed.remove((role, name))  # the pool was scaled down since the last try
             continue
+        if (role, name) not in killed and f"{cluster}/{role}/{name}" not in actors_on(lost):
+            continue  # a coordinator that took this one for stopped has moved it meanwhile
         killed.add((role, name))  # Ray will no longer list it
         try:
             fleet.remove(cluster, role, [name])

@@ -119,6 +119,16 @@ def test_coordinator_that_has_left_relocates_if_no_other_runs(fake):
     assert [name for name, *_ in fake.begun] == ["carts/node/n3", "carts/coordinator/c1"]
 
 
+def test_member_that_another_coordinator_has_just_relocated_is_left_running(fake, monkeypatch):
+    def survey(cluster):
+        fake.where["carts/node/n3"] = THERE
+        return fake.survey(cluster)
+
+    monkeypatch.setattr(relocation.fleet, "survey", survey)
+    relocation.relocate("carts", "c2", [LOST])
+    assert fake.ended == ["carts/coordinator/c1"]
+
+
 def test_actors_are_relocated_only_after_their_machine_has_been_unresponsive_for_a_while(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
