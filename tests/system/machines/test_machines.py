@@ -50,6 +50,8 @@ SLOW_MS = 1000.0
 AROUND_S = 4.0
 LATER_S = 30.0
 CONNECTED_S = 2.0
+# TCP backs off for seconds on a saturated link, and a member gives a stalled handshake 5 s.
+AFTER_SATURATION_S = 5.0 + CONNECTED_S
 MOVED_S = 300.0
 EQUAL_S = 120.0
 MANIFEST = list(yaml.safe_load_all((ROOT / "docs/kuberay.yaml").read_text("utf-8")))[-1]["spec"]
@@ -249,7 +251,8 @@ def be_slow(carts: Machines, name: str, quality: Quality) -> None:
     behind = {"n2", "c2"} if quality.bytes_a_s else set()
     for _, who, whom, lasted in suspicions:
         assert lasted < GAP_S or (who in behind) != (whom in behind), suspicions
-    assert whole_s is not None and whole_s < CONNECTED_S
+    within_s = AFTER_SATURATION_S if quality.bytes_a_s else CONNECTED_S
+    assert whole_s is not None and whole_s < within_s
 
 
 def test_majority_side_of_network_partition_keeps_working(carts: Machines) -> None:
