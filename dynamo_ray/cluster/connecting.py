@@ -594,9 +594,15 @@ class _Finder:
         self._tried = {token}
         self._next_query_at = 0.0
         self._from_ray: list[Location] = []  # its last answer
+        self._saved: list[Location] | None = None  # what the files said at the last lookup
 
     async def __call__(self) -> list[tuple[str, int]]:
-        return [parse_address(one) for found in await self._find() for one in found.addresses]
+        before, saved = self._saved, await self._find(by_ray=False)
+        self._saved = saved
+        # Ray takes seconds to answer, so newly saved addresses do not wait for it.
+        is_new = saved and before is not None and saved != before
+        locations = saved if is_new else await self._find()
+        return [parse_address(one) for found in locations for one in found.addresses]
 
     async def embedded(self) -> EmbeddedChannel | None:
         found = [location for location in await self._find() if location.details]
@@ -625,14 +631,14 @@ class _Finder:
         self._tried.add(self.token)
         return credentials_of(self.token)
 
-    async def _find(self) -> list[Location]:
-        return await in_daemon_thread(lambda: [*filter(self._is_ours, self._locations())])
+    async def _find(self, by_ray: bool = True) -> list[Location]:
+        return await in_daemon_thread(lambda: [*filter(self._is_ours, self._locations(by_ray))])
 
     def _is_ours(self, location: Location) -> bool:
         return location.token == self.token or "" != location.cluster_id == self.cluster_id
 
-    def _locations(self) -> Iterator[Location]:
-        by_ray = time.monotonic() >= self._next_query_at  # rate limit: a query starts a process
+    def _locations(self, by_ray: bool = True) -> Iterator[Location]:
+        by_ray &= time.monotonic() >= self._next_query_at  # rate limit: a query starts a process
         if by_ray:
             self._next_query_at, self._from_ray = time.monotonic() + RAY_REQUERY_S, []
         with suppress(ClusterNotFoundError, AuthenticationError):  # no more candidates

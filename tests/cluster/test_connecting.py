@@ -436,6 +436,16 @@ def test_client_by_name_finds_cluster_restarted_on_new_ports(
     run(scenario(), 60)
 
 
+def test_new_addresses_in_the_profile_are_tried_before_ray_is_asked(monkeypatch):
+    token, asked = client_token(SECRET), []
+    monkeypatch.setattr(connecting, "RAY_REQUERY_S", 0)
+    monkeypatch.setattr(connecting, "_moved", lambda arguments: asked.append(arguments) or ())
+    finder = connecting._Finder(connecting.ConnectArguments("carts"), token)
+    for port, queries in [(1, 1), (2, 1), (2, 2)]:
+        save_profile(Profile("carts", "", [f"127.0.0.1:{port}"], token))
+        assert (asyncio.run(finder()), len(asked)) == ([("127.0.0.1", port)], queries)
+
+
 @pytest.mark.extended
 def test_embedded_coordinator_finds_cluster_restarted_on_new_ports(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ray_elsewhere: RayElsewhere

@@ -20,6 +20,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(900)]
 CREATE = "start carts --nodes 3 --partitions 16"
 SPREAD = "start carts --spread --yes"
 RAY_SETTINGS = "RAY_worker_niceness=0 RAY_gcs_rpc_server_reconnect_timeout_s=86400"
+LOOKUP_S = 3.0  # how often a client looks for a restarted cluster
 DATA = "home/.dynamo_ray/data/carts"
 
 
@@ -75,6 +76,7 @@ def test_default_cluster_moves_to_the_workers_of_another_ray(carts: Machines) ->
     assert not any((host.folder / DATA / "MACHINE").exists() for host in carts.hosts.values())
     carts.head.run("dynamo-ray stop carts --yes")
     spread_until(carts, "n4 has joined")
+    time.sleep(LOOKUP_S)
     serves_since = time.time()
     spread_until(carts, "left to move")
     store(carts, SPREAD)
