@@ -6,6 +6,7 @@ import asyncio
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
+from dataclasses import dataclass
 from functools import partial
 from itertools import compress
 from json.encoder import encode_basestring
@@ -32,6 +33,19 @@ BATCH_KEYS = 100
 
 Table = dict[str, list[Any]]
 """Rows of a dump, by column. A cell of `contents` is a shared value as JSON, or else empty."""
+
+
+@dataclass
+class _Result:
+    file: str
+    is_partial: bool = False
+
+    def place(self, path: Path) -> Path:
+        """Return where the finished dump goes. A partial one leaves an existing `path` alone."""
+        if self.is_partial and path.exists():
+            path = path.with_name(f"{path.stem}.partial{Path(self.file).suffix}")
+            self.file = str(path)
+        return path
 
 
 class Sink(Protocol):
@@ -98,6 +112,9 @@ async def dump(
 
     By default, only ordinary keys are dumped. With --exact, only exact keys are dumped, with
     their version numbers. Both keep their expiry times.
+
+    With W or more nodes down, the dump is partial: it may lack writes that were not strict. The
+    exit code is then 9, and if FILE exists, the dump goes beside it, with .partial in its name.
     """
     if "://" in file:
         raise UsageError(
@@ -113,11 +130,12 @@ async def dump(
             f"cannot dump to {file}; use a .parquet, .ndjson or .csv file, or - for stdout"
         )
     counts = {"keys": 0, "values": 0, "bytes": 0}
+    result = _Result(file)
     try:
         async with connected(target, members_only=True) as connection:
-            with _sink_for(path, exact) as sink, closing(sink):
+            with _sink_for(path, exact, result) as sink, closing(sink):
                 start = key_bytes(prefix or "")
-                omitted = await _write_dump(sink, connection, counts, start, exact)
+                omitted = await _write_dump(sink, connection, counts, start, exact, result)
     except asyncio.CancelledError:
         outcome = f"{file} is unchanged" if path else "the output is incomplete"
         raise CommandError(
@@ -126,7 +144,7 @@ async def dump(
             "run the same command again to repeat the dump",
         ) from None
     if as_json and path is not None:
-        render.show_result("dump/1", file=file, **counts)
+        render.show_result("dump/1", file=result.file, partial=result.is_partial, **counts)
     render.log(
         f"dumped {counts['keys']:,} keys, {counts['values']:,} values, "
         f"{render.size(counts['bytes'])}"
@@ -137,16 +155,19 @@ async def dump(
         render.log(
             f"note: about {omitted:,} exact keys are not included; --exact dumps them", "yellow"
         )
+    if result.is_partial:  # a script must not go on to delete older dumps
+        beside = f", so it is in {result.file}, and {file} is unchanged" * (result.file != file)
+        raise CommandError(Exit.DEGRADED, f"the dump is partial{beside}; keep the last whole dump")
 
 
 @contextmanager
-def _sink_for(path: Path | None, exact: bool) -> Iterator[Sink]:
+def _sink_for(path: Path | None, exact: bool, result: _Result) -> Iterator[Sink]:
     """Yield a dump writer for `path`'s file type. If `path` is None, it prints NDJSON."""
     if path is None:
         yield NdJsonSink(sys.stdout.buffer, exact)
         return
-    # Write to a temporary file first, so that a partial dump is never mistaken for a complete one.
-    with replacing(path) as temporary:
+    # Write to a temporary file first, so that an unfinished dump is never taken for a whole one.
+    with replacing(path, result.place) as temporary:
         if path.suffix == ".parquet":
             from .parquet_rows import ParquetSink
 
@@ -157,7 +178,12 @@ def _sink_for(path: Path | None, exact: bool) -> Iterator[Sink]:
 
 
 async def _write_dump(
-    sink: Sink, connection: ClusterAccess, counts: dict[str, int], prefix: bytes, exact: bool
+    sink: Sink,
+    connection: ClusterAccess,
+    counts: dict[str, int],
+    prefix: bytes,
+    exact: bool,
+    result: _Result,
 ) -> int:
     """Write the keys that begin with `prefix`, and their values, to `sink`.
 
@@ -200,6 +226,7 @@ async def _write_dump(
                 async for page in pages(partition):
                     write(page)
                 draw((partition + 1) / partitions)
+            result.is_partial = reader.is_partial
             return 0 if exact or prefix else await reader.exact_keys()
 
 

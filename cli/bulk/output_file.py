@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import secrets
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -13,8 +13,11 @@ ACCESS_LIST = "system.posix_acl_access"
 
 
 @contextmanager
-def replacing(path: Path) -> Iterator[Path]:
-    """Yield the path to write to. What was written replaces `path` if the block succeeds."""
+def replacing(path: Path, choose: Callable[[Path], Path] = Path) -> Iterator[Path]:
+    """Yield the path to write to. What was written replaces `path` if the block succeeds.
+
+    `choose` is then given the file's real path, and may return another in the same folder.
+    """
     if path.exists() and not path.is_file():  # such as a named pipe
         yield path
         return
@@ -25,7 +28,7 @@ def replacing(path: Path) -> Iterator[Path]:
         yield temporary
         with suppress(OSError):  # the file is new, or its file system has no permissions
             _copy_access(path, temporary)
-        temporary.replace(path)
+        temporary.replace(choose(path))
     finally:
         temporary.unlink(missing_ok=True)
 

@@ -59,9 +59,10 @@ async def create(
     """Back up a running cluster into a new folder under URI.
 
     The backup contains every write that W nodes acknowledged before the backup began. If W or more
-    nodes do not respond, all copies of a write could be on those nodes, so the command fails with
-    exit code 4. It also fails if some exact keys cannot be read from a majority of
-    their owners.
+    nodes do not respond, all copies of a write could be on those nodes, so the backup is marked as
+    partial, and the exit code is 9. It still has every strict write. The command fails with exit
+    code 4 if W owners of a partition do not respond, or if some exact keys cannot be read from a
+    majority of their owners.
     """
     from dynamo_ray.admin.backup import backup_in
     from dynamo_ray.admin.backup import create as write_backup
@@ -82,6 +83,9 @@ async def create(
         lost = f"{len(result.exact_lost):,} partitions"
         why = "most of their owners lost them or are down"
         render.log(f"exact keys of {lost} may be missing: {why}", "yellow")
+    if result.is_partial:  # a script must not go on to delete older backups
+        text = f"{result.name} can be restored, but is partial; keep the last whole backup"
+        raise CommandError(Exit.DEGRADED, text)
 
 
 def list_(uri: str = required("URI", FOLDER_HELP, empty=True), as_json: bool = JSON) -> None:
@@ -104,6 +108,8 @@ def list_(uri: str = required("URI", FOLDER_HELP, empty=True), as_json: bool = J
     # The name contains the cluster and the time, so a narrow terminal can do without these columns.
     for line in render.table(heads, rows, right=(4, 5, 6), spare=(2, 3)):
         render.show(line)
+    for one in found:
+        _warn_if_partial(one.backup)
 
 
 def verify(backup: str = BACKUP, as_json: bool = JSON) -> None:
@@ -128,6 +134,12 @@ def verify(backup: str = BACKUP, as_json: bool = JSON) -> None:
         text = f"{len(damaged)} of {files} files are damaged; use another backup"
         raise CommandError(Exit.DEGRADED, text)
     render.log(f"{found.name} is sound: {_sizes(found)}")
+    _warn_if_partial(found)
+
+
+def _warn_if_partial(backup: Backup | None) -> None:
+    if backup and backup.is_partial:
+        render.log(f"{backup.name} is partial: it {backup.lacking}", "yellow")
 
 
 async def restore(
@@ -170,6 +182,8 @@ async def restore(
         render.log(selection)
         if warning:
             render.log(warning, "yellow")
+    if found.is_partial:
+        plan += f"; the backup {found.lacking}"
     if found.exact_lost:
         plan += "; the backup may lack some exact keys"
     if change.dry_run:
@@ -233,6 +247,7 @@ def _backup_as_json(backup: Backup) -> dict[str, Any]:
         "exact_keys": backup.exact_keys,
         "exact_lost": backup.exact_lost,
         "exact_skipped": backup.exact_skipped,
+        "partial": backup.is_partial,
         "origin": asdict(backup.origin),
         "settings": backup.settings,
     }

@@ -1,7 +1,8 @@
 """Creating, listing and verifying backups of a running cluster (format: storage/archive.py).
 
-A finished backup contains every write that W nodes acknowledged before it began. Each linearizable
-key is saved as it was at some moment during the backup. admin/restore.py restores backups.
+A whole backup contains every write that W nodes acknowledged before it began, and a partial one
+every write that W owners did. Each linearizable key is saved as it was at some moment during the
+backup. admin/restore.py restores backups.
 """
 
 from __future__ import annotations
@@ -45,6 +46,7 @@ from dynamo_ray.wire.keys import Credentials
 
 CONCURRENCY = 4
 COMPLETE, UNFINISHED, NEWER, DAMAGED = "whole", "unfinished", "newer format", "damaged"
+PARTIAL = "partial"
 
 T = TypeVar("T", Rows, ExactColumns)
 
@@ -100,7 +102,7 @@ async def create(
         status = await status_of(session.placement(), credentials)
         settings = settings_in_use(session.config.settings, status)
         return await asyncio.to_thread(
-            new.finish, origin, lost, not exact, watermark, took_ms, settings
+            new.finish, origin, lost, not exact, watermark, took_ms, settings, reader.is_partial
         )
 
 
@@ -133,7 +135,9 @@ def listing(where: str) -> list[Listed]:
             names = folder.distinct(names)
         if not names and archive.is_backup(folder, HERE):
             names = [HERE]
-        return sorted((_entry(folder, name) for name in names), key=_original_name)
+        # Partial ones come first, or a script that keeps the last K would drop whole ones for them.
+        found = (_entry(folder, name) for name in names)
+        return sorted(found, key=lambda one: (one.state != PARTIAL, _original_name(one)))
 
 
 def _original_name(one: Listed) -> str:
@@ -257,7 +261,7 @@ def _origin(reader: Reader, created_ms: int, version: str) -> Origin:
         created_ms,
         version,
         [member.name for member in reader.members if member.node not in reader.missing],
-        [member.name for member in reader.members if member.node in reader.missing],
+        reader.missing_names,
     )
 
 
@@ -265,7 +269,10 @@ def _entry(folder: Folder, name: str) -> Listed:
     try:
         if not archive.is_finished(folder, name):
             return Listed(name, UNFINISHED, None, f"it has no {archive.MANIFEST}")
-        return Listed(name, COMPLETE, archive.read_backup(folder, name))
+        backup = archive.read_backup(folder, name)
+        if backup.is_partial:
+            return Listed(name, PARTIAL, backup, f"it {backup.lacking}")
+        return Listed(name, COMPLETE, backup)
     except UNREADABLE:
         raise  # or a program that looks for the newest whole backup would take an older one
     except NewerFormatError as error:

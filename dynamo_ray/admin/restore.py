@@ -176,8 +176,9 @@ async def restore(
             # No warning if that was asked for, or if this cluster never had the keys.
             if only_missing or not (is_origin or was_restored):
                 done.exact.revived = 0
-        elif not done.lacking and await reader.exact_keys():
-            done.lacking = NO_EXACT_KEYS  # earlier releases did not record --no-exact
+        elif not (backup.exact_skipped or backup.exact_lost) and await reader.exact_keys():
+            # Earlier releases did not record --no-exact.
+            done.lacking = ". Also, ".join(filter(None, [done.lacking, NO_EXACT_KEYS]))
         return done
 
 
@@ -216,7 +217,8 @@ async def _as_client(
     credentials = replace(credentials, deployment_id=cluster.config.deployment_id)
     with closing(Session([(one.host, one.port) for one in members], credentials)) as session:
         await session.open(REQUEST_S, members_only=not backup.exact_files)
-        async with open_reader(session, credentials) as reader:
+        # A write that a restore has not read would survive it, or be taken for missing.
+        async with open_reader(session, credentials, must_be_whole=True) as reader:
             yield session, reader
 
 

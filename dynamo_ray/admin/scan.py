@@ -21,6 +21,7 @@ from dynamo_ray.core.messages.repair import Copied, Copy, Scan, Scanned
 from dynamo_ray.core.replica.pages import is_ascending
 from dynamo_ray.core.scan.listing import ExactListing, Listed, TooFewOwners, Unsupported
 from dynamo_ray.core.scan.partition_scan import (
+    Coverage,
     EpochMismatch,
     FetchView,
     Page,
@@ -28,6 +29,7 @@ from dynamo_ray.core.scan.partition_scan import (
     RequestPage,
     Rows,
     ScanDone,
+    lacking_writes,
 )
 from dynamo_ray.errors import UnavailableError
 from dynamo_ray.wire.keys import Credentials
@@ -42,17 +44,26 @@ class Reader:
     """Reads partitions directly from all reachable storage nodes, and merges their copies.
 
     The result includes every write that W nodes acknowledged before the reader was opened. If W or
-    more nodes fail to answer, such a write could be missing, so UnavailableError is raised. Fewer
-    cause a warning, because a lost disk or `w=1` may have left a write with only one copy.
+    more nodes fail to answer, such a write could be missing, so the result `is_partial`. Fewer
+    cause a warning too, because a lost disk or `w=1` may have left a write with only one copy.
+
+    Raises UnavailableError if even a strict write could be missing, or if the result is partial
+    and `must_be_whole`.
     """
 
     # The guarantee holds even if slots move meanwhile. An owner and its stand-in count as one node.
     # Later writes may or may not be included; there is no snapshot across keys.
 
     def __init__(
-        self, config: ClusterConfig, nodes: NodeConnections, is_backup: bool = False
+        self,
+        config: ClusterConfig,
+        nodes: NodeConnections,
+        is_backup: bool = False,
+        must_be_whole: bool = False,
     ) -> None:
         self.config = config
+        self.is_partial = False
+        self._must_be_whole = must_be_whole
         self._is_backup = is_backup
         self.missing: set[bytes] = set()  # nodes that failed to return some partition in full
         self._warned: set[bytes] = set()
@@ -64,6 +75,10 @@ class Reader:
     @property
     def members(self) -> list[Member]:
         return sorted(self._members.values(), key=by_name)
+
+    @property
+    def missing_names(self) -> list[str]:
+        return [one.name for one in self.members if one.node in self.missing]
 
     def states(self, partition: int, prefix: bytes = b"") -> AsyncGenerator[Rows, None]:
         """Yield pages of a partition's keys that begin with `prefix`, with their merged states."""
@@ -197,15 +212,29 @@ class Reader:
     def _check_complete(self, partition: int, done: ScanDone) -> None:
         self.missing |= done.missing
         nodes, w = len(self._members), self.config.settings.w
-        if len(done.missing) >= w:
+        coverage = done.coverage(w)
+        if coverage is not Coverage.ALL and self._must_be_whole:
             answered, needed = nodes - len(done.missing), nodes - w + 1
             text = (
                 f"{answered} of {nodes} nodes returned all their data for partition {partition};"
                 f" with fewer than {needed}, a write acknowledged by {w} may be missing"
             )
             raise UnavailableError(needed, answered, text)
-        if new := done.missing - self._warned:
-            self._warned |= new
+        if coverage is Coverage.TOO_LITTLE:
+            copies = self.config.settings.n
+            answered, needed = copies - done.missing_owners, copies - w + 1
+            text = (
+                f"{answered} of {copies} owners returned all their data for partition {partition};"
+                f" with fewer than {needed}, even a strict write may be missing"
+            )
+            raise UnavailableError(needed, answered, text)
+        new = done.missing - self._warned
+        self._warned |= new
+        if coverage is Coverage.STRICT:
+            if new or not self.is_partial:
+                warn_of_partial_result(self.missing_names)
+            self.is_partial = True
+        elif new:
             _log.warning(
                 "not all data of %s was read, so the result may lack writes that were made with a"
                 " lower w or have lost a copy; repeat this when the cluster is healthy",
@@ -238,15 +267,19 @@ class Reader:
         return EpochMismatch() if is_epoch_mismatch(answer) else _page_of(answer, ask.after)
 
 
+def warn_of_partial_result(missing: Sequence[str]) -> None:
+    _log.warning("the result %s; repeat this when the cluster is healthy", lacking_writes(missing))
+
+
 @asynccontextmanager
 async def open_reader(
-    session: Session, credentials: Credentials, is_backup: bool = False
+    session: Session, credentials: Credentials, is_backup: bool = False, must_be_whole: bool = False
 ) -> AsyncIterator[Reader]:
     credentials = session.current(credentials)
     with closing(NodeConnections(session.placement(), credentials, lambda: session.view)) as nodes:
         await nodes.discover()
         try:
-            yield Reader(session.config, nodes, is_backup)
+            yield Reader(session.config, nodes, is_backup, must_be_whole)
         except UnavailableError:
             await nodes.raise_if_own_fault()
             raise
@@ -254,7 +287,7 @@ async def open_reader(
 
 async def scan(session: Session, credentials: Credentials) -> AsyncGenerator[list[bytes], None]:
     """Yield each key of the cluster once, in pages. Raises UnavailableError if W nodes fail."""
-    async with open_reader(session, credentials) as reader:
+    async with open_reader(session, credentials, must_be_whole=True) as reader:
         for partition in range(reader.config.settings.partitions):
             async for keys in reader.keys(partition):
                 yield list(keys)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import warnings
 from collections.abc import Coroutine
 from concurrent.futures import ThreadPoolExecutor, wait
 from typing import Any, TypeVar
@@ -35,6 +36,9 @@ def back_up(arguments: ConnectArguments, uri: str | os.PathLike[str], exact: boo
     if made.exact_lost:
         lost = len(made.exact_lost)
         _log.warning("the backup may lack the exact keys of %d partitions", lost)
+    if made.is_partial:
+        text = f"the backup {made.name} is partial: it {made.lacking}; keep the last whole one"
+        warnings.warn(text, RuntimeWarning, stacklevel=3)
     return backups.backup_in(place, made.name)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import fields, replace
 from functools import partial
 from numbers import Integral
@@ -10,6 +11,8 @@ from typing import Any, Unpack, cast
 
 import pyarrow as pa
 
+from dynamo_ray.admin.scan import warn_of_partial_result
+from dynamo_ray.admin.status import status
 from dynamo_ray.client.arguments import Key, bool_of, key_bytes, quorum_of, timeout_of, ttl_ms_of
 from dynamo_ray.client.bulk_write import Tally, WriteOptions
 from dynamo_ray.client.options import PutOptions
@@ -34,7 +37,7 @@ from dynamo_ray.cluster.dataset_reading import (
 from dynamo_ray.cluster.dataset_writing import WriteSpec, missing_column, sum_counts, write_tables
 from dynamo_ray.codecs import CodecName
 from dynamo_ray.codecs import codec as codec_named
-from dynamo_ray.errors import BadRequestError, WrongTypeError
+from dynamo_ray.errors import BadRequestError, DynamoError, WrongTypeError
 from dynamo_ray.rows import catalog
 from dynamo_ray.rows.column_types import types_of
 from dynamo_ray.rows.writing import key_columns
@@ -71,7 +74,8 @@ def read_dataset(
     is chosen by Ray Data, or is one per CPU if `prefix` is given.
 
     The dataset contains each key once, and includes every write that W nodes acknowledged before
-    the read began, even if nodes fail or join. If too few nodes answer to guarantee that,
+    the read began, even if nodes fail or join. With W or more nodes down, that holds only for
+    strict writes, and a warning is logged. If W owners of a partition are down,
     UnavailableError is raised. The dataset is lazy: each pass over it reads the cluster again.
     Errors from a codec or resolver name the key. Needs `pip install 'ray[data]'`.
 
@@ -235,5 +239,11 @@ def arguments_for_tasks(
 
 
 async def _partitions(arguments: ConnectArguments) -> int:
-    async with admin_session(arguments) as (session, _):
+    async with admin_session(arguments) as (session, credentials):
+        # The tasks warn too, but their logs may not reach the caller.
+        with suppress(DynamoError):
+            nodes = (await status(session, credentials)).nodes
+            down = [one.name for one in nodes if not one.pid]
+            if session.config.settings.w <= len(down) < len(nodes):  # else only tasks reach them
+                warn_of_partial_result(down)
         return session.config.settings.partitions

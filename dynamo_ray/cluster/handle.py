@@ -120,7 +120,8 @@ class Cluster(NodeChanges, ClusterAddOns):
         """Back up the cluster into a new folder under the path or URI `uri`; return that folder.
 
         With `exact=False`, exact keys are left out. Raises UnavailableError if too few nodes
-        answer, and BackupError if the folder cannot be written.
+        answer, and BackupError if the folder cannot be written. With W or more nodes down, a
+        RuntimeWarning says that the backup is partial; keep the last whole one then.
         """
         arguments = self._arguments()
         return backups.back_up(arguments, uri, bool_of("exact", exact))

@@ -21,7 +21,7 @@ from operator import add, lt
 from typing import Any, cast
 
 from dynamo_ray.core.scan.listing import ExactColumns
-from dynamo_ray.core.scan.partition_scan import Rows
+from dynamo_ray.core.scan.partition_scan import Rows, lacking_writes
 from dynamo_ray.core.versions.columns import Shape, rows_with
 from dynamo_ray.core.versions.version import Kind, MalformedStateError, decode, decode_strict
 from dynamo_ray.native.columns import are_canonical, partitions_of, shapes_of
@@ -45,7 +45,9 @@ from dynamo_ray.storage.snapshot import (
     write_slices,
 )
 
-FORMAT = 1
+# Only a partial backup has format 2, so that no earlier release takes it for a whole one.
+WHOLE_FORMAT, PARTIAL_FORMAT = 1, 2
+FORMAT = PARTIAL_FORMAT
 KIND = "dynamo_ray.backup"
 MANIFEST = "MANIFEST"
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}-[0-9]{8}T[0-9]{6}Z(-[0-9]{1,4})?")
@@ -98,6 +100,13 @@ class Backup:
     """How long after `origin.created_ms` the last exact key was read, at most. 0 if unknown."""
     settings: dict[str, Any] = field(repr=False, default_factory=dict)
     """The cluster's settings by name, such as "limits.key_bytes". Empty up to release 0.7."""
+    is_partial: bool = False
+    """True if `origin.missing` may have had all copies of a write that was not strict."""
+
+    @property
+    def lacking(self) -> str:
+        """What a partial backup may lack, as a sentence without its subject; otherwise ""."""
+        return lacking_writes(self.origin.missing) if self.is_partial else ""
 
     @property
     def bytes(self) -> int:
@@ -152,11 +161,12 @@ class BackupWriter:
         exact_watermark: int = 0,
         took_ms: int = 0,
         settings: Mapping[str, Any] | None = None,
+        is_partial: bool = False,
     ) -> Backup:
         counts = BackupCounts(**sum(self._counts.values(), Counter[str]()))
         self._folder.sync_dir(self.name)
         content = {
-            "format": FORMAT,
+            "format": PARTIAL_FORMAT if is_partial else WHOLE_FORMAT,
             "kind": KIND,
             "origin": asdict(origin),
             "counts": asdict(counts),
@@ -175,7 +185,7 @@ class BackupWriter:
         write_checksummed(self._folder, f"{self.name}/{MANIFEST}", content)
         files, exact_files = dict(self._files), dict(self._exact_files)
         exact = exact_files, [*exact_lost], exact_skipped, exact_watermark, numbers["took_ms"]
-        return Backup(self.name, origin, counts, files, *exact, dict(settings or {}))
+        return Backup(self.name, origin, counts, files, *exact, dict(settings or {}), is_partial)
 
 
 def unused_name(folder: Folder, cluster: str, stamp: str) -> str:
@@ -243,7 +253,8 @@ def read_backup(folder: Folder, name: str) -> Backup:
         )
     try:
         origin, counts = Origin(**content["origin"]), BackupCounts(**content["counts"])
-        if written_in != FORMAT or not _has_valid_fields(origin) or not _has_valid_fields(counts):
+        is_known = written_in in (WHOLE_FORMAT, PARTIAL_FORMAT)
+        if not is_known or not _has_valid_fields(origin) or not _has_valid_fields(counts):
             raise DamagedFileError(
                 f"{where}/{MANIFEST} is damaged: its field 'format', 'origin' or 'counts' is"
                 " invalid; use another backup"
@@ -255,7 +266,8 @@ def read_backup(folder: Folder, name: str) -> Backup:
         skipped = bool(content.get("exact_skipped"))
         numbers = int(content.get("exact_watermark", 0)), int(content.get("took_ms", 0))
         settings = dict(content.get("settings", {}))
-        return Backup(name, origin, counts, files, exact_files, lost, skipped, *numbers, settings)
+        exact = exact_files, lost, skipped, *numbers
+        return Backup(name, origin, counts, files, *exact, settings, written_in == PARTIAL_FORMAT)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise DamagedFileError(
             f"{where}/{MANIFEST} is damaged: a field is missing or invalid ({error});"

@@ -323,7 +323,7 @@ def test_backup_tolerates_one_dead_node_but_stays_unfinished_with_two(tmp_path: 
             where = await back_up(cluster, tmp_path / "backups")
             assert opened(str(where))[1].origin.missing == ["n1"]
             await cluster.kill_node("n2")
-            with pytest.raises(UnavailableError, match="3 of 5 nodes"):
+            with pytest.raises(UnavailableError, match="1 of 3 owners"):
                 await back_up(cluster, tmp_path / "backups")
             states = [one.state for one in listing(str(tmp_path / "backups"))]
             assert sorted(states) == ["unfinished", "whole"]
@@ -404,8 +404,8 @@ def test_missing_backup_file_is_damage_but_a_linked_one_is_not(copy: Path, sourc
 
 
 def test_backup_in_newer_format_is_refused(copy: Path) -> None:
-    rewrite_manifest(copy, format=2, tomorrow={})
-    with pytest.raises(BackupRefusedError, match=r"format 2, but .* up to format 1"):
+    rewrite_manifest(copy, format=3, tomorrow={})
+    with pytest.raises(BackupRefusedError, match=r"format 3, but .* up to format 2"):
         opened(str(copy))
     [listed] = listing(str(copy.parent))
     assert listed.state == "newer format" and "format 2" in listed.problem

@@ -75,9 +75,9 @@ def test_partition_scan_tolerates_one_dead_replica_but_fails_with_two(tmp_path: 
             await client.put("k", b"v")
             assert (await read_all(cluster)).keys() == {b"k"}
             await cluster.kill_node(second)
-            with pytest.raises(UnavailableError, match=r"3 of 5 nodes .* fewer than 4") as caught:
+            with pytest.raises(UnavailableError, match=r"1 of 3 owners .* fewer than 2") as caught:
                 await read_all(cluster)
-            assert (caught.value.required, caught.value.alive) == (4, 3)
+            assert (caught.value.required, caught.value.alive) == (2, 1)
 
     run(scenario())
 
@@ -152,7 +152,7 @@ def test_replica_flagged_incomplete_does_not_count_toward_the_scan_quorum(tmp_pa
             cluster.nodes["n2"].node.replica.doubted = frozenset({0})
             await asyncio.sleep(5)
             assert cluster.nodes["n2"].node.replica.doubted, "one peer should not clear the doubt"
-            with pytest.raises(UnavailableError, match="1 of 3 nodes"):
+            with pytest.raises(UnavailableError, match="1 of 3 owners"):
                 await read_all(cluster)
 
     run(scenario())

@@ -12,6 +12,8 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import field
+from enum import Enum, auto
 from itertools import compress
 from operator import ne
 
@@ -59,16 +61,38 @@ class Rows:
     states: Sequence[bytes]
 
 
+class Coverage(Enum):
+    """Which of the earlier writes with W copies a scan has certainly read."""
+
+    ALL = auto()
+    STRICT = auto()  # those that W owners acknowledged
+    TOO_LITTLE = auto()
+
+
 @value
 class ScanDone:
     """Effect: report that the whole partition has been read.
 
-    `missing` holds the nodes that could not be read or may have lost writes.
+    `missing` holds the nodes that could not be read or may have lost writes. `missing_owners` is
+    the most owners that were among them for any range of keys.
     """
 
     # An earlier write was read if more nodes acknowledged it than are missing. For this count, an
     # owner, its stand-in and its successor are one node.
     missing: frozenset[bytes]
+    missing_owners: int = field(default=0, compare=False)
+
+    def coverage(self, w: int) -> Coverage:
+        if len(self.missing) < w:
+            return Coverage.ALL
+        return Coverage.STRICT if self.missing_owners < w else Coverage.TOO_LITTLE
+
+
+def lacking_writes(missing: Iterable[str]) -> str:
+    """Say what a scan with `Coverage.STRICT` may lack, given the names of the `missing` nodes."""
+    return (
+        f"may lack writes and deletes that only {', '.join(missing)} had, but none that were strict"
+    )
 
 
 ScanEffect = RequestPage | FetchView | Rows | ScanDone
@@ -81,6 +105,7 @@ class PartitionScan:
         self._retries = StaleRingRetries()
         self._after = b""
         self._missing: set[bytes] = set()
+        self._missing_owners = 0
         self._place(stand_ins, owners, epoch)
 
     @property
@@ -133,12 +158,14 @@ class PartitionScan:
         return self._request(self._owners, self._epoch) or self._end_window()
 
     def _end_window(self) -> list[ScanEffect]:
-        self._missing |= self._silent | self._doubted
+        missing = self._silent | self._doubted
+        self._missing |= missing
+        self._missing_owners = max(self._missing_owners, len(missing.intersection(self._owners)))
         end = min((page.keys[-1] for page in self._pages.values() if not page.last), default=None)
         rows = merged(self._pages.values(), end)
         effects: list[ScanEffect] = [rows] if rows.keys else []
         if end is None:
-            return [*effects, ScanDone(frozenset(self._missing))]
+            return [*effects, ScanDone(frozenset(self._missing), self._missing_owners)]
         self._after = end
         # Only pages of stand-ins are reused, because owners must be read after the stand-ins.
         left = {n: rest_of(self._pages[n], end) for n in self._stand_ins if n in self._pages}
