@@ -1,10 +1,11 @@
-/* The joint removal of a tombstone (rules joint-removal and backup-grace).
+/* The joint removal of a tombstone (rules joint-removal, backup-grace and empty-when-drained).
  *
  * A key was put and is then deleted. Its tombstone may leave only if nothing can bring the value
  * back afterwards: no hint, repair, client, replaced node or young backup.
  *
  * Nodes 0 to 2 own the key, and node 3 is a stand-in. Node 4 may replace node 2 or 3. The replaced
  * node goes on running and never learns of that; every other node learns it at its own time.
+ * Node 3 may also be drained, and used again later, which the leader never learns.
  * Time appears only as a promise: an operation's messages expire within a message lifetime.
  *
  * Assumed: a coordinator that uses a node which knows of the replacement learns of it before the
@@ -28,6 +29,9 @@ bool knows[5];          /* of the replacement */
 byte source = NOBODY;   /* the node from which a backup within the grace period has the value */
 bool is_busy, is_early; /* an operation is open; it already was at the first confirmation */
 bool is_removed;        /* the owners have been told to remove the tombstone */
+bool is_closed;         /* the stand-in takes no copies */
+bool seems_empty;       /* it has published that it holds none */
+bool is_recalled;       /* node 1 has saved a later record of it */
 
 #define OWNER(slot, aware) ((aware) && slot == replaced -> NEW : slot)
 #define OWNS(node, aware) (node < 2 || node == OWNER(2, aware))
@@ -60,6 +64,30 @@ end:
   :: atomic { replaced != NOBODY -> select(node : 0 .. 3);
               knows[node] = (node != replaced); node = 0 }
   :: source = NOBODY /* the grace period ends */
+
+  /* The put, or a transfer, reaches the stand-in. */
+  :: atomic { !is_closed && held[0] == VALUE -> held[STAND_IN] = VALUE }
+
+  /* The drained stand-in publishes that it is empty. */
+  :: atomic {
+#ifndef BROKEN_EMPTY_WITH_A_HINT
+       held[STAND_IN] == NONE &&
+#endif
+       !seems_empty && replaced == NOBODY -> seems_empty = true;
+#ifndef BROKEN_EMPTY_NODE_TAKES_COPIES
+       is_closed = true;
+#endif
+#ifndef BROKEN_EMPTY_NODE_KEEPS_ITS_RECORD
+       source = (source == STAND_IN -> 0 : source);
+#endif
+     }
+
+  /* It gets a weight again. */
+  :: atomic { is_closed -> is_closed = false;
+#ifndef BROKEN_OPENED_WITHOUT_A_WITNESS
+       is_recalled = true
+#endif
+     }
   od
 }
 
@@ -125,16 +153,20 @@ end:
 }
 
 /* Ask all nodes, one after another. Each must have the leader's ring. An owner must hold the
- * tombstone, and any other node nothing. */
+ * tombstone, and any other node nothing. A stand-in that seems empty may be left out, unless
+ * another node knows better. */
 inline confirm() {
+  if :: skips = seems_empty :: skips = false fi;
   for (node : 0 .. NEW) {
     if
     :: node == (ring -> replaced : NEW)
+    :: node == STAND_IN && skips
 #ifdef BROKEN_ONLY_OWNERS_ASKED
     :: !OWNS(node, ring)
 #endif
     :: else ->
        atomic {
+         !(node == 1 && skips && is_recalled) &&
          knows[node] == ring && held[node] == (OWNS(node, ring) -> TOMBSTONE : NONE);
 #ifndef BROKEN_BACKUP_NOT_RECORDED
          may_be_backed_up = may_be_backed_up || node == source
@@ -147,7 +179,7 @@ inline confirm() {
 /* The first owner leads the removal. */
 proctype leader() {
   byte node;
-  bool ring, may_be_backed_up;
+  bool ring, skips, may_be_backed_up;
   atomic {
     ring = knows[0];
 #ifndef BROKEN_RECORD_LEAVES_WITH_ITS_NODE

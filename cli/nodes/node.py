@@ -87,10 +87,10 @@ def remove(
     as_json: bool = JSON,
 ) -> None:
     """Move a storage node's data to other nodes, then remove it. Its directory is not deleted."""
-    from dynamo_ray.cluster.node_plans import weight_planner
+    from dynamo_ray.cluster.node_plans import remove_planner
 
     cluster = attached(target)
-    plan = asyncio.run(preview_plan(target, weight_planner(node, 0), force))
+    plan = asyncio.run(preview_plan(target, remove_planner(node), force))
     if not confirmed(change, f"remove node {node} from cluster {cluster.name}"):
         return
     again = f"run `dynamo-ray node remove {node}` again to finish the removal"

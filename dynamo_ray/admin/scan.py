@@ -149,7 +149,9 @@ class Reader:
     async def exact_keys(self) -> int:
         """Estimate the cluster's number of linearizable keys. Adds silent nodes to `missing`."""
         ring = self._nodes.ring
-        statuses = await self._nodes.statuses([member.node for member in ring.members])
+        statuses = await self._nodes.statuses(
+            [one.node for one in ring.members if one.node not in self._nodes.placement.empty]
+        )
         self.missing.update(node for node, status in statuses.items() if status is None)
         held = sum(one.get("exact", {}).get("keys", 0) for one in statuses.values() if one)
         return -(-int(held) // ring.copies)
@@ -205,7 +207,8 @@ class Reader:
         """Connect to a partition's nodes; return (fallback replicas, owners, ownership epoch)."""
         ring = self._nodes.ring
         self._members |= {member.node: member for member in ring.members}
-        nodes = ring.preference(partition)
+        empty = self._nodes.placement.empty
+        nodes = tuple(node for node in ring.preference(partition) if node not in empty)
         await self._nodes.reach(nodes)
         return nodes[ring.copies :], nodes[: ring.copies], ring.epoch_of(partition)
 

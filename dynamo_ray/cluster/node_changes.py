@@ -29,6 +29,7 @@ from dynamo_ray.core.following.checks import holds_nothing
 from dynamo_ray.core.following.follower import removal_by_operator
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.crowding import crowding
+from dynamo_ray.core.membership.drained import all_know_phases
 from dynamo_ray.core.membership.machines import CORES, ZONE, Machine, least_loaded
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.plan import Plan
@@ -310,6 +311,43 @@ def doubted(name: str, node: str) -> int:
     return int(status["doubted"]) if is_current else owned
 
 
+def _wait_until_empty(name: str, node: str, timeout_s: float) -> None:
+    """Wait until a drained node has published that it is empty, or warn that it has not."""
+
+    def remaining() -> str:
+        placement, _, described = observe(name)
+        awaited = [one.name for one in placement.ring.members if one.node not in placement.empty]
+        if node not in awaited or not all_know_phases(placement.view):
+            return ""
+        if any(described.get(one, {}).get("state") != "up" for one in awaited):
+            raise TimeoutError
+        return f"{node} is not empty yet"
+
+    try:
+        _wait_while(remaining, timeout_s)
+    except TimeoutError:
+        _warn(
+            f"{node} owns nothing, but not all nodes know it to be empty, so deleted keys would"
+            " stay while it is down; repeat the drain when the cluster is healthy"
+        )
+
+
+def _may_leave_unasked(name: str, node: str, forced: bool) -> bool:
+    """Return whether `node` is drained and down. Raises if its removal could lose writes."""
+    placement, _, described = observe(name)
+    node_id = member_of(placement.ring, node).node
+    if node_id not in placement.ring.drained or described.get(node, {}).get("state") == "up":
+        return False
+    if node_id not in placement.empty and not forced:
+        raise UnavailableError(
+            1,
+            0,
+            f"node {node!r} is not up, and may still hold copies for other nodes; start it, or give"
+            " them up with --force (force=True)",
+        )
+    return True
+
+
 def _plan(name: str, planner: Planner, forced: bool) -> Plan:
     placement, _, described = observe(name)
     return _checked(planner, placement, described, forced)
@@ -371,17 +409,23 @@ class NodeChanges:
     ) -> None:
         """Lower a node's weight, and wait until its surplus data has moved to other nodes.
 
-        `weight` defaults to 0, which moves all its data. The node stays a member and can still be a
+        `weight` defaults to 0, which moves all its data. The node stays a member, but is then no
         stand-in. Raises TimeoutError after `timeout_s`, and UnsafeChangeError if a
         partition has fewer than W live copies and `force` is false. Raises BadRequestError if too
         few nodes would keep a weight, and UnavailableError if the node cannot save its weight.
         """
         force, timeout_s = _checked_arguments(force, timeout_s, moved)
-        weight = float(plain_number("weight", weight))
+        weight, began = float(plain_number("weight", weight)), time.monotonic()
+        self._move_surplus(name, weight, force, timeout_s, moved)
+        if not weight:
+            _wait_until_empty(self.name, name, timeout_s - (time.monotonic() - began))
 
+    def _move_surplus(
+        self, name: str, weight: float, force: bool, timeout_s: float, moved: OnTransfers
+    ) -> None:
         plan = _plan(self.name, node_plans.weight_planner(name, weight), force)
         if text := node_plans.spread_warning(plan):
-            warnings.warn(text, RuntimeWarning, stacklevel=2)
+            warnings.warn(text, RuntimeWarning, stacklevel=3)
         actors.fleet.set_weight(self.name, name, weight)
         settle(self.name, timeout_s, moved, force)
         # Concurrent drains can each pass their check, and then no plan moves anything.
@@ -406,13 +450,17 @@ class NodeChanges:
         Raises TimeoutError if the node still holds data after `timeout_s`, such as copies for an
         owner that is down. Raises UnsafeChangeError if a partition has fewer than W live copies and
         `force` is false. `moved` is a callback that receives the progress.
+
+        A drained node may be down. Unless it has reported that it is empty, that needs `force`.
         """
+        force, timeout_s = _checked_arguments(force, timeout_s, moved)
         began = time.monotonic()
-        self.drain_node(name, force=force, timeout_s=timeout_s, moved=moved)
+        if not (is_absent := _may_leave_unasked(self.name, name, force)):
+            self._move_surplus(name, 0.0, force, timeout_s, moved)
 
         def remaining() -> str:
             placement, _, described = observe(self.name)
-            is_empty = holds_nothing(described.get(name, {}))
+            is_empty = is_absent or holds_nothing(described.get(name, {}))
             if is_empty and not placement.owned(member_of(placement.ring, name).node):
                 return ""
             return f"{name} still holds copies for other nodes"

@@ -66,6 +66,13 @@ def weight_planner(name: str, weight: float) -> Planner:
     def planner(ring: Ring, states: States) -> Plan:
         known = member_of(ring, name)
         state = states.get(name, "down")
+        if not _is_responsive(state) and known.node in ring.drained:
+            raise UnavailableError(
+                1,
+                0,
+                f"node {name!r} is drained and {state}; start it, or remove it with `dynamo-ray"
+                f" node remove {name}`",
+            )
         if not _is_responsive(state):
             raise UnavailableError(
                 1,
@@ -80,6 +87,17 @@ def weight_planner(name: str, weight: float) -> Planner:
                 ring, changed=[replace(m, weight=weight) if m is known else m for m in members]
             )
         )
+
+    return planner
+
+
+def remove_planner(name: str) -> Planner:
+    """Return a function that plans the drain before a removal. A drained node need not be up."""
+
+    def planner(ring: Ring, states: States) -> Plan:
+        if member_of(ring, name).node in ring.drained:
+            return Plan(ring, ring, frozenset())
+        return weight_planner(name, 0)(ring, states)
 
     return planner
 

@@ -71,6 +71,12 @@ class Observation:
         return [one for one in self.owners if self.state(one) == "down"]
 
     @cached_property
+    def away(self) -> list[Member]:
+        """The nodes that may hold a copy of a key and do not answer."""
+        down = (one for one in self.members.values() if self.state(one) == "down")
+        return [one for one in down if one.node not in self.placement.empty]
+
+    @cached_property
     def staying(self) -> list[Member]:
         """The nodes that can be given partitions: those that are up and not being drained."""
         up = filter(self.is_up, self.members.values())
@@ -160,7 +166,7 @@ def objection_despite_spare(seen: Observation, lost: Member) -> str:
 
 
 def _shut_down_together(seen: Observation, lost: Member) -> str:
-    away = [one for one in seen.members.values() if seen.state(one) == "down"]
+    away = seen.away
     count = len({one.machine for one in away})
     if count < 2 or not all(map(seen.is_shut_down, away)):
         return ""
@@ -202,7 +208,7 @@ def only_copy(seen: Observation, lost: Member) -> str:
     if w == 1 and seen.slots[lost.node]:
         return "it may hold the only copy of a write, as W is 1"
     # Any W machines that are cut off together can go on acknowledging writes, as stand-ins.
-    away = [one for one in seen.members.values() if seen.state(one) == "down"]
+    away = seen.away
     if len({one.machine for one in away}.difference(seen.draining)) >= w:
         return (
             f"the missing nodes ({listed(away)}) may hold the only copies of a write, as W is {w};"

@@ -54,6 +54,8 @@ class Level(IntEnum):
     """Owners report what a put without a context has not replaced (since release 0.8)."""
     DIGESTS = 14
     """Nodes omit the large values that a coordinator does not need (since release 0.8)."""
+    DRAINED = 15
+    """A drained node publishes that it is empty, and is then not waited for (since release 0.9)."""
 
 
 LATEST = max(Level)

@@ -69,7 +69,7 @@ class Member:
     """
 
     # All nodes without a zone count as one zone, and likewise for machines within a zone. A node
-    # with weight 0 owns nothing, but may be a stand-in.
+    # with weight 0 gives up its slots, and is then no stand-in either.
 
     node: NodeId
     name: str
@@ -134,7 +134,7 @@ class Ring:
     def preference(self, partition: int) -> tuple[NodeId, ...]:
         """Return the partition's preference list: all nodes, beginning with its owners."""
         owners = self._owners[partition]
-        return *owners, *self.candidates(owners)
+        return *owners, *self.candidates(owners), *sorted(self.drained)
 
     def candidates(self, owners: Sequence[NodeId]) -> Candidates:
         """Return the nodes that may stand in for these `owners`, in order of preference."""
@@ -161,6 +161,12 @@ class Ring:
         """The (zone, machine) of each node, or an empty mapping if all nodes are on one machine."""
         places = {member.node: member.place for member in self.members}
         return places if len(set(places.values())) > 1 else {}
+
+    @cached_property
+    def drained(self) -> frozenset[NodeId]:
+        """The nodes that have no weight and no slot."""
+        weightless = frozenset(member.node for member in self.members if not member.weight)
+        return weightless and weightless.difference(self.slots)
 
     @cached_property
     def route_owners(self) -> tuple[tuple[NodeId, ...], ...]:
@@ -209,7 +215,8 @@ class Ring:
 
     @cached_property
     def _candidate_order(self) -> CandidateOrder:
-        return CandidateOrder({member.node: member.place for member in self.members})
+        in_use = (member for member in self.members if member.node not in self.drained)
+        return CandidateOrder({member.node: member.place for member in in_use})
 
     def _check_members(self) -> None:
         if len({member.node for member in self.members}) != len(self.members):

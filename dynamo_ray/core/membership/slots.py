@@ -24,6 +24,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
+from dynamo_ray.core.membership.drained import Phase, all_know_phases, phase_in
 from dynamo_ray.core.membership.membership import (
     GENERATION_JUMP,
     Slot,
@@ -76,6 +77,20 @@ class Placement:
     def under_way(self) -> Mapping[int, TransferRequest]:
         """The current transfer requests that can be carried out, by slot."""
         return self._under_way(sorted(self.view.transfer_requests))
+
+    @cached_property
+    def unused(self) -> frozenset[NodeId]:
+        """The drained nodes to which no slot is to move."""
+        drained = self.ring.drained
+        return drained and drained.difference(one.target for one in self.under_way.values())
+
+    @cached_property
+    def empty(self) -> frozenset[NodeId]:
+        """The unused nodes that have published that they hold nothing (repair/emptying.py)."""
+        if not self.unused or not all_know_phases(self.view):
+            return frozenset()
+        records = self.view.nodes()
+        return frozenset(one for one in self.unused if phase_in(records.get(one)) is Phase.EMPTY)
 
     def _under_way(self, slots: Iterable[int]) -> dict[int, TransferRequest]:
         return {

@@ -16,8 +16,11 @@ class Confirm:
     An owner confirms a key if its fsynced state matches the key's entry in `digests`. Any other
     node confirms a key if it does not hold it.
 
-    The last two fields need Level.EARLY_REMOVAL. If a key's entry in `writers` is not None, it
-    holds concatenated writer ids, and the digest may cover only their part of the state.
+    `writers` and `bookmarks` need Level.EARLY_REMOVAL. If a key's entry in `writers` is not None,
+    it holds concatenated writer ids, and the digest may cover only their part of the state.
+
+    The last two fields need Level.DRAINED. `records` names membership records that must be the
+    latest at the receiver, and saved. `backups` is a drained sender's record of the backups.
     """
 
     KIND: ClassVar[int] = 13
@@ -26,6 +29,13 @@ class Confirm:
     digests: Sequence[bytes]
     writers: Sequence[bytes | None] = ()
     bookmarks: Sequence[bytes] = ()
+    records: Sequence[bytes] = ()
+    backups: bytes = b""
+
+    @property
+    def needs_bookmarks(self) -> bool:
+        """Whether both sides must first save the required bookmarks (rule current-disks)."""
+        return bool(self.writers or self.backups)
 
 
 @value

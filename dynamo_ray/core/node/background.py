@@ -6,6 +6,7 @@
     the rebuild of doubted partitions    rebuild         rebuild.py
     the search for dead keys             sweeper         sweep.py
     the removal of tombstones            reaper          reap.py
+    a drained node's phase               emptying        emptying.py
     transfers of slots (§4.9)            source, target  transfer_source.py, transfer_target.py
 
 Each part goes on at a tick, at a timer, and at the reply to its last request. While the log cannot
@@ -16,6 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from dynamo_ray.core.membership.drained import record_id
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.membership.slots import Placement
@@ -39,6 +41,7 @@ from dynamo_ray.core.messages.unions import (
 from dynamo_ray.core.node.write_admission import WriteAdmission
 from dynamo_ray.core.pace import IdleTime, Pacer, RateLimiter
 from dynamo_ray.core.repair.contact import Contact
+from dynamo_ray.core.repair.emptying import Emptying
 from dynamo_ray.core.repair.handoff import Handoff
 from dynamo_ray.core.repair.reap import Reaper
 from dynamo_ray.core.repair.rebuild import Rebuild
@@ -84,6 +87,7 @@ class BackgroundWork:
         self.sync = AntiEntropy(replica, self.rounds, self.limiter, settings.limits.batch_bytes)
         self.rebuild = Rebuild(replica, ring, settings, self.limiter)
         self.reaper = Reaper(replica, ring, settings)
+        self.emptying = Emptying(replica.node, self.reaper.backed_up, settings.w)
         self.sweeper = Sweeper(replica, self.reaper, settings.times)
         self.source = TransferSource(replica, settings)
         self.target = TransferTarget(replica, granted)
@@ -152,6 +156,8 @@ class BackgroundWork:
                 return self._on_delivered(node, request, now_ms)
             self._handoff.on_not_delivered(node)
             self._admission.on_not_delivered(node, reply, now_ms)
+        elif self.emptying.has_sent(request):
+            self.emptying.on_peer(node, reply)
         elif isinstance(request, Confirm):
             if isinstance(reply, Confirmed):
                 return self.reaper.on_confirmed(node, request, reply)
@@ -187,6 +193,8 @@ class BackgroundWork:
         self.contact.on_view(placement.view)
         nodes = (member.node for member in placement.ring.members)
         self.reaper.backed_up.on_nodes(nodes, placement.view.removals)
+        self.reaper.empty = {one: record_id(placement.view.nodes()[one]) for one in placement.empty}
+        self.emptying.on_placement(placement)
         self.source.on_placement(placement)
         self.target.on_placement(placement)
         if placement.ring is not self._ring:

@@ -73,7 +73,8 @@ class BackupRecord:
         `is_mixed` says that some node runs an earlier release, and `is_dated` that `wall_ms` has
         been compared with other clocks.
         """
-        others = (member.node for member in placement.ring.members if member.node != self._me)
+        nodes = (member.node for member in placement.ring.members)
+        others = (node for node in nodes if node != self._me and node not in placement.empty)
         is_lost = self._record.last_ms == UNKNOWN and self._unaware.issuperset(others)
         if is_mixed or is_lost or self.has_gap:
             self._record.add(self._writers_so_far(placement.view), wall_ms)

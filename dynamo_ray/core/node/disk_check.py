@@ -113,10 +113,18 @@ class DiskCheck:
     def on_saved(self, state: Bookmarks) -> None:
         self.saved = state
 
-    def on_members(self, ring: Ring, nodes: Iterable[bytes], removed: Iterable[bytes]) -> None:
+    def on_members(
+        self,
+        ring: Ring,
+        nodes: Iterable[bytes],
+        removed: Iterable[bytes],
+        empty: Set[bytes] = frozenset(),
+    ) -> None:
+        """Set the present and former nodes. Those that are `empty` are not waited for."""
         self._ring, state, gone = ring, self.state, frozenset(removed)
         self._gone = gone
         self._others = frozenset((*nodes, *(one.node for one in ring.members))) - gone - {self._me}
+        self._others -= empty
         self._reports = {node: one for node, one in self._reports.items() if node not in gone}
         seen, required = (
             {node: one for node, one in known.items() if node not in gone}

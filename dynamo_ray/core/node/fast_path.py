@@ -49,8 +49,9 @@ class FastPathHooks:
 
     @property
     def is_allowed(self) -> bool:
-        """Whether the C code may serve, which knows nothing of removed or full nodes."""
-        return not self._node.is_removed and self._node.admission.has_capacity
+        """Whether the C code may serve, which knows nothing of removed, closed or full nodes."""
+        is_open = not self._node.is_removed and not self._background.emptying.is_closed
+        return is_open and self._node.admission.has_capacity
 
     @property
     def may_reply_at_once(self) -> bool:

@@ -22,6 +22,7 @@ from collections.abc import Mapping, Sequence
 
 from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.membership.cluster_time import ClusterTime
+from dynamo_ray.core.membership.drained import Phase, record_ids
 from dynamo_ray.core.membership.membership import View, merge_views
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.effects import (
@@ -50,7 +51,9 @@ from dynamo_ray.core.messages.messages import (
 from dynamo_ray.core.messages.paxos import RecoverRegisters
 from dynamo_ray.core.messages.ranges import Range
 from dynamo_ray.core.messages.repair import (
+    CommitTransfer,
     Confirm,
+    Offer,
 )
 from dynamo_ray.core.messages.unions import (
     ExactRequest,
@@ -66,6 +69,7 @@ from dynamo_ray.core.node.ranges import RangeQueries
 from dynamo_ray.core.node.repair_requests import RepairRequests
 from dynamo_ray.core.node.request_checks import check_deadline, is_client_work, is_corrupt_block
 from dynamo_ray.core.node.write_admission import READ_ONLY, WriteAdmission
+from dynamo_ray.core.repair.emptying import DRAINED
 from dynamo_ray.core.replica.replica import CORRUPT, Replica
 from dynamo_ray.core.settings import Durability, Settings
 
@@ -165,6 +169,15 @@ class Node:
         self, to: ReplyTo, message: NodeRequest, expires_ms: int, now_ms: int, epoch: bytes | None
     ) -> Refused | None:
         """Return why a request is refused, or None. The background work learns of either."""
+        if self.is_closed and isinstance(message, Mint | Merge | Offer | CommitTransfer):
+            if isinstance(message, Merge) and self.replica.owned and not message.durable:
+                self.background.rounds.on_missed(message.partitions)
+            return OTHER_EPOCH if self.is_removed else self._check_owners(message, epoch) or DRAINED
+        if isinstance(message, Confirm) and message.records:  # rule empty-when-drained
+            if not record_ids(self._view).issuperset(message.records):
+                return OTHER_EPOCH
+            if not record_ids(self._saved_view).issuperset(message.records):
+                return VIEW_NOT_SAVED
         if isinstance(to, LocalCaller):
             if isinstance(message, Merge) and self._check_owners(message, ANY_EPOCH):
                 return CLOSED
@@ -321,6 +334,8 @@ class Node:
         if not self.admission.log_failed:
             effects += self.replies.retry_appends()
         effects += self.background.on_tick(now_ms, unreachable)
+        if self.is_closed:
+            effects += self.background.emptying.on_tick(now_ms, unreachable, self._is_empty())
         effects += self.exact_keys.on_tick(now_ms, wall_ms, unreachable)
         return self.finish(effects)
 
@@ -378,6 +393,20 @@ class Node:
         self.exact_keys.on_placement(placement, has_new_ring)
         if has_new_ring:
             self._ranges.on_ring()
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether the node refuses all copies, because others may take it for empty."""
+        return self.background.emptying.is_closed
+
+    @property
+    def wanted_phase(self) -> Phase:
+        """The phase that the server must publish in the node's membership record."""
+        return self.background.emptying.wanted
+
+    def _is_empty(self) -> bool:
+        has_votes = self.exact is not None and self.exact.acceptor.retained
+        return not (has_votes or self.background.target.promised or any(self.replica.maps))
 
     def on_view_saved(self, view: View) -> None:
         """Record that `view` is fsynced, so the node will know it after a restart."""

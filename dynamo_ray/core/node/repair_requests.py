@@ -76,6 +76,7 @@ class RepairRequests:
                     target.on_activity(message.partition, now_ms)
                 return answer_comparison(replica, to, message)
             case Confirm():
+                reaper.backed_up.merge(message.backups)
                 return confirm(replica, to, message, reaper.due.grace_ms, reaper.backed_up.encode())
             case Reap():
                 return reap(replica, to, message, reaper.retried_ms)

@@ -35,7 +35,8 @@ ticks (node/background.py), so its keys wait too.
 Two things stop the rounds for all keys, however old:
 
     A node is down. The others wait until it is back, removed or replaced. A node that has left is
-        not asked, so it must not deliver its hints (repair/contact.py).
+        not asked, so it must not deliver its hints (repair/contact.py). Nor do they wait for a
+        drained node that has published that it is empty (repair/emptying.py).
     A node runs a release before Level.EARLY_REMOVAL. Only such nodes then lead removals, and this
         one confirms their keys only after `times.grace_s`.
 
@@ -53,7 +54,7 @@ the model specs/tombstones.pml.
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum, auto
 from itertools import compress
@@ -186,6 +187,9 @@ class Reaper:
         """The limits by which the scans tell what is due."""
         self.retried_ms = 0
         """Puts that were made after this wall time may still be retried."""
+        self.empty: Mapping[bytes, bytes] = {}
+        """The nodes that are known to be empty, each with the id of the record that says so."""
+        self._unreachable: frozenset[bytes] = frozenset()
         self._wall_ms = 0
         self._is_paused = True  # some node is unreachable, or of an earlier release
 
@@ -220,7 +224,9 @@ class Reaper:
         quiet_ms = max(grace_ms, min(passed_ms, self.retried_ms + waits.message_ms))
         backups = self.backed_up.bounds(grace_ms)
         self.due = Due(passed_ms - waits.drop_ms, quiet_ms, grace_ms, backups)
-        self._is_paused = not self.is_enabled or not unreachable.isdisjoint(self._members)
+        self._unreachable = unreachable
+        awaited = unreachable.difference(self.empty)
+        self._is_paused = not self.is_enabled or not awaited.isdisjoint(self._members)
         if not self.is_enabled:
             self._abandon()
 
@@ -292,9 +298,12 @@ class Reaper:
         if self._is_paused or not (self.is_enabled and is_free and self._queue.ready):
             return []
         batch = self._queue.ready.popleft()
-        request = Confirm(batch.keys, batch.partitions, batch.digests, batch.writers)
-        self._round = Round(batch, request, set(self._members), [True] * len(batch.keys))
-        return [Send(node, request) for node in self._members]
+        left_out = self._unreachable.intersection(self.empty)
+        asked = [node for node in self._members if node not in left_out]
+        records = tuple(sorted(self.empty[node] for node in left_out))
+        request = Confirm(batch.keys, batch.partitions, batch.digests, batch.writers, (), records)
+        self._round = Round(batch, request, set(asked), [True] * len(batch.keys))
+        return [Send(node, request) for node in asked]
 
     def on_confirmed(self, node: bytes, request: Confirm, reply: Confirmed) -> list[Effect]:
         current = self._round

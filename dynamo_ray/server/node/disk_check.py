@@ -126,7 +126,9 @@ class DiskCheckDriver:
 
     def on_view(self) -> None:
         view = self._member.view
-        self.check.on_members(self._member.ring, view.nodes(), view.removals)
+        self.check.on_members(
+            self._member.ring, view.nodes(), view.removals, self._member.placement.empty
+        )
         for node in self._current.keys() & view.removals.keys():
             del self._current[node]
             self._told.pop(node, None)
@@ -245,6 +247,10 @@ class DiskCheckDriver:
     ) -> None:
         """Save the required bookmarks, and then call `send` with a request that includes them."""
         self._require_due()
+        if request.backups:  # this node is drained, and later rounds may not get its bookmark
+            if (own := self._bookmark()) is None:
+                return on_end(CHECKING)
+            self.check.require([own])
         bookmarks = [one.to_bytes() for one in self.check.state.required.values()]
 
         def on_answer(answer: Any) -> None:

@@ -18,6 +18,7 @@ from functools import partial
 from typing import Any
 
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
+from dynamo_ray.core.membership.drained import phase_after, phase_in, with_phase
 from dynamo_ray.core.membership.levels import FIRST_REVISION, config_bits
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, View, merge_views
 from dynamo_ray.core.membership.ring import Member as RingMember
@@ -207,7 +208,7 @@ class NodeServer(Member):
                 message = Refused(Code.BAD_REQUEST, str(error))
         if isinstance(message, Refused):
             reply_to(connection, call, Refused.KIND, to_fields(message))
-        elif isinstance(message, Confirm) and message.writers:
+        elif isinstance(message, Confirm) and message.needs_bookmarks:
             serve = partial(self._serve, call=call, message=message, fields=fields)
             self.disk_check.on_confirm(connection, call, message, serve)
         else:
@@ -323,7 +324,7 @@ class NodeServer(Member):
 
     def _send(self, node: bytes, message: Any, epoch: bytes) -> None:
         on_end = partial(self._on_peer, node, message)
-        if isinstance(message, Confirm) and message.writers:
+        if isinstance(message, Confirm) and message.needs_bookmarks:
             self.disk_check.send_confirm(message, partial(self._ask, node, epoch), on_end)
         else:
             self._ask(node, epoch, message, on_end)
@@ -378,7 +379,7 @@ class NodeServer(Member):
         self.node.on_incarnation(incarnation)
         self._registers.on_logged = self.housekeeping.on_logged  # not while the node is starting
         if self.record is not None:
-            revision = FIRST_REVISION + config_bits(self.config.revision)
+            revision = FIRST_REVISION + config_bits(self.config.revision) + phase_after(self.record)
             self.announce(replace(self.record, incarnation=incarnation, revision=revision))
 
     def start_voting(self) -> None:
@@ -386,7 +387,12 @@ class NodeServer(Member):
 
     def weigh(self, weight: float) -> None:
         assert self.record is not None
-        self.announce(replace(self.record, weight=weight, revision=self.record.revision + 1))
+        self.announce(with_phase(replace(self.record, weight=weight), phase_after(self.record)))
+
+    def _publish_phase(self) -> None:
+        if self.record and phase_in(self.record) is not self.node.wanted_phase:
+            self.announce(with_phase(self.record, self.node.wanted_phase))
+            self._spread(widely=True)
 
     # ---- ticks
 
@@ -410,6 +416,7 @@ class NodeServer(Member):
             self.log.sync()
         self.health.measure_load(now)
         self._features.on_tick()
+        self._publish_phase()
         self._views.on_tick(now)
         self.housekeeping.on_tick(now)
         self._exact_keys.on_tick()
@@ -577,7 +584,7 @@ async def _start(
             )
     identity = Identity(config.cluster_id, member.node, incarnation)
     host, port = await listen(server, host, before.port if before else 0, ports, identity)
-    revision = FIRST_REVISION + config_bits(config.revision)
+    revision = FIRST_REVISION + config_bits(config.revision) + phase_after(before)
     record = MemberRecord(incarnation, revision, member.node, NODE_ROLE, member.name, host, port)
     latest = before or member
     server.join(replace(record, zone=latest.zone, weight=latest.weight, machine=member.machine))

@@ -1,0 +1,50 @@
+"""The phase that a node publishes, so that others need not wait for it once it is drained.
+
+Earlier releases reject a membership record with further fields, so the phase is in the lowest bits
+of the revision. core/repair/emptying.py decides when it changes.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from enum import IntEnum
+
+from dynamo_ray.core.membership.levels import Level, published_level
+from dynamo_ray.core.membership.membership import MemberRecord, View
+
+PHASES = 4
+
+
+class Phase(IntEnum):
+    OPEN = 0
+    CLOSED = 2  # it takes no copy of any key
+    EMPTY = 3  # and it holds none
+
+
+def phase_in(record: MemberRecord | None) -> Phase:
+    if record is None or published_level(record) < Level.DRAINED:
+        return Phase.OPEN
+    bits = record.revision % PHASES
+    return Phase(bits) if bits >= Phase.CLOSED else Phase.OPEN
+
+
+def with_phase(record: MemberRecord, phase: Phase) -> MemberRecord:
+    """Return the next revision of `record`, in the given phase."""
+    return replace(record, revision=(record.revision // PHASES + 1) * PHASES + phase)
+
+
+def phase_after(record: MemberRecord | None) -> Phase:
+    """Return a node's phase after a restart or a change of weight, given its last record."""
+    return min(phase_in(record), Phase.CLOSED)
+
+
+def all_know_phases(view: View) -> bool:
+    return all(published_level(one) >= Level.DRAINED for one in view.nodes().values())
+
+
+def record_id(record: MemberRecord) -> bytes:
+    return record.member + record.incarnation + record.revision.to_bytes(8, "big")
+
+
+def record_ids(view: View) -> set[bytes]:
+    return set(map(record_id, view.nodes().values()))
