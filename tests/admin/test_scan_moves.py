@@ -247,7 +247,7 @@ def test_replica_with_a_stale_view_of_the_ring_is_excluded_from_the_scan_quorum(
                 assert (await all_of(reader)).keys() == set(KEYS)
                 assert reader.missing == {second.me}
                 third.node._ring = before
-                with pytest.raises(UnavailableError, match="3 of 5 nodes"):
+                with pytest.raises(UnavailableError, match="1 of 3 owners"):
                     await all_of(reader)
 
     run(scenario())
