@@ -17,6 +17,8 @@ FIRST_LATE_S = 0.1  # until any member has answered
 MAX_LATE_S = 1.0
 CONGESTED_S = 0.3  # a round trip between continents; a longer one has probably been queued
 CONGESTED_PINGS, KEPT_PINGS = 2, 10
+OVERDUE_S = 0.3  # beyond the time after which an answer is late; a busy machine rarely adds as much
+KEPT_WAITS = 20  # ticks
 FACTOR = 2  # an answer is late at this multiple of the usual peak
 # A member's peak is its slowest answer in the last WINDOW_S. The window reaches further back if it
 # would have fewer than MIN_STEPS with an answer, or the peak would be lost between rare requests.
@@ -25,7 +27,7 @@ WINDOW_S, STEP_S, MIN_STEPS = 1.2, 0.1, 5
 # slow answer, older ones may lower it, as far as the last member's quickest step.
 MIN_COMPARED, COMPARED, RECENT_S = 3, 9, 5.0
 LATE_S_PER_BYTE = 1e-7
-MAX_KEYS = 64  # larger requests are slow because of their size, and are neither sampled nor hedged
+MAX_KEYS = 64  # larger requests are slow by their size: not sampled, and hedged only when overdue
 FEW_KEYS, LOAD_S_PER_KEY = 8, 0.002
 # A member is avoided briefly at first, and twice as long if it is late again soon after that.
 FIRST_SLOW_S, MAX_SLOW_S = 0.25, 2.0
@@ -77,6 +79,7 @@ class Lateness(Generic[M]):
         self._peaks: dict[M, deque[_Step]] = {}  # in the order of their last answers
         self._periods: dict[M, _SlowPeriod] = {}  # also those that have just ended
         self._first_late_at: dict[M, float] = {}
+        self._waits_s: deque[Mapping[M, float]] = deque([{}], KEPT_WAITS)  # at the last ticks
 
     @property
     def usual_s(self) -> float:
@@ -129,6 +132,23 @@ class Lateness(Generic[M]):
             return []
         limit_s = CONGESTED_S + FACTOR * sorted(map(max, pings_s.values()))[(len(pings_s) - 1) // 2]
         return [one for one in delayed if min(islice(pings_s[one], CONGESTED_PINGS)) > limit_s]
+
+    def overdue(self, waits_s: Mapping[M, float], factor: int = 1) -> list[M]:
+        """Return the members that have owed an answer for far longer than the median member has.
+
+        Call this at each tick, with the age of each member's oldest open request of any size.
+        """
+        before_s = self._waits_s[-1]
+        self._waits_s.append(waits_s)
+        # The last tick must agree, or this process may have stalled while the answers arrived.
+        agreed_s = {one: min(waits_s[one], 2 * before_s.get(one, 0.0)) for one in waits_s}
+        delayed = [one for one in agreed_s if agreed_s[one] > OVERDUE_S]
+        if not delayed:
+            return []
+        members = self._pings_s.keys() | waits_s.keys()
+        peaks_s = sorted(max(tick.get(one, 0.0) for tick in self._waits_s) for one in members)
+        limit_s = factor * OVERDUE_S + max(self.usual_s, FACTOR * peaks_s[(len(peaks_s) - 1) // 2])
+        return [one for one in delayed if agreed_s[one] - self.distance_s(one) > limit_s]
 
     def may_learn(self, member: M, took_s: float, now: float) -> bool:
         """Return False if `on_answer` is needless, as it is for most answers under load."""

@@ -317,8 +317,10 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         if is_merge:
             timeout_s += self._times.linger_s
             self.repaired += len(message.keys) if is_get else 0
-        if is_awaited and not is_get and len(operation.request.message.keys) <= MAX_KEYS:
-            timeout_s = min(timeout_s, self._time_write(operation, call, sent))
+        if is_awaited and not is_get:
+            self.speculation.on_write(call, sent.node, self._now, self._size_of(operation.request))
+            if len(operation.request.message.keys) <= MAX_KEYS:
+                timeout_s = min(timeout_s, self._time_write(operation, call, sent))
         timeout_s = min(timeout_s, operation.end - self._now)
         self._out.append(ToNode(sent.node, call, message, timeout_s, sent.part.epoch))
 
@@ -426,6 +428,11 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
     def _on_silent(self, operation: Operation, calls: Sequence[NodeCall]) -> None:
         for node in sorted({sent.send.node for sent in calls}):
             self._perform(operation, operation.state_machine.on_suspected(node))
+
+    def _on_overdue(self, operation: Operation, sent: NodeCall) -> None:
+        if not operation.is_obsolete(sent.send):
+            self.speculation.speculated += isinstance(sent.send.message, Mint)
+            self._on_silent(operation, [sent])
 
     def _on_answer(self, operation: Operation, sent: NodeCall, result: CallResult) -> None:
         if sent.combined is not None:

@@ -1,7 +1,7 @@
 """Handles requests for exact (linearizable) keys at a coordinator.
 
 Each operation is forwarded to one owner, which acts as its proposer. Gets first try a quorum read.
-If the proposer is late and silent, the next owner is asked too.
+If the proposer is late and silent, or overdue, the next owner is asked too.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ PAUSE_S = 0.01
 MAX_PAUSE_S = 0.2
 MIN_RECHECK_S = 0.001
 RETRY_FACTOR = 3  # an owner that takes over must first outbid the previous one, and prepare
+OVERDUE_FACTOR = 2  # a needless second proposer would compete with the first
 # An owner gets a little less time than the caller, so that its last answer arrives in time.
 MARGIN_S = 0.2
 # If the first replies to a quorum read disagree, it waits for the others until they are late, or
@@ -86,7 +87,7 @@ def _severity(why: Failure) -> tuple[bool, int, int]:
 
 class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
     def __init__(self, routing: RoutingContext) -> None:
-        super().__init__(routing)
+        super().__init__(routing, OVERDUE_FACTOR)
         self.has_quorum_reads = False
         """Whether all nodes have the feature level for quorum reads."""
         self._quorum = routing.settings.n // 2 + 1
@@ -280,6 +281,12 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
                 request.tried |= {request.node}
                 self._send_to_next(request)
 
+    def _on_overdue(self, group: RowGroup, request: OwnerRequest | ReadCall) -> None:
+        assert isinstance(request, OwnerRequest)
+        if request.is_awaited and self._next_owner(request, request.node) is not None:
+            self.speculation.speculated += 1
+            self._on_silent(group, [request])
+
     def _on_late(
         self, group: RowGroup, call: int, request: OwnerRequest | ReadCall, silence_s: SilenceOf
     ) -> None:
@@ -332,8 +339,10 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
             results.copies[row] += 1
         request.node, request.again, request.is_awaited = node, message.again, True
         call = self._new_call(request.group, request, "operate", message)
+        size = self._size_of(request.group.request)
+        self.speculation.on_write(call, node, self._now, size)
         if len(request.group.request.message.keys) <= MAX_KEYS:
-            self.speculation.on_sent(call, node, self._now, self._size_of(request.group.request))
+            self.speculation.on_sent(call, node, self._now, size)
             self.speculation.start_timer(call, RETRY_FACTOR if request.tried else 1)
         self._out.append(ToNode(node, call, message, results.retry_until - self._now, epoch))
 

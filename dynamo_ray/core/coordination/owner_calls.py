@@ -89,10 +89,10 @@ G = TypeVar("G", bound=KeyGroup)
 
 
 class BaseCoordinator(ABC, Generic[G, S]):
-    def __init__(self, routing: RoutingContext) -> None:
+    def __init__(self, routing: RoutingContext, overdue_factor: int = 1) -> None:
         self.routing = routing
         self.late_replies = 0
-        self.speculation = Speculation()
+        self.speculation = Speculation(overdue_factor)
         self._replayed: FastPathRequest | None = None
         self._limits, self._times = routing.settings.limits, routing.settings.times
         self._groups: dict[G, None] = {}
@@ -204,6 +204,9 @@ class BaseCoordinator(ABC, Generic[G, S]):
             self._refuse(request)
         for group in [group for group in self._groups if group.deadline <= now]:
             self._on_deadline(group)
+        for call in self.speculation.overdue_calls(now):
+            if (waiting := self._by_call.get(call)) is not None and waiting.is_waited_for:
+                self._on_overdue(waiting, waiting.calls[call])
         return self._effects()
 
     # ---- requests on the fast path
@@ -357,6 +360,10 @@ class BaseCoordinator(ABC, Generic[G, S]):
     @abstractmethod
     def _on_silent(self, group: G, calls: Sequence[S]) -> None:
         """Try other nodes instead of waiting for `calls`, whose nodes are suspected to be down."""
+
+    @abstractmethod
+    def _on_overdue(self, group: G, sent: S) -> None:
+        """Give the write `sent` to another node too. Called at each tick while it is overdue."""
 
     @abstractmethod
     def _on_late(self, group: G, call: int, sent: S, silence_s: SilenceOf) -> None:

@@ -27,8 +27,10 @@ coordinator.py passes in these events and all others.
                 version is merged and sent to all.
     deadline    With no version: "unknown".          With fewer than W copies: "unknown".
 
-- Hedges have a budget. A batch of over 64 keys, or of many siblings, gets none, and waits for the
-  suspicion. A put without a context is hedged only once the first owner would drop it.
+- Hedges have a budget. A batch of over 64 keys, or of many siblings, gets none. A put without a
+  context is hedged only once the first owner would drop it.
+- An owner that answers pings but no writes becomes *overdue*, after 0.3 s or more. An unanswered
+  put of any size then treats it as suspected.
 - Once another node has minted, the hung owner is due a copy like any other. If it has become
   suspected, `on_unsent` gives that copy to a free stand-in. If none is free, or the put is strict,
   the owner's copy is retried until the put is answered.

@@ -1,6 +1,7 @@
 """Hedging at a coordinator: times the calls to nodes, so that another owner can replace a late one.
 
-core/lateness.py says when a call is late. Times are in seconds of the coordinator's monotonic time.
+core/lateness.py says when a call is late. A small write is hedged then, within a budget. Any write
+is hedged once its node is *overdue*. Times are in seconds of the coordinator's monotonic time.
 """
 
 from __future__ import annotations
@@ -27,9 +28,32 @@ class _Call(NamedTuple):
     hedge_from: float = -inf
     needs_budget: bool = True
 
+    def wait_s(self, now: float) -> float:
+        """Return the call's age, less the time that is allowed for its size."""
+        return now - self.sent_at - self.size * LATE_S_PER_BYTE
+
+
+def _longest_waits_s(
+    calls: Iterable[_Call], others: Iterable[tuple[bytes, float]], now: float
+) -> dict[bytes, float]:
+    longest_s = dict(others)
+    for call in calls:
+        longest_s[call.node] = max(longest_s.get(call.node, 0.0), call.wait_s(now))
+    return longest_s
+
 
 class Speculation:
-    def __init__(self) -> None:
+    """The timing of a coordinator's calls for one kind of keys.
+
+    overdue  the nodes that were overdue at the last tick, after `overdue_factor` times the wait
+    _open    the small calls, whose answers show what is usual. `_timers` says when they are late
+    _writes  the open writes of any size
+    """
+
+    def __init__(self, overdue_factor: int = 1) -> None:
+        self._overdue_factor = overdue_factor
+        self.overdue: list[bytes] = []
+        self._writes: dict[int, _Call] = {}
         self.lateness = Lateness[bytes]()
         self.budget = HedgeBudget(BURST)
         self.speculated = 0
@@ -55,6 +79,10 @@ class Speculation:
         """Begin to measure a call of `size` bytes."""
         self._open[call] = _Call(node, now, size, -inf, needs_budget)
 
+    def on_write(self, call: int, node: bytes, now: float, size: int) -> None:
+        """Note a write of `size` bytes, for which its node can become overdue."""
+        self._writes[call] = _Call(node, now, size)
+
     def is_measured(self, call: int) -> bool:
         return call in self._open
 
@@ -79,6 +107,7 @@ class Speculation:
 
     def on_end(self, call: int) -> None:
         self._open.pop(call, None)
+        self._writes.pop(call, None)
 
     def on_heard(
         self, node: bytes, at: float, round_trip_s: float | None, incarnation: bytes
@@ -94,6 +123,19 @@ class Speculation:
         self._avoid_congested(now)
         self.lateness.on_tick(now)
         self.budget.on_tick(now)
+
+    def find_overdue(self, now: float, others: Iterable[tuple[bytes, float]] = ()) -> None:
+        """Update `overdue` before a tick. `others` are the fast path's waits: (node, seconds)."""
+        waits_s = _longest_waits_s(self._writes.values(), others, now)
+        self.overdue = self.lateness.overdue(waits_s, self._overdue_factor)
+        for node in self.overdue:
+            self.lateness.on_late(node, now)
+
+    def overdue_calls(self, now: float) -> list[int]:
+        """Return the writes that are late at the overdue nodes."""
+        late_s = {node: self.lateness.late_s(node) for node in self.overdue}
+        writes = self._writes.items() if late_s else ()
+        return [call for call, sent in writes if sent.wait_s(now) > late_s.get(sent.node, inf)]
 
     def _avoid_congested(self, now: float) -> None:
         # Writes that cannot be hedged would time out behind a link that is slow but not silent.
@@ -125,10 +167,8 @@ class Speculation:
 
     def compare_waits(self, now: float, others: Iterable[tuple[bytes, float]] = ()) -> None:
         """Update the estimate from the open calls, and from the fast path's (node, seconds)."""
-        self._compared_at, longest_s = now, dict(others)
-        for node, sent_at, size, *_ in self._open.values():
-            longest_s[node] = max(longest_s.get(node, 0.0), now - sent_at - size * LATE_S_PER_BYTE)
-        self.lateness.on_waits(longest_s, now)
+        self._compared_at = now
+        self.lateness.on_waits(_longest_waits_s(self._open.values(), others, now), now)
 
     def postpone(self, call: int, until: float) -> None:
         heappush(self._timers, (until, call))

@@ -231,6 +231,8 @@ static PyMethodDef coord_methods[] = {
      "Return when the first request that can be hedged is late, or infinity."},
     {"fall_back_to_hedge", (PyCFunction)coord_fall_back_to_hedge, METH_VARARGS,
      "Fall back to Python for some late requests, and return the number of their groups."},
+    {"fall_back_if_overdue", (PyCFunction)coord_fall_back_if_overdue, METH_VARARGS,
+     "Fall back to Python for the unanswered writes that are late at an overdue node."},
     {"take_waiting", (PyCFunction)coord_take_waiting, METH_O,
      "Return (connection, payload) of a request from the backlog that needs Python, or that "
      "arrived before the given time. Return None if there is none."},

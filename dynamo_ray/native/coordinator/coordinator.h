@@ -286,6 +286,7 @@ static inline bool is_disputed(const Group *group) {
 PyObject *coord_set_hedging(Coordinator *coord, PyObject *args);
 PyObject *coord_late_at(Coordinator *coord, PyObject *unused);
 PyObject *coord_fall_back_to_hedge(Coordinator *coord, PyObject *args);
+PyObject *coord_fall_back_if_overdue(Coordinator *coord, PyObject *args);
 PyObject *coord_write_waits(Coordinator *coord, PyObject *args);
 PyObject *coord_write_latencies(Coordinator *coord, PyObject *args);
 

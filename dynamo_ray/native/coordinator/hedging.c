@@ -153,15 +153,34 @@ PyObject *coord_set_hedging(Coordinator *coord, PyObject *args) {
     Py_RETURN_NONE;
 }
 
-/* write_waits(is_exact, now) */
-PyObject *coord_write_waits(Coordinator *coord, PyObject *args) {
+/* Return whether a write lacks its quorum, and is late at the node with this connection index. */
+static bool is_late_at(const Coordinator *coord, const Pending *req, uint32_t node, double now) {
+    for (const Group *group = req->groups; group < req->groups + req->group_count; group++)
+        for (uint32_t i = 0; !group->has_quorum && i < group->sent; i++)
+            if (group->route->nodes[i] == node && group->messages[i].replied_at == 0 &&
+                waited_s(group, i, now) + req->size_s > late_s(coord, group, i))
+                return true;
+    return false;
+}
+
+/* fall_back_if_overdue(is_exact, connection index, now): see `Speculation.overdue_calls`. */
+PyObject *coord_fall_back_if_overdue(Coordinator *coord, PyObject *args) {
     int kind;
+    unsigned int node;
     double now;
-    if (!PyArg_ParseTuple(args, "pd", &kind, &now)) return NULL;
-    double *longest_s = PyMem_Calloc(coord->peer_count, sizeof *longest_s);
-    if (longest_s == NULL) return PyErr_NoMemory();
-    for (const Pending *req = coord->open.first; req != NULL; req = req->next) {
-        if (!is_write(req) || key_kind(req) != kind || req->count > MAX_HEDGED_KEYS) continue;
+    if (!PyArg_ParseTuple(args, "pId", &kind, &node, &now)) return NULL;
+    for (Pending *req = coord->open.first, *next; req != NULL; req = next) {
+        next = req->next;
+        if (is_write(req) && key_kind(req) == kind && is_late_at(coord, req, node, now))
+            fall_back(coord, req);
+    }
+    Py_RETURN_NONE;
+}
+
+/* Raise each node's entry in `longest_s` to the wait for its writes of up to `max_keys` keys. */
+static void find_waits(double *longest_s, const List *list, int kind, size_t max_keys, double now) {
+    for (const Pending *req = list->first; req != NULL; req = req->next) {
+        if (!is_write(req) || key_kind(req) != kind || req->count > max_keys) continue;
         for (const Group *group = req->groups; group < req->groups + req->group_count; group++)
             for (uint32_t i = 0; i < group->sent; i++) {
                 double *of_node = &longest_s[group->route->nodes[i]];
@@ -169,6 +188,17 @@ PyObject *coord_write_waits(Coordinator *coord, PyObject *args) {
                     *of_node = fmax(*of_node, waited_s(group, i, now));
             }
     }
+}
+
+/* write_waits(is_exact, now, of_all=False): `of_all` includes the large and lingering writes. */
+PyObject *coord_write_waits(Coordinator *coord, PyObject *args) {
+    int kind, of_all = false;
+    double now;
+    if (!PyArg_ParseTuple(args, "pd|p", &kind, &now, &of_all)) return NULL;
+    double *longest_s = PyMem_Calloc(coord->peer_count, sizeof *longest_s);
+    if (longest_s == NULL) return PyErr_NoMemory();
+    find_waits(longest_s, &coord->open, kind, of_all ? SIZE_MAX : MAX_HEDGED_KEYS, now);
+    if (of_all && kind == ORDINARY) find_waits(longest_s, &coord->lingering, kind, SIZE_MAX, now);
     PyObject *waits = PyList_New(0);
     for (size_t i = 0; waits != NULL && i < coord->peer_count; i++)
         if (longest_s[i] > 0 &&

@@ -399,6 +399,7 @@ class CoordinatorFastPath:
         if self._server.detector.suspected:
             self._count_puts()
         tick_s = self._server.settings.times.tick_s
+        self._late.find_overdue(now)
         if self._compiled.in_flight:
             self._compiled.fall_back_if_answered(now - tick_s)
             self._compiled.fall_back_if_late(now, tick_s)

@@ -60,6 +60,15 @@ class LateRequests:
             by_node = [(self._nodes[index], took_s) for index, took_s in latencies]
             speculation.on_fast_writes(requests, by_node, now)
 
+    def find_overdue(self, now: float) -> None:
+        """Find the overdue nodes, and queue the writes that wait for them for a fallback."""
+        for is_exact, speculation in self._kinds:
+            waits = self._compiled.write_waits(is_exact, now, True)
+            speculation.find_overdue(now, ((self._nodes[at], wait_s) for at, wait_s in waits))
+            for at, _ in waits:
+                if self._nodes[at] in speculation.overdue:
+                    self._compiled.fall_back_if_overdue(is_exact, at, now)
+
     def start_timer(self) -> None:
         """Start the timer, or bring it forward, if a request could be late before it fires."""
         compiled = self._compiled

@@ -268,6 +268,9 @@ class CoordinatorServer(SlowPath):
         now = runtime.monotonic()
         if self._fast_path is not None:
             self._fast_path.on_tick(now)
+        else:
+            for speculation in self._speculations:
+                speculation.find_overdue(now)
         if self._must_rank:
             self._rank_nodes()
         self.ordinary.on_tick(now)
