@@ -29,7 +29,7 @@ from ..options import (
 )
 from . import exact as exactly
 from .list_keys import key_space, keys_text, no_keys_text
-from .put import CONTEXT, condition, context_bytes, written_as_json
+from .put import CONTEXT, condition, context_bytes, warn_of_degraded, written_as_json
 from .trace import Output, Traces
 
 BATCH_KEYS = 1000
@@ -104,6 +104,8 @@ async def delete(
                 message = f"{name} held nothing" if was_there is False else f"deleted {name}"
                 message += await exactly.other_kind_advice(client, key, exact, quorum.timeout)
         traces.report(message, key, written_as_json(written, exact), output.as_json)
+        if not exact and written.degraded:
+            warn_of_degraded()
 
 
 async def _delete_prefix(
@@ -157,17 +159,22 @@ async def _delete(
     space: Any, found: Sequence[bytes], options: dict[str, Any]
 ) -> dict[bytes, DynamoError]:
     failures: dict[bytes, DynamoError] = {}
+    degraded = 0
     with render.Progress("deleting", len(found)) as progress:
         for at in range(0, len(found), BATCH_KEYS):
             try:
-                await space.delete_many(found[at : at + BATCH_KEYS], **options)
+                done = await space.delete_many(found[at : at + BATCH_KEYS], **options)
             except BatchError as error:
                 failures |= error.failures
+                done = error.results
             except asyncio.CancelledError:
                 raise CommandError(
                     Exit.INTERRUPTED,
                     f"the deletion was interrupted after {at:,} of {len(found):,} keys; "
                     "run the same command again to delete the rest",
                 ) from None
+            degraded += sum(getattr(one, "degraded", False) for one in done.values())
             progress.at(at, f"{at:,} keys")
+    if degraded:
+        warn_of_degraded(f"{degraded:,} of the deletes")
     return failures

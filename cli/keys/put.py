@@ -100,6 +100,13 @@ async def put(
         message = f"put {render.quoted(key)}: {render.size(len(data))}"
         message += f", version {written.version}" if writing.exact else ""
         traces.report(message, key, written_as_json(written, writing.exact), output.as_json)
+        if not writing.exact and written.degraded:
+            warn_of_degraded()
+
+
+def warn_of_degraded(what: str = "the write") -> None:
+    text = f"fewer owners than W took {what}, so older values may return when the others are back"
+    render.log(f"degraded: {text}", "yellow")
 
 
 def condition(if_version: int | None) -> dict[str, Any]:
@@ -109,7 +116,7 @@ def condition(if_version: int | None) -> dict[str, Any]:
 def written_as_json(written: Any, exact: bool) -> dict[str, Any]:
     if exact:
         return {"version": written.version, "done": True}
-    return {"context": base64.b64encode(written.context).decode()}
+    return {"context": base64.b64encode(written.context).decode(), "degraded": written.degraded}
 
 
 def context_bytes(text: str | None) -> bytes | None:

@@ -21,7 +21,7 @@ from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.ray_compat.ray_internals import keep_output_from_drivers
 from dynamo_ray.server.fail_stop import enable_fail_stop, stop_if_invariant_failed
-from dynamo_ray.wire.calls import FIRST_RAY_CALL
+from dynamo_ray.wire.calls import FIRST_RAY_CALL, FIRST_RAY_CALL_0_8
 from dynamo_ray.wire.event_loop import new_event_loop
 
 T = TypeVar("T")
@@ -137,7 +137,8 @@ class _Caller:
 
     def __init__(self, role: str, call: int, response: concurrent.futures.Future[bytes]) -> None:
         self.role = role
-        self.supports_rows = self.finishes_puts = call > FIRST_RAY_CALL
+        self.supports_rows = self.finishes_puts = call > FIRST_RAY_CALL_0_8
+        self.knows_degraded_puts = call > FIRST_RAY_CALL
         self._response = response
 
     def reply(self, call: int, kind: int, fields: Sequence[Any]) -> None:

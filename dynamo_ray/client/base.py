@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from dynamo_ray.client.arguments import Key, Row, put_row, value_bytes
-from dynamo_ray.client.results import Found, Written, left_ms
+from dynamo_ray.client.results import Found, Written, as_written, left_ms
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.transport.batching import BatchOptions, DefaultTimeout
 from dynamo_ray.client.transport.session import Session
@@ -102,10 +102,10 @@ class BaseClient:
         client = in_flight if row[-1] <= TTL_MAX_MS else None
         in_flight.count += 1  # quicker than `with`
         try:
-            context = await (future or self._shared.puts.add(row, options, client))
+            result = await (future or self._shared.puts.add(row, options, client))
         finally:
             in_flight.end()
-        return tuple.__new__(Written, (context,))  # skips the constructor's Python code
+        return as_written(result)
 
     async def _delete_unchecked(self, key: bytes, context: bytes) -> None:
         await self._write(put_row(key, None, context, None), self._options(self._put_options))
@@ -170,7 +170,7 @@ class BaseClient:
                 with budget.step() as left_s:
                     if sent is not None:
                         first, sent = sent, None
-                        return Written(await first)
+                        return as_written(await first)
                     options = self._options(self._put_options, timeout_s=left_s)
                     return await self._write(row, options.again() if unknown else options)
             except OperationTimeoutError as error:

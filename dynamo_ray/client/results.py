@@ -38,12 +38,37 @@ class Written(NamedTuple):
 
     context: bytes
 
+    @property
+    def degraded(self) -> bool:
+        """True if fewer than W owners took the write, so that a strict one would have failed.
 
-def written_of(contexts: list[bytes]) -> Iterable[Written]:
+        Reads may then miss it until the owners are back, and older values may survive it.
+        """
+        return False
+
+
+class DegradedWritten(Written):
+    """A `Written` that is degraded. A second field would break programs that unpack the tuple."""
+
+    __slots__ = ()
+
+    @property
+    def degraded(self) -> bool:
+        return True
+
+
+def as_written(result: bytes | Written) -> Written:
+    """Return the public result of a put, for which the transport usually has only the context."""
+    if isinstance(result, bytes):
+        return tuple.__new__(Written, (result,))  # skips the constructor's Python code
+    return result
+
+
+def written_of(results: list[bytes | Written]) -> Iterable[Written]:
     if _written_of is not None:
-        written: list[Written] = _written_of(Written, contexts)
+        written: list[Written] = _written_of(Written, results)
         return written
-    return map(Written._make, zip(contexts))
+    return map(as_written, results)
 
 
 class ExactFound(NamedTuple, Generic[V_co]):

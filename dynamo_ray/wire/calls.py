@@ -17,8 +17,8 @@ OnReply = Callable[[int, list[Any]], None]
 OnFailure = Callable[[Failure], None]
 Callbacks = tuple[OnReply, OnFailure]
 
-# A call through Ray has no handshake, so clients since release 0.8 show it by ids above this one.
-FIRST_RAY_CALL = 1 << 32
+# A call through Ray has no handshake, so a client shows its release by ids above one of these.
+FIRST_RAY_CALL_0_8, FIRST_RAY_CALL = 1 << 32, 1 << 48
 _STALE_MIN = 64
 
 

@@ -76,6 +76,7 @@ class Connection(LendableConnection):
         self.supports_rows = isinstance(remote, Welcome) or remote.supports_rows
         # Whether the other side makes second puts (core/client/second_puts.py).
         self.finishes_puts = isinstance(remote, Welcome) or remote.finishes_puts
+        self.knows_degraded_puts = isinstance(remote, Welcome) or remote.knows_degraded_puts
         self.round_trip_s: float | None = None
         self.fault: FrameError | None = None  # set if it was closed because of invalid input
         self.late_replies = 0

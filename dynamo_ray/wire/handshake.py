@@ -81,6 +81,7 @@ class ClientInfo:
     supports_rows: bool = True
     login: Login = field(default=Login(), compare=False)
     finishes_puts: bool = True
+    knows_degraded_puts: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,7 +129,7 @@ class ConnectingHandshake:
         identifier = key_id(credentials.key)
         self.hello: Message = [
             0, HELLO, *versions, credentials.role, identifier, nonce, credentials.cluster_id,
-            1, 1, 1, *_optional(credentials.deployment_id),
+            1, 1, 1, credentials.deployment_id, 1,
         ]  # fmt: skip
         self._challenge: Message | None = None
         self._proof: Message = []
@@ -303,6 +304,7 @@ class AcceptingHandshake:
             self._hello[9:10] == [1],
             Login(self._key, mac),
             finishes_puts=self._hello[10:11] == [1],
+            knows_degraded_puts=self._hello[12:13] == [1],
         )
         ids = self._identity
         fields = [ids.cluster_id, ids.server_id, ids.incarnation, now_ms, self._max_frame_bytes]

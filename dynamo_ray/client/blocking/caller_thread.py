@@ -68,9 +68,9 @@ class CallerThreadClient(AsyncClient):
         options = self._options(self._put_options, timeout_s=budget.step_s())
         began = runtime.monotonic()
 
-        async def resume(first: asyncio.Future[bytes]) -> bytes:
+        async def resume(first: asyncio.Future[bytes]) -> Written:
             budget.spend(spent_s := runtime.monotonic() - began)
-            return (await attempts(first, spent_s)).context
+            return await attempts(first, spent_s)
 
         written: Written = self._direct.write(row, options, resume) or self._blocking._run(
             lambda _: attempts()

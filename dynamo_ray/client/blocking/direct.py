@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from dynamo_ray.client.arguments import Key, Row, key_bytes, put_row, value_bytes
 from dynamo_ray.client.blocking.detours import Detours
 from dynamo_ray.client.exact.operations import ExactResult, ForgottenError, found_of, new_result
-from dynamo_ray.client.results import ExactFound, Found, Written
+from dynamo_ray.client.results import ExactFound, Found, Written, as_written
 from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.client.transport.keyed_senders import KeyedSenders
 from dynamo_ray.client.transport.single_requests import SingleRequests
@@ -130,10 +130,10 @@ class DirectCalls:
 
         After a slow reply or an error, the background event loop finishes the write. It awaits
         `resume(future)`, if given, in place of the write's future. Either must yield the causal
-        context for the result.
+        context or the result.
         """
-        context = self._send(row, options, False, resume)
-        return None if context is None else tuple.__new__(Written, (context,))
+        result = self._send(row, options, False, resume)
+        return None if result is None else as_written(result)
 
     def _send(
         self, row: Row, options: BatchOptions, is_exact: bool = False, resume: Resume | None = None

@@ -1,7 +1,7 @@
 """Build requests for client operations, and convert the replies into results.
 
-A put's result is its new context. A single get's result is a tuple, from which the client builds a
-`Found`. A failed operation's result is a DynamoError.
+A put's result is its new context, or a `DegradedWritten`. A single get's result is a tuple, from
+which the client builds a `Found`. A failed operation's result is a DynamoError.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from dynamo_ray.client.arguments import (
     size_of,
     types_of,
 )
-from dynamo_ray.client.results import Found
+from dynamo_ray.client.results import DegradedWritten, Found
 from dynamo_ray.client.transport.batching import Batch, BatchOptions, IsAwaited, OnAnswer, Rows
 from dynamo_ray.client.transport.channels import Channel
 from dynamo_ray.client.transport.expiry_timer import STALL_GRACE_S, STALL_S
@@ -390,7 +390,10 @@ class PutOperations(OperationKind):
         return ClientPut(keys, values, contexts, put_ids, ttls_ms, options.request)
 
     def results(self, reply: PutDone) -> list[Any]:
-        return list(reply.contexts)
+        results: list[Any] = list(reply.contexts)
+        for row in reply.degraded:
+            results[row] = DegradedWritten(results[row])
+        return results
 
     def _tracked(
         self,

@@ -30,10 +30,11 @@ COLUMNS: Mapping[type, tuple[str, ...]] = {
     ClientPut: ("keys", "values", "contexts", "put_ids", "ttls_ms"),
     ClientGet: ("keys",),
     ClientExact: ("keys", "kinds", "values", "conditions", "ttls_ms", "ids"),
-    PutDone: ("contexts", "flags", "ages"),
+    PutDone: ("contexts", "flags", "ages", "degraded_flags"),
     GetDone: ("states", "macs", "flags"),
     ExactDone: ("outcomes", "versions", "values", "left_ms"),
 }
+DERIVED_COLUMNS = "flags", "ages", "degraded_flags"  # properties of a reply, not fields
 
 NO_QUORUM = frozenset({Code.UNAVAILABLE, Code.NO_MEMORY})
 
@@ -67,7 +68,8 @@ def with_columns(
     elif isinstance(reply, PutDone):
         others["unfinished"] = tuple(row for row, flag in enumerate(columns["flags"]) if flag)
         others["ages_ms"] = columns["ages"] if any(columns["ages"]) else ()
-    columns = {name: column for name, column in columns.items() if name not in ("flags", "ages")}
+        others["degraded"] = tuple(at for at, flag in enumerate(columns["degraded_flags"]) if flag)
+    columns = {name: column for name, column in columns.items() if name not in DERIVED_COLUMNS}
     return replace(reply, failures=failures, **columns, **others)
 
 

@@ -39,4 +39,5 @@ def finished(
     failures = [failure._replace(text=UNFINISHED) for failure in second_reply.failures]
     unknown = mark_unknown(replace(second_reply, failures=failures), range(len(rows)))
     whole: PutDone = with_retried(reply, rows, unknown, strict=False)
-    return whole
+    # Only the first put has asked the owners for older values.
+    return replace(whole, degraded=tuple(sorted({*reply.degraded, *whole.degraded})))

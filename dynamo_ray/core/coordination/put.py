@@ -2,8 +2,9 @@
 
 A node counts towards W once it has stored the version, at the cluster's durability level. If an
 owner is down or overloaded, a stand-in gets its copy, with a hint (Dynamo §4.5, §4.6). A *strict*
-put uses stand-ins too, but counts only owners. If too few nodes are healthy at the start, the put
-fails and nothing is sent.
+put uses stand-ins too, but counts only owners. Any other put counts them once it can expect no W
+owners, and is then *degraded*. If too few nodes are healthy at the start, the put fails and nothing
+is sent.
 
 **A healthy put does not run this file** if the C extension is loaded: native/coordinator/replies.c
 counts its quorum. When a node is late, refuses or becomes suspected, `take_over` in owner_calls.py
@@ -133,6 +134,7 @@ class Put:
     _skipped: tuple[bytes, ...] = ()  # suspected owners, which a strict put may still need
     _was_resent = False  # a late mint or a report has made the nodes get a second state
     _stores_reports = False  # only acknowledgements of the state with the reports count
+    _is_degraded = False  # its quorum would not do for a strict put
     _doubted: frozenset[bytes] = frozenset()  # owners that said that they may have lost writes
 
     def __init__(
@@ -314,7 +316,7 @@ class Put:
             self._phase = Phase.CLOSED
             return []
         self._maybe_applied = self._may_have_unseen_version
-        if self._is_enough(self._acks):  # it waited only for a second node's refusal
+        if self._is_enough(self._acks):  # it waited only for an owner, or a second node's refusal
             return self._on_quorum(self._counted(self._acks))
         if self._counted(self._acks) >= self._w:  # it waited only because an owner doubts its data
             return self._end_without_reports()
@@ -475,6 +477,9 @@ class Put:
         """Answer the client if there is a quorum, or if there can no longer be one."""
         received = self._counted(self._acks)
         if self._is_enough(self._acks):
+            # A stand-in that is merely quicker than an owner must not make the put degraded.
+            if not self._has_owners(self._acks) and self._has_owners(self._acks | self._pending):
+                return []
             return self._on_quorum(received)
         outstanding = self._pending | self._silent | self._deferred
         if received >= self._w:  # only an owner's doubt prevents the quorum
@@ -497,6 +502,10 @@ class Put:
             nodes.issuperset(self._route.owners) or self._counted(nodes - self._doubted) >= self._w
         )
 
+    def _has_owners(self, nodes: set[bytes]) -> bool:
+        """Return whether replies from `nodes` make a strict quorum."""
+        return self._is_enough(nodes.intersection(self._route.owners))
+
     def _counted(self, nodes: set[bytes]) -> int:
         """Return how many copies `nodes` contribute towards W."""
         if self._strict:
@@ -510,6 +519,7 @@ class Put:
 
         A *report* is a node's state of a key that is put without a context (minted_keys.py).
         """
+        self._is_degraded |= not self._has_owners(self._acks)
         if not self._results.awaits_reports or not self._results.find_survivors():
             return self._succeed(received)
         self._stores_reports = True
@@ -523,6 +533,7 @@ class Put:
         if self._strict:
             self._reason = TOO_FEW_REPORTS
             return self._end(Code.UNKNOWN, self._counted(self._acks - self._doubted))
+        self._is_degraded = True
         self._results.find_survivors()
         return self._succeed(self._counted(self._acks))
 
@@ -561,7 +572,8 @@ class Put:
         if self.answered:
             return []
         self.answered = True
-        return [Done(self._results.outcome(code, self._w, received, self._reason, may_repeat))]
+        outcome = self._results.outcome(code, self._w, received, self._reason, may_repeat)
+        return [Done(replace(outcome, degraded=True) if self._is_degraded else outcome)]
 
     # ---- what the coordinator asks
 

@@ -87,6 +87,7 @@ class PutRequest(RowResults):
         self._contexts: list[bytes | None] = [None] * len(message.keys)
         self._unfinished: list[int] = []
         self._ages_ms: list[int] = []
+        self._degraded: list[int] = []
         self._w = message.options.quorum or routing.settings.w
         _check_quorum(self, self._w, routing.settings.n)
         has_contexts = message.contexts.count(None) < len(message.contexts)
@@ -129,12 +130,17 @@ class PutRequest(RowResults):
             tuple(f._replace(index=index[f.index]) for f in outcome.failures if f.index in index),
             tuple(index[at] for at in outcome.unfinished),
             outcome.ages_ms and [outcome.ages_ms[at] for at in final],
+            outcome.degraded,
         )
         self.on_outcome(group._replace(rows=[group.rows[at] for at in final]), final_outcome)
         return groups
 
     def reply(self, wall_ms: int = 0) -> PutDone | Refused:
-        optional = tuple(sorted(self._unfinished)), tuple(self._ages_ms)
+        optional = (
+            tuple(sorted(self._unfinished)),
+            tuple(self._ages_ms),
+            tuple(sorted(self._degraded)),
+        )
         if not self._failures:
             return PutDone(self._contexts, (), *optional)
         failures = tuple(sorted(self._failures))
@@ -152,6 +158,8 @@ class PutRequest(RowResults):
             self._failures += [f._replace(index=rows[f.index]) for f in outcome.failures]
             rows = [row for row, clock in zip(rows, clocks, strict=True) if clock is not None]
             clocks = [clock for clock in clocks if clock is not None]
+        if outcome.degraded:
+            self._degraded += rows
         keys, contexts = self._message.keys, self._contexts
         known = cast("Sequence[bytes]", clocks)
         tokens = self._routing.contexts.tokens([keys[row] for row in rows], known)

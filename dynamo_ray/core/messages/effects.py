@@ -158,6 +158,7 @@ class PutOutcome:
     failures: Sequence[Failure] = ()
     unfinished: Sequence[int] = ()  # as in PutDone
     ages_ms: Sequence[int] = ()  # likewise
+    degraded: bool = False  # the successful puts lack a strict quorum
 
 
 @value

@@ -126,8 +126,7 @@ _GETTERS |= {cls: _getter_with_optional_end(cls) for cls in (Merge, MergeBlock, 
 _GETTERS |= {cls: _getter_with_optional_end(cls) for cls in (Fetch, RestoreFetch)}
 _GETTERS |= {cls: _getter_with_optional_end(cls, 2) for cls in (Minted, Confirmed)}
 _GETTERS |= {Confirm: _getter_with_optional_end(Confirm, 4)}
-_GETTERS |= {PutDone: _getter_with_optional_end(PutDone, 2)}
-_GETTERS |= {cls: _getter_with_optional_end(cls, 3) for cls in (Mint, Merged)}
+_GETTERS |= {cls: _getter_with_optional_end(cls, 3) for cls in (Mint, Merged, PutDone)}
 _GETTERS |= {cls: _done_getter(_GETTERS[cls]) for cls in (PutDone, GetDone)}
 # The number of columns before the RequestOptions.
 _COLUMNS = {cls: len(fields(cls)) - 1 for cls in (ClientPut, ClientGet)}

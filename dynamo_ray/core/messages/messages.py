@@ -260,6 +260,7 @@ class PutDone:
     each again with its new context, which covers the survivors (core/client/second_puts.py).
     `ages_ms` is empty, or says how long ago each put's lifetime began, with 0 for most puts. The
     client must fail a put that is older than its call (core/client/misdated_puts.py).
+    `degraded` lists the successful puts that fewer than W owners took.
     """
 
     KIND: ClassVar[int] = 50
@@ -267,6 +268,7 @@ class PutDone:
     failures: Sequence[Failure] = ()
     unfinished: Sequence[int] = ()  # only for clients since release 0.8
     ages_ms: Sequence[int] = ()  # likewise
+    degraded: Sequence[int] = ()  # only for clients since release 0.9
 
     @property
     def ages(self) -> Sequence[int]:
@@ -274,8 +276,11 @@ class PutDone:
 
     @property
     def flags(self) -> Sequence[bool]:
-        rows = set(self.unfinished)
-        return [row in rows for row in range(len(self.contexts))]
+        return _flags(self.unfinished, len(self.contexts))
+
+    @property
+    def degraded_flags(self) -> Sequence[bool]:
+        return _flags(self.degraded, len(self.contexts))
 
 
 @value
@@ -297,7 +302,11 @@ class GetDone:
         rows, count = self.degraded, len(self.states)
         if isinstance(rows, bool):
             return [rows] * count
-        return [row in rows for row in range(count)]
+        return _flags(rows, count)
+
+
+def _flags(rows: Iterable[int], count: int) -> list[bool]:
+    return list(map(set(rows).__contains__, range(count)))
 
 
 def degraded_of(flags: Sequence[bool]) -> bool | list[int]:

@@ -28,9 +28,9 @@ _OF_COORDINATORS = (
         "dynamo_operations_total",
         COUNTER,
         "Answers to clients, counted per key or page of keys. Outcomes: ok, degraded (fewer than R "
-        "owners replied), conflict (an exact key's condition was not met), invalid (bad request), "
-        "refused (overload, no free space, or the coordinator is stopping), failed (nothing was "
-        "applied), unknown (a write may have been applied)",
+        "or W owners replied), conflict (an exact key's condition was not met), invalid (bad "
+        "request), refused (overload, no free space, or the coordinator is stopping), failed "
+        "(nothing was applied), unknown (a write may have been applied)",
         ("op", "outcome"),
     ),
     Family(

@@ -163,14 +163,16 @@ static PyObject *written_of(PyObject *Py_UNUSED(module), PyObject *args) {
     if (!PyType_IsSubtype(type, &PyTuple_Type))
         return PyErr_Format(PyExc_TypeError, "written_of() needs a subclass of tuple");
     PyObject *list = PyList_New(PyList_GET_SIZE(contexts));
-    for (Py_ssize_t i = 0; list != NULL && i < PyList_GET_SIZE(contexts); i++)
-        set_or_clear(&list, i, new_single(type, PyList_GET_ITEM(contexts, i)));
+    for (Py_ssize_t i = 0; list != NULL && i < PyList_GET_SIZE(contexts); i++) {
+        PyObject *one = PyList_GET_ITEM(contexts, i);
+        set_or_clear(&list, i, PyTuple_Check(one) ? Py_NewRef(one) : new_single(type, one));
+    }
     return list;
 }
 
 static PyMethodDef functions[] = {
     {"written_of", written_of, METH_VARARGS,
-     "Wrap each context in a one-item instance of the given tuple subclass."},
+     "Wrap each context in a one-item instance of the given tuple subclass, unless it is a tuple."},
     {NULL, NULL, 0, NULL},
 };
 

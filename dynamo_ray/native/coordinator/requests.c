@@ -77,7 +77,7 @@ Pending *prepare(Coordinator *coord) {
     size_t groups = coord->partitions && quorum ? route_rows(coord) : 0;
     for (size_t g = 0; g < groups; g++) {
         const Route *route = &coord->routes[coord->used_routes[g]];
-        bool is_fast = quorum <= (puts && !request->is_strict ? route->copies : route->owners);
+        bool is_fast = quorum <= route->owners;
         uint32_t first = writes ? first_owner(coord, route, puts ? ORDINARY : EXACT) : 0;
         for (uint32_t i = first; is_fast && i < (writes ? first + 1 : route->owners); i++)
             is_fast = open_peer(coord, &coord->peers[route->nodes[i]]);
@@ -87,7 +87,6 @@ Pending *prepare(Coordinator *coord) {
     if (req == NULL) return NULL;
     req->kind = request->kind;
     req->quorum = quorum;
-    req->is_strict = request->is_strict;
     req->start_time = coord->now;
     req->wall_ms = coord->wall_ms;
     for (size_t i = 0; puts && i < req->count; i++) req->deletes += !req->rows[i].value.ptr;
@@ -136,18 +135,16 @@ static bool start(Coordinator *coord, Pending *req, PyObject *handle, PyObject *
     return true;
 }
 
-/* submit(handle, columns, kind, is_strict, quorum): returns the request's weight, or 0. */
+/* submit(handle, columns, kind, quorum): returns the request's weight, or 0. */
 PyObject *coord_submit(Coordinator *coord, PyObject *args) {
     PyObject *handle, *columns;
-    int kind, is_strict;
+    int kind;
     ClientRequest *request = &coord->parsed;
-    if (!PyArg_ParseTuple(args, "OO!ipI", &handle, &PyTuple_Type, &columns, &kind, &is_strict,
-                          &request->quorum))
+    if (!PyArg_ParseTuple(args, "OO!iI", &handle, &PyTuple_Type, &columns, &kind, &request->quorum))
         return NULL;
     if (kind != CLIENT_PUT && kind != CLIENT_GET && kind != CLIENT_EXACT && kind != OPERATE)
         return PyLong_FromLong(0);
     request->kind = (uint64_t)kind;
-    request->is_strict = is_strict;
     Pending *req = read_client_columns(request, &coord->limits, columns) ? prepare(coord) : NULL;
     if (req == NULL) return PyErr_Occurred() ? NULL : PyLong_FromLong(0);
     PyObject *result = PyLong_FromUnsignedLongLong(req->weight);

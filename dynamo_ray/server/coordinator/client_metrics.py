@@ -81,7 +81,7 @@ class ClientMetrics:
         reply = instead if isinstance(instead, Refused) else reply  # the reply was too long to send
         if isinstance(reply, GetDone) and not (reply.failures or reply.degraded):
             ends["get", OK] += len(reply.states)
-        elif isinstance(reply, PutDone) and not reply.failures:
+        elif isinstance(reply, PutDone) and not (reply.failures or reply.degraded):
             deletes = message.values.count(None)
             ends["put", OK] += len(message.values) - deletes
             ends["delete", OK] += deletes
@@ -151,6 +151,8 @@ def outcomes_of(message: Any, reply: Any) -> Iterable[tuple[str, str]]:
         ends = [FAILED if reply.incomplete else OK]
     elif isinstance(reply, GetDone) and reply.degraded:
         ends = [DEGRADED if flag else OK for flag in reply.flags]
+    elif isinstance(reply, PutDone):
+        ends = [DEGRADED if flag else OK for flag in reply.degraded_flags]
     for failure in getattr(reply, "failures", ()):
         ends[failure.index] = _outcome(ops[failure.index], failure.code)
     return zip(ops, ends, strict=True)

@@ -174,7 +174,7 @@ class CoordinatorFastPath:
             columns = (msgpack.packb(to_fields(message)),)
         else:
             columns = (tuple(message.keys),)
-        weight = compiled.submit(begun, columns, kind, options.strict, options.quorum)
+        weight = compiled.submit(begun, columns, kind, options.quorum)
         if weight:
             machine.on_submitted(begun, weight, reads)
         self.end()

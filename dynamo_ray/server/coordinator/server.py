@@ -404,14 +404,19 @@ def _answer(connection: Any, call: int, message: Any) -> Refused | None:
     is_partial = isinstance(message, GetDone) and not isinstance(message.degraded, bool)
     if is_partial and not connection.supports_rows:  # a client of release 0.5 or earlier
         message = replace(message, degraded=True)
-    # A client of release 0.7 or earlier cannot decode `unfinished` and `ages_ms`.
-    if isinstance(message, PutDone) and (message.unfinished or message.ages_ms):
-        if not connection.finishes_puts:
-            message = replace(message, unfinished=(), ages_ms=())
-    elif isinstance(message, Traced) and message.kind == PutDone.KIND:
-        if not connection.finishes_puts:
-            message = replace(message, fields=message.fields[:2])
-    return reply_to(connection, call, message.KIND, to_fields(message))
+    if isinstance(message, Traced) and message.kind == PutDone.KIND:
+        message = replace(message, fields=_known_put_fields(connection, message.fields))
+    fields: Sequence[Any] = to_fields(message)
+    if isinstance(message, PutDone):
+        fields = _known_put_fields(connection, fields)
+    return reply_to(connection, call, message.KIND, fields)
+
+
+def _known_put_fields(connection: Any, fields: Sequence[Any]) -> Sequence[Any]:
+    """Return those fields of a PutDone that the client's release can decode."""
+    if len(fields) == 2 or connection.knows_degraded_puts:
+        return fields
+    return fields[: 4 if connection.finishes_puts and any(fields[2:4]) else 2]
 
 
 async def open_coordinator(
