@@ -15,6 +15,7 @@ Reads are never refused here. See the rule bounded-resources in docs/internals/i
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from dynamo_ray.core.messages.effects import Effect, Reply, ReplyTo
 from dynamo_ray.core.messages.exact import READS, Operate
@@ -88,7 +89,9 @@ class WriteAdmission:
             return [Reply(to, self._refusal())]
         if len(rows) == len(message.keys):
             return self._replica.on_mint(to, message, wall_ms)
-        effects = self._replica.on_mint(to, with_rows(message, COLUMNS[Mint], rows), wall_ms)
+        # The reply must list the contexts, which cannot be cut from digests.
+        admitted = replace(with_rows(message, COLUMNS[Mint], rows), digest_above=0)
+        effects = self._replica.on_mint(to, admitted, wall_ms)
         code, count = self._refusal().code, len(message.keys)
         return [_expanded(effect, rows, count, code) for effect in effects]
 
@@ -161,5 +164,5 @@ def _expanded(effect: Effect, rows: Sequence[int], count: int, code: int) -> Eff
     columns = rows, minted.states, minted.clocks, known_codes
     for row, state, context, own in zip(*columns, strict=True):
         states[row], contexts[row], codes[row] = state, context, own
-    whole = Minted(states, contexts, codes, minted.doubted)
+    whole = Minted(states, contexts, codes, minted.doubted, minted.now_ms)
     return Reply(effect.to, whole, effect.after, effect.durable)
