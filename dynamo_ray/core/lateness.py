@@ -72,6 +72,8 @@ class Lateness(Generic[M]):
     def __init__(self) -> None:
         self.slow: frozenset[M] = frozenset()
         """The members that were late recently, and should be asked last."""
+        self.overdue_s = OVERDUE_S
+        """How long after an answer is late its member becomes overdue."""
         self._usual_s: float | None = FIRST_LATE_S
         self._distances_s: dict[M, float] = {}
         self._incarnations: dict[M, bytes] = {}  # those to which the distances were measured
@@ -139,16 +141,20 @@ class Lateness(Generic[M]):
         Call this at each tick, with the age of each member's oldest open request of any size.
         """
         before_s = self._waits_s[-1]
+        waits_s = {one: wait_s for one, wait_s in waits_s.items() if wait_s > MIN_LATE_S}
         self._waits_s.append(waits_s)
+        self.overdue_s = factor * OVERDUE_S + FACTOR * self._median_wait_s()
         # The last tick must agree, or this process may have stalled while the answers arrived.
         agreed_s = {one: min(waits_s[one], 2 * before_s.get(one, 0.0)) for one in waits_s}
-        delayed = [one for one in agreed_s if agreed_s[one] > OVERDUE_S]
-        if not delayed:
-            return []
-        members = self._pings_s.keys() | waits_s.keys()
-        peaks_s = sorted(max(tick.get(one, 0.0) for tick in self._waits_s) for one in members)
-        limit_s = factor * OVERDUE_S + max(self.usual_s, FACTOR * peaks_s[(len(peaks_s) - 1) // 2])
-        return [one for one in delayed if agreed_s[one] - self.distance_s(one) > limit_s]
+        return [one for one in agreed_s if agreed_s[one] > self.late_s(one) + self.overdue_s]
+
+    def _median_wait_s(self) -> float:
+        """Return the longest recent wait at the median member."""
+        peaks_s: dict[M, float] = {}
+        for waits_s in filter(None, self._waits_s):
+            peaks_s |= {one: max(waits_s[one], peaks_s.get(one, 0.0)) for one in waits_s}
+        middle = max(len(self._pings_s), len(peaks_s)) // 2  # of two, the lower
+        return sorted(peaks_s.values(), reverse=True)[middle] if middle < len(peaks_s) else 0.0
 
     def may_learn(self, member: M, took_s: float, now: float) -> bool:
         """Return False if `on_answer` is needless, as it is for most answers under load."""

@@ -318,9 +318,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             timeout_s += self._times.linger_s
             self.repaired += len(message.keys) if is_get else 0
         if is_awaited and not is_get:
-            self.speculation.on_write(call, sent.node, self._now, self._size_of(operation.request))
-            if len(operation.request.message.keys) <= MAX_KEYS:
-                timeout_s = min(timeout_s, self._time_write(operation, call, sent))
+            timeout_s = min(timeout_s, self._time_write(operation, call, sent))
         timeout_s = min(timeout_s, operation.end - self._now)
         self._out.append(ToNode(sent.node, call, message, timeout_s, sent.part.epoch))
 
@@ -328,17 +326,22 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         """Measure a mint or merge. Return the time within which the node must begin or drop it."""
         put, message, speculation = operation.state_machine, sent.part.message, self.speculation
         assert isinstance(put, Put)
-        speculation.on_sent(call, sent.node, self._now, self._size_of(operation.request))
+        size, keys = self._size_of(operation.request), len(operation.request.message.keys)
+        is_small, lateness = keys <= MAX_KEYS, speculation.lateness
+        speculation.on_write(call, sent.node, self._now, size)
+        if is_small:
+            speculation.on_sent(call, sent.node, self._now, size)
         if isinstance(message, Merge):
             return inf
-        late_s = speculation.start_timer(call)
+        late_s = speculation.start_timer(call) if is_small else lateness.late_s(sent.node, size)
         # A node that stalls then drops the put, instead of making a duplicate of the hedged one.
         drop_s = inf
         if self._replayed is not None and self._replayed.drop_s:
             drop_s = self._replayed.drop_s
-        elif speculation.has_budget and put.may_drop(sent.send.node):
-            keys = max(self._unanswered, len(operation.request.message.keys))  # an estimate
-            drop_s = late_s + load_s(keys)
+        elif put.may_drop(sent.send.node):
+            drop_s = late_s + lateness.overdue_s
+            if is_small and speculation.has_budget:
+                drop_s = min(drop_s, late_s + load_s(max(self._unanswered, keys)))  # an estimate
         # Rule one-event: a put without a context replaces whatever its node holds. If that node
         # could still begin it after the hedge's answer, it would replace later writes.
         if isinstance(message, Mint) and None in message.contexts:

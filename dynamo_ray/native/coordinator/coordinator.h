@@ -211,6 +211,7 @@ typedef struct {
     uint32_t exact_quorum;         /* 0 if exact keys need the slow path */
     double min_timeout_to_wait_s;  /* see MIN_TICKS_TO_WAIT in exact_requests.py */
     double exact_margin_s;         /* see MARGIN_S in exact_requests.py */
+    double overdue_s;              /* see Lateness.overdue_s, for ordinary keys */
     char allows_exact_writes;      /* all nodes understand every kind of exact write */
     double time_offset_s;          /* see `cluster_time_ms` */
     long long recent_ms;           /* see RECENT_MS in delayed_repair.py */
@@ -269,6 +270,9 @@ uint32_t nearest_owner(const Coordinator *coord, const Route *route);
 /* Begin to time a group's mint or exact writes. Returns the seconds after which they are late, or
  * infinity if they cannot be hedged. */
 double time_write(Coordinator *coord, Group *group);
+
+/* Return the seconds after which a group's mint is overdue, or infinity without a second owner. */
+double mint_overdue_s(const Coordinator *coord, const Group *group);
 
 /* Record the latency of the reply from the node at this index of a group's route. */
 void record_write(Coordinator *coord, const Group *group, uint32_t owner);

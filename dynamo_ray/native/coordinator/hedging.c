@@ -59,6 +59,10 @@ double time_write(Coordinator *coord, Group *group) {
     return late_s(coord, group, 0);
 }
 
+double mint_overdue_s(const Coordinator *coord, const Group *group) {
+    return group->route->owners > 1 ? late_s(coord, group, 0) + coord->overdue_s : INFINITY;
+}
+
 /* Return the age of a message, less the time that is allowed for its size. */
 static double waited_s(const Group *group, uint32_t owner, double now) {
     bool is_merge = owner != 0 && is_put(group->req);

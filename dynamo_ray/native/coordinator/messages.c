@@ -74,6 +74,7 @@ static bool send_mint(Coordinator *coord, Group *group) {
     size_t keys = coord->unanswered * group->req->count; /* an estimate of those in progress */
     double drop_s = coord->hedging[ORDINARY].has_budget ? late_s : INFINITY;
     if (keys > FEW_KEYS) drop_s += (double)(keys - FEW_KEYS) * LOAD_S_PER_KEY;
+    drop_s = fmin(drop_s, mint_overdue_s(coord, group));
     if (drop_s > group->req->drop_s) group->req->drop_s = drop_s;
     if (drop_s < left_s) left_s = drop_s;
     for (size_t i = 0; coord->has_reports && !group->lacks_context && i < group->count; i++) {
