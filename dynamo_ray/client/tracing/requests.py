@@ -160,6 +160,14 @@ class _Recorder:
         """Return infinity, because a traced request waits for slow nodes by design."""
         return inf
 
+    leave_after_s = overdue_s
+
+    def others(self, traced: _TracedChannel) -> list[Channel]:
+        return list(map(self._traced_channel, self.session.channels.others(traced.channel)))
+
+    def try_leave(self, traced: _TracedChannel) -> bool:
+        return self.session.channels.try_leave(traced.channel)
+
     def on_latency(self, traced: _TracedChannel, request: Any, took_s: float) -> None:
         """Ignore a traced request's latency, because its reply waits for the end of the trace."""
 

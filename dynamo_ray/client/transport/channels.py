@@ -9,7 +9,7 @@ from math import inf
 from typing import Any, Protocol, cast
 
 from dynamo_ray.client.transport.shared_timer import SharedTimer
-from dynamo_ray.core.client.hedging import Hedging
+from dynamo_ray.core.client.hedging import Hedging, leave_after_s
 from dynamo_ray.core.client.key_routing import routing_table
 from dynamo_ray.core.client.locality import Choice, Locality, are_spread
 from dynamo_ray.core.membership.membership import MemberRecord, View
@@ -215,6 +215,9 @@ class Channels:
             return inf
         return self._hedging.overdue_s(channel, request, timeout_s, sum(self._outstanding.values()))
 
+    def leave_after_s(self, channel: Channel, request: Any, timeout_s: float) -> float:
+        return leave_after_s(request, timeout_s) if isinstance(channel, Peer) else inf
+
     def on_answers(self, channel: Channel, count: int, quickest_s: float, slowest_s: float) -> None:
         """Record `count` answers to small requests, and the range of their latencies."""
         self._hedging.on_answers(channel, count, quickest_s, slowest_s, runtime.monotonic())
@@ -235,6 +238,24 @@ class Channels:
         healthy = [one for one in self._names if one.connected and one not in self._unhealthy]
         now = runtime.monotonic()
         return late in self._names and self._hedging.try_hedge(late, healthy, now, keys)
+
+    def others(self, channel: Channel) -> list[Channel]:
+        """Return the other healthy channels, first those least likely to share a cut with it."""
+        self._update_avoided()
+        healthy = (one for one in self._names if one.connected and one not in self._unhealthy)
+        is_far = channel in self._far
+        return sorted(
+            (one for one in healthy if one is not channel),
+            key=lambda one: (one in self._avoided, (one in self._far) == is_far),
+        )
+
+    def try_leave(self, channel: Channel) -> bool:
+        """Avoid a coordinator that seems cut off from nodes. Return False if none is better."""
+        others = self.others(channel)
+        if not others or not self._hedging.try_leave(channel, others, runtime.monotonic()):
+            return False
+        self._avoided |= {channel}
+        return True
 
     def _update_avoided(self) -> None:
         if self._avoided:

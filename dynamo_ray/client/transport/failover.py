@@ -14,7 +14,7 @@ from dynamo_ray.client.transport.channels import Channel, Channels, IsAlive, Loc
 from dynamo_ray.client.transport.expiry_timer import STALL_S
 from dynamo_ray.core.client.attempts import NOT_STARTED, Answered, Attempt, Attempts, Effects
 from dynamo_ray.core.client.hedging import small_size
-from dynamo_ray.core.client.replies import is_final, select_rows, widened
+from dynamo_ray.core.client.replies import is_final, lacks_owners, select_rows, widened
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields, unknown_kind
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.wire.errors import Failure
@@ -154,7 +154,8 @@ class Request:
                                  └────────after `_patience_s`──────┘
 
     The request waits for a coordinator that answers pings, because the delay may be the nodes'. A
-    small request does so only until it is overdue (`Hedging.overdue_s`).
+    small request does so only until it is overdue (`Hedging.overdue_s`), and a large one until
+    `leave_after_s`.
 
     `_patience_s` never exceeds `_max_patience_s`. It starts lower for the first attempt of a small
     request, and doubles with each ping. So short a silence counts only if `_try_hedge` agrees.
@@ -317,6 +318,9 @@ class Request:
             self._pool.mark_failed(channel)
             if message.code == Code.EXPIRED:
                 channel.listen()  # re-measure the clock offset, which a blocked loop can skew
+        elif lacks_owners(message):
+            self._pool.channels.try_leave(channel)
+            return self._attempts.on_reply(message, request, self._pool.channels.others(channel))
         return self._attempts.on_reply(message, request)
 
     def on_failure(self, channel: Channel, failure: Failure) -> None:
@@ -398,6 +402,8 @@ class Request:
             return False
         channels, timeout_s = self._pool.channels, self._ends_at - GRACE_S - self.sent_at
         waited_s = asyncio.get_running_loop().time() - self.sent_at
+        if channels.leave_after_s(channel, self._original, timeout_s) <= waited_s < timeout_s:
+            return channels.try_leave(channel) or channels.try_hedge(channel, self._key_count)
         is_overdue = channels.overdue_s(channel, self._original, timeout_s) <= waited_s < timeout_s
         return is_overdue and channels.try_hedge(channel, self._key_count)
 

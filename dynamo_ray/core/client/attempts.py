@@ -12,7 +12,7 @@ Retries are limited, so that they do not multiply the load during an outage:
 
 - After two coordinators have reported overload, the request fails.
 - Unavailable keys are retried at just one other coordinator, in case the first one is cut off.
-- Keys with an unknown outcome are not retried. That decision is left to the caller.
+  So are degraded reads, and ordinary writes whose outcome is unknown before their time-out.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from typing import Generic, TypeVar
 
 from dynamo_ray.core.client.exact import OUTCOME_UNKNOWN
 from dynamo_ray.core.client.replies import (
+    degraded_reads,
     failed_rows,
     has_writes,
     is_final,
@@ -35,6 +36,7 @@ from dynamo_ray.core.client.replies import (
     refused,
     select_rows,
     unavailable_rows,
+    unknown_puts,
     with_retried,
 )
 from dynamo_ray.core.messages.encoding import too_old_for
@@ -153,7 +155,10 @@ class Attempts(Generic[C]):
         self._left[:0] = [Attempt(coordinator, self._message) for coordinator in new]
         self._coordinators += new
 
-    def on_reply(self, reply: ClientReply, request: ClientRequest | None = None) -> Effects[C]:
+    def on_reply(
+        self, reply: ClientReply, request: ClientRequest | None = None, others: Sequence[C] = ()
+    ) -> Effects[C]:
+        """Handle the reply to `request`. `others` are healthy, and may reach more owners."""
         if self.answered:
             return []
         self._pending -= 1
@@ -175,6 +180,11 @@ class Attempts(Generic[C]):
             return self._on_retry_reply(reply, self._retried_rows)
         if isinstance(reply, Refused) and reply.code in NOT_STARTED:
             return self._on_not_started(reply)
+        if others and self._partial is None and not self._pending:
+            better = [one for one in others if one not in self._tried]
+            if better and not is_strict(self._message) and degraded_reads(reply):
+                self._partial = reply
+                return self._retry(better[0], {*degraded_reads(reply), *unavailable_rows(reply)})
         if is_final(reply):
             return self._answer(reply)
         self._partial = reply if self._partial is None else merge_replies(self._partial, reply)
@@ -307,17 +317,24 @@ class Attempts(Generic[C]):
         """Retry the unavailable keys of `_partial` at an untried coordinator, or answer with it."""
         assert self._partial is not None
         rows = unavailable_rows(self._partial)
+        unknown = [] if self._pending else unknown_puts(self._partial)
         fresh = self._untried()
-        if self._has_retried_keys or not rows or not fresh:
+        if self._has_retried_keys or not (rows or unknown) or not fresh:
             return [] if self._pending else self._answer(self._partial)
+        if unknown:
+            self._unrefused.update(unknown)
+            self._mark_maybe_applied()
+        return self._retry(fresh[0], rows + unknown)
+
+    def _retry(self, coordinator: C, rows: Collection[int]) -> Effects[C]:
         self._has_retried_keys = True
-        self._tried.append(fresh[0])
+        self._tried.append(coordinator)
         self._pending += 1
         if self._pending > 1:
             # An earlier attempt is pending. Resend all keys, so that both answers can be combined.
-            return [Attempt(fresh[0], self._message)]
-        self._retried_rows = rows
-        return [Attempt(fresh[0], select_rows(self._message, rows))]
+            return [Attempt(coordinator, self._message)]
+        self._retried_rows = sorted(rows)
+        return [Attempt(coordinator, select_rows(self._message, self._retried_rows))]
 
     def _untried(self) -> list[C]:
         used = [*self._tried, *self._silent]
@@ -329,7 +346,9 @@ class Attempts(Generic[C]):
             return self._answer(refused(self._partial, rows, reply))
         if isinstance(reply, Refused):
             return self._end_retry(maybe_applied=reply.code not in NOT_STARTED | ALWAYS_REFUSED)
-        return self._answer(with_retried(self._partial, rows, reply, is_strict(self._message)))
+        retried = with_retried(self._partial, rows, reply, is_strict(self._message))
+        # A degraded read stands unless the second one is better.
+        return self._answer(merge_replies(self._partial, retried))
 
     def _end_retry(self, maybe_applied: bool) -> Effects[C]:
         # The retry of unavailable keys got no result from the second coordinator.

@@ -4,6 +4,9 @@ A late answer may be the nodes' fault, so the client first pings the coordinator
 ping is late too, while another coordinator answers one. A request that has used much of its
 time-out is *overdue*. It is hedged anyway, because the coordinator's links to the nodes may be
 stalled. Times are monotonic, in seconds.
+
+The client also *leaves* a coordinator that seems cut off from nodes, because it has given a
+degraded answer, or none for half of a time-out. Such a request is hedged whatever its size.
 """
 
 from __future__ import annotations
@@ -32,6 +35,7 @@ MIN_ANSWERS = 20  # of fewer, even the quickest may have been delayed by load
 SHARE = 0.75  # of the time after which an answer is late; two such waits come before a hedge
 OVERDUE_SHARE = 1 / 3  # of the time-out; the rest is left for a second coordinator
 OVERDUE_FACTOR = 4  # times a late answer; below that, overload may explain the wait
+LEFT_S = 5.0  # how long a coordinator that seems cut off is avoided
 
 C = TypeVar("C")  # what identifies a coordinator
 
@@ -52,8 +56,17 @@ def has_conditions(request: ClientRequest) -> bool:
     return Kind.RENEW in request.kinds or any(one is not None for one in request.conditions)
 
 
+def leave_after_s(request: ClientRequest, timeout_s: float) -> float:
+    """Return how long a request of any size waits before its coordinator seems cut off."""
+    # Under overload the default time-out grows, to several times the slowest answer.
+    has_keys = type(request) in (ClientGet, ClientPut, ClientExact)
+    return max(MAX_LATE_S, timeout_s / 2) if has_keys and not has_conditions(request) else inf
+
+
 class Hedging(Generic[C]):
     def __init__(self) -> None:
+        self._left_at: dict[C, float] = {}
+        self._stays_until = -inf  # no coordinator is left before then, because none did better
         self._answers = Lateness[C]()
         self._quickest: dict[C, tuple[float, int]] = {}  # in seconds, and of how many answers
         self._has_answers = False
@@ -94,7 +107,18 @@ class Hedging(Generic[C]):
     def slow(self, now: float) -> frozenset[C]:
         """Return the coordinators to avoid, even if they answer pings again."""
         self._answers.on_tick(now)
-        return self._answers.slow
+        self._left_at = {one: at for one, at in self._left_at.items() if now < at + LEFT_S}
+        return self._answers.slow.union(self._left_at)
+
+    def try_leave(self, coordinator: C, others: Iterable[C], now: float) -> bool:
+        """Avoid a coordinator that seems cut off, and return True, unless the `others` do too."""
+        if now < self._stays_until:
+            return False
+        if all(now < self._left_at.get(one, -inf) + LEFT_S for one in others):
+            self._left_at, self._stays_until = {}, now + LEFT_S  # the nodes are the cause
+            return False
+        self._left_at[coordinator] = now
+        return True
 
     def on_answers(
         self, coordinator: C, count: int, quickest_s: float, slowest_s: float, now: float

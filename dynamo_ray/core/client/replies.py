@@ -113,6 +113,7 @@ def merge_replies(first: Any, second: Any) -> Any:
     failed = {failure.index for failure in first.failures}
     failures = tuple(failure for failure in second.failures if failure.index in failed)
     only_first = {failure.index for failure in second.failures} - failed
+    only_first |= set(degraded_reads(second)) - failed
     second_columns, columns = columns_of(second), {}
     for name, column in columns_of(first).items():
         pairs = enumerate(zip(column, second_columns[name], strict=True))
@@ -125,6 +126,26 @@ def unavailable_rows(reply: ClientReply) -> list[int]:
     if isinstance(reply, Refused):
         return []
     return [failure.index for failure in reply.failures if failure.code in NO_QUORUM]
+
+
+def unknown_puts(reply: ClientReply) -> list[int]:
+    """Return the rows of ordinary writes that may have been applied, but lack a quorum."""
+    failures = reply.failures if isinstance(reply, PutDone) else ()
+    return [failure.index for failure in failures if failure.code == Code.UNKNOWN]
+
+
+def degraded_reads(reply: ClientReply) -> list[int]:
+    """Return the rows of gets that fewer than R owners have answered."""
+    if not isinstance(reply, GetDone) or not reply.degraded:
+        return []
+    return [row for row, flag in enumerate(reply.flags) if flag]
+
+
+def lacks_owners(reply: ClientReply) -> bool:
+    """Return whether a coordinator has reached too few owners of some ordinary key."""
+    if not isinstance(reply, (GetDone, PutDone)) or not (reply.degraded or reply.failures):
+        return False
+    return bool(reply.degraded) or any(one.code == Code.UNAVAILABLE for one in reply.failures)
 
 
 def select_rows(message: Any, rows: Sequence[int]) -> Any:

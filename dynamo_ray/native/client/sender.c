@@ -252,12 +252,11 @@ static PyObject *decode_result(Reader reader, size_t fields, const SentRequest *
     bool is_put = request->kind == CLIENT_PUT;
     if (fields != (is_put ? 4 : 6) || kind != (is_put ? PUT_DONE : GET_DONE)) return NULL;
     Slice first = read_single(&reader), mac = is_put ? first : read_single(&reader);
-    bool is_degraded = is_put ? false : read_bool(&reader);
-    if (read_array(&reader) != 0) return NULL; /* the operation has failed */
+    if (!is_put && read_bool(&reader)) return NULL; /* degraded: another coordinator is asked */
+    if (read_array(&reader) != 0) return NULL;      /* the operation has failed */
     if (reader.failed || reader.ptr != reader.end || mac.ptr == NULL) return NULL;
     if (is_put) return bytes_or_none(first);
-    return Py_BuildValue("NNO", bytes_or_none(first), bytes_or_none(mac),
-                         is_degraded ? Py_True : Py_False);
+    return Py_BuildValue("NNO", bytes_or_none(first), bytes_or_none(mac), Py_False);
 }
 
 PyObject *decode_reply(Sender *sender, Slice payload, size_t *at) {
