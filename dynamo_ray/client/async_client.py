@@ -234,7 +234,7 @@ class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
         budget.begin(self._shared.traffic.overall_s(options.timeout_s))
         turn = await self._lock(key_bytes(key), budget)
         try:
-            return turn, await RewriteReader(self._raw, key_bytes(key), budget).read()
+            return turn, await RewriteReader(self._raw, key_bytes(key), budget).read_or_create()
         except BaseException:
             turn.end()
             raise

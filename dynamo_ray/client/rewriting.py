@@ -59,6 +59,7 @@ class RewriteReader:
         self._client, self._key, self._budget = client, key, budget
         self._dots: Sequence[Dot] = ()
         self._written_ms = 0
+        self._has_answer = False  # some read has succeeded
 
     def on_written(self, dots: Sequence[Dot]) -> None:
         """Note that a write of this call has just been acknowledged, which can save another."""
@@ -68,6 +69,7 @@ class RewriteReader:
         """Read the key. Raises UnavailableError if the values found may be a replaced node's."""
         for _ in range(READS):
             found, is_doubtful = await self._read_once()
+            self._has_answer = True
             if not is_doubtful or not found.found:
                 return found
             if not self._dots or abs(runtime.wall_ms() - self._written_ms) > RECENT_MS:
@@ -77,6 +79,18 @@ class RewriteReader:
             elif self._budget.is_exhausted:
                 break
         raise UnavailableError(2, 1, NOT_CURRENT)
+
+    async def read_or_create(self) -> Found:
+        """Read a key that is about to be written, even if only unreachable owners can have it."""
+        try:
+            return await self.read()
+        except UnavailableError:
+            if self._has_answer or self._client._get_options.request.strict:
+                raise
+        # A degraded read fails if no node has the key, so give it a state. Assuming that it is
+        # absent would be wrong if the cluster has come back between the read and the write.
+        await self._write_nothing(Found(None, b"", True))
+        return await self.read()
 
     async def _read_once(self) -> tuple[Found, bool]:
         """Return a read, and whether a replaced node alone may have answered it."""

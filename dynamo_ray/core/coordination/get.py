@@ -143,7 +143,8 @@ class Get:
         self._digests.senders.discard(node)
         effects = self._replace(node)
         others = self._pending.intersection(self._route.owners) - self._not_awaited
-        if not effects and len(self._counted) + len(others) < self._r:
+        stand_ins = (self._pending - self._not_awaited).union(self._answers)
+        if stand_ins <= set(self._route.owners) and len(self._counted) + len(others) < self._r:
             self._not_awaited.discard(node)
         return effects + self._check()
 
