@@ -228,7 +228,7 @@ class Coordinator:
     has_timer: int
     needs_timer: int
     exact_margin_s: float
-    overdue_s: float
+    overdue_after_s: float
     allows_exact_writes: bool
     has_reports: bool
     digest_above: int

@@ -83,6 +83,9 @@ class Connection(LendableConnection):
         self.callback_faults = 0
         self.on_close = on_close
         self.on_pinged: Callable[[Connection], None] = ignore  # called when the other side pings
+        # Flags that go with each answer to a ping: this side's, and the other side's latest.
+        self.own_condition: Callable[[], int] = int
+        self.condition: int | None = None
         self.inline: InlineConnection | None = None  # set if the event loop can serve it in C
         self._interceptor: FrameInterceptor | None = None
         self._parity = 0 if self._accepting else 1
@@ -351,7 +354,8 @@ class Connection(LendableConnection):
     def _on_ping(self, call: int, fields: list[Any]) -> None:
         has_time = self._take_clock_reading(fields)
         if call:
-            self._queue_first(pack((call, PING, self._now_ms())))
+            condition = filter(None, [self.own_condition()])
+            self._queue_first(pack((call, PING, self._now_ms(), *condition)))
         if has_time:
             self.on_pinged(self)
 
@@ -363,6 +367,7 @@ class Connection(LendableConnection):
         remote_ms, heard_at = self.remote_ms, self.heard_at
         if self._take_clock_reading(fields):
             sent_at, on_pong = ping
+            self.condition = fields[1] if len(fields) > 1 and type(fields[1]) is int else 0
             self.round_trip_s = self.heard_at - sent_at
             # If this side read the answer late, the new reading would make all deadlines early by
             # as much. So the previous one stands, as far as the round trip allows it to be right.

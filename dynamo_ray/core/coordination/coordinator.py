@@ -162,6 +162,10 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         """Read large values at the owner with the lowest rank from now on."""
         self.routing = replace(self.routing, ranks=ranks)
 
+    def on_full(self, nodes: frozenset[bytes]) -> None:
+        """Send these nodes no hinted copies beyond W from now on."""
+        self.routing = replace(self.routing, full=nodes)
+
     def on_secrets(self, secrets: list[bytes]) -> None:
         """Sign contexts with the first of `secrets` from now on."""
         self.routing.contexts.set_secrets(secrets)

@@ -327,7 +327,7 @@ class BaseCoordinator(ABC, Generic[G, S]):
         for call in self.speculation.late(now):
             group = self._by_call[call]
             self._on_late(group, call, group.calls[call], silence_s)
-        if slow := self.speculation.slow:  # a call may outlast its node's removal
+        if slow := self.speculation.lateness.slow:  # a call may outlast its node's removal
             self.speculation.lateness.forget(slow - {one.node for one in self.routing.ring.members})
         return self._effects()
 

@@ -37,7 +37,8 @@ coordinator.py passes in these events and all others.
   the owner's copy is retried until the put is answered.
 - If one node refuses a key, the other may still mint it. So the answer waits for the other's reply.
   The key is "unknown" if that node becomes suspected first.
-- A copy gets a stand-in only if one is free, at most `times.linger_s` after the answer.
+- A copy gets a stand-in only if one is free, at most `times.linger_s` after the answer. Stand-ins
+  whose hints are full, and all after one has said so, get only the copies that W needs.
 - Clients show the two versions of one put as one value (core/versions/duplicate_puts.py).
 - If a change of owners leaves too few copies, a new put may retry it (`Operation.may_restart`).
 - After the put has closed, hints and anti-entropy bring the owner up to date.
@@ -131,6 +132,8 @@ class Put:
     _failure_code = Code.UNAVAILABLE  # the outcome if no node has applied the put
     _refusal: tuple[bytes, Minted] | None = None  # of all keys, by a node; no further one is asked
     _uncovered: tuple[bytes, ...] = ()  # owners for which no stand-in was free
+    _full: tuple[bytes, ...] = ()  # stand-ins that have refused a copy as beyond W
+    _needed: frozenset[bytes] = frozenset()  # stand-ins that are told that W needs their copy
     _skipped: tuple[bytes, ...] = ()  # suspected owners, which a strict put may still need
     _was_resent = False  # a late mint or a report has made the nodes get a second state
     _stores_reports = False  # only acknowledgements of the state with the reports count
@@ -252,6 +255,8 @@ class Put:
             if self._minting.on_dropped(node) and self._refusal is None:
                 return [Send(node, request)]
         self._note_refusal(code, text)
+        if code == Code.HINTS_FULL and isinstance(request, Merge):
+            self._full += (node,)
         if code in BUSY and self._phase is Phase.REPLICATING and not isinstance(request, Mint):
             return self.on_deferred(node)
         return self.on_failure(node, False, request)
@@ -411,7 +416,8 @@ class Put:
     def _send(self, node: bytes) -> list[OperationEffect]:
         assert self._phase is not Phase.MINTING
         self._pending.add(node)
-        return [Send(node, self._results.merge_for(self._hint_for.get(node)))]
+        merge = self._results.merge_for(self._hint_for.get(node))
+        return [Send(node, replace(merge, is_needed=True) if node in self._needed else merge)]
 
     def _replace(self, node: bytes) -> list[OperationEffect] | None:
         """Send the put to a stand-in, because `node` has not stored it.
@@ -429,12 +435,28 @@ class Put:
         return self._stand_in_for(self._hint_for.get(node, node))
 
     def _stand_in_for(self, owner: bytes) -> list[OperationEffect]:
-        node = self._stand_ins.next_for(owner)
+        node = None if self._full else self._stand_ins.next_for(owner, self._route.full)
         if node is None:
             self._uncovered += (owner,)
             return []
         self._hint_for[node] = owner
         return self._send(node)
+
+    def _send_needed(self) -> list[OperationEffect]:
+        """Give the copies that are missing from W to stand-ins, even if their hints are full."""
+        effects: list[OperationEffect] = []
+        for owner in self._uncovered:
+            covered = {self._hint_for.get(node, node) for node in self._acks | self._pending}
+            if len(covered) >= self._w or owner in covered:
+                continue
+            # A stand-in keeps its owner, or a reply to an earlier request could count for another.
+            asked = (one for one in self._full if self._hint_for.get(one) == owner)
+            again = next((one for one in asked if one not in self._needed), None)
+            if node := again or self._stand_ins.next_for(owner):
+                self._hint_for[node] = owner
+                self._needed |= {node}
+                effects += self._send(node)
+        return effects
 
     def _reassign_stand_ins(self) -> list[OperationEffect]:
         """Ask idle stand-ins to store hints for the owners that still lack the put.
@@ -466,6 +488,8 @@ class Put:
             return []
         effects = self._reassign_stand_ins() if self._uncovered else []
         if not self.answered:
+            if self._uncovered and not self._strict:
+                effects += self._send_needed()
             if self._skipped and not self._is_enough(self._acks | self._pending):
                 effects += self._send_to_skipped()
             effects += self._answer_if_decided()

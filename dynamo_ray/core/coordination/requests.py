@@ -53,10 +53,11 @@ class RoutingContext:
     has_reports: bool = False  # all nodes have Level.SURVIVORS
     digest_above: int = 0  # as in Fetch; 0 until all nodes have Level.DIGESTS
     ranks: Mapping[bytes, int] = field(default_factory=dict)  # see nearness.py
+    full: frozenset[bytes] = frozenset()  # as in Route
 
     @cached_property
     def routes(self) -> tuple[Route, ...]:
-        return routes(self.ring, self.suspected)
+        return routes(self.ring, self.suspected, self.full)
 
     def nearest_owner(self, route: Route, slow: frozenset[bytes]) -> bytes:
         """Return the healthy owner at which to read large values, or b"" if there is none."""

@@ -26,6 +26,8 @@ class Route:
     places: Mapping[NodeId, Place] = field(default_factory=dict, compare=False, repr=False)
     live_zones: frozenset[str] | None = field(default=None, compare=False, repr=False)
     """The zones with a healthy node. If known, they shorten the search for a stand-in."""
+    full: frozenset[NodeId] = frozenset()
+    """The nodes that take no hinted copies beyond W."""
 
     @property
     def healthy_owners(self) -> tuple[NodeId, ...]:
@@ -38,11 +40,13 @@ class Route:
         return filterfalse(self.suspected.__contains__, self.candidates)
 
 
-def routes(ring: Ring, suspected: frozenset[NodeId] = frozenset()) -> tuple[Route, ...]:
+def routes(
+    ring: Ring, suspected: frozenset[NodeId] = frozenset(), full: frozenset[NodeId] = frozenset()
+) -> tuple[Route, ...]:
     """Return all routes of `ring`, indexed by `ring.route_key(partition)`."""
     live_zones = frozenset(member.zone for member in ring.members if member.node not in suspected)
     return tuple(
-        Route(owners, ring.candidates(owners), suspected, ring.places, live_zones)
+        Route(owners, ring.candidates(owners), suspected, ring.places, live_zones, full)
         for owners in ring.route_owners
     )
 
@@ -75,12 +79,12 @@ class StandIns:
     def use(self, node: NodeId) -> None:
         self._used |= {node}
 
-    def next_for(self, owner: NodeId) -> NodeId | None:
-        """Pick an unused stand-in for `owner`, or return None if there is none.
+    def next_for(self, owner: NodeId, without: frozenset[NodeId] = frozenset()) -> NodeId | None:
+        """Pick an unused stand-in for `owner` that is not in `without`, or return None.
 
         Nodes in a zone or on a machine that holds no other copy of the key are preferred.
         """
-        free = filterfalse(self._used.__contains__, self._route.healthy_candidates)
+        free = filterfalse((self._used | without).__contains__, self._route.healthy_candidates)
         found = self._most_isolated(free, owner) if self._route.places else next(free, None)
         if found is not None:
             self._replaced |= {owner}
@@ -114,6 +118,8 @@ def stand_ins_of(route: Route) -> dict[NodeId, NodeId]:
         return {}
     stand_ins = StandIns(route)
     chosen = [
-        (stand_ins.next_for(owner), owner) for owner in route.owners if owner in route.suspected
+        (stand_ins.next_for(owner, route.full), owner)
+        for owner in route.owners
+        if owner in route.suspected
     ]
     return {node: owner for node, owner in chosen if node is not None}

@@ -52,6 +52,7 @@ class Speculation:
 
     def __init__(self, overdue_factor: int = 1) -> None:
         self._overdue_factor = overdue_factor
+        self._behind: frozenset[bytes] = frozenset()
         self.overdue: list[bytes] = []
         self._writes: dict[int, _Call] = {}
         self.lateness = Lateness[bytes]()
@@ -63,7 +64,12 @@ class Speculation:
 
     @property
     def slow(self) -> frozenset[bytes]:
-        return self.lateness.slow
+        """The nodes to ask last."""
+        return self.lateness.slow | self._behind if self._behind else self.lateness.slow
+
+    def on_behind(self, nodes: frozenset[bytes]) -> None:
+        """Ask these nodes last from now on, like the slow ones, because they may lack writes."""
+        self._behind = nodes
 
     @property
     def has_budget(self) -> bool:

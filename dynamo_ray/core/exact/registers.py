@@ -81,6 +81,11 @@ class Registers:
         """Return whether the record at `position` has been fsynced or rolled back."""
         return not self._queue or self._queue[0][0] > position
 
+    @property
+    def positions(self) -> tuple[int, int]:
+        """The positions of the last record that is fsynced or rolled back, and of the newest."""
+        return self._queue[0][0] - 1 if self._queue else self._position, self._position
+
     def put(self, rows: list[Row]) -> PersistVotes:
         """Atomically store (partition, key, Paxos state) tuples, and return the record to log."""
         return self.apply(self.updates_of(rows))

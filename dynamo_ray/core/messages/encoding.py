@@ -122,7 +122,7 @@ def _getter_with_options(cls: Any) -> Callable[[Any], tuple[Any, ...]]:
 
 _GETTERS = {cls: _getter(cls) for cls in _CLASSES}
 _GETTERS |= {cls: _getter_with_optional_end(cls) for cls in (Operate, Ranged, Reap)}
-_GETTERS |= {cls: _getter_with_optional_end(cls) for cls in (Merge, MergeBlock, RestoreMerge)}
+_GETTERS |= {cls: _getter_with_optional_end(cls, 2) for cls in (Merge, MergeBlock, RestoreMerge)}
 _GETTERS |= {cls: _getter_with_optional_end(cls) for cls in (Fetch, RestoreFetch)}
 _GETTERS |= {cls: _getter_with_optional_end(cls, 2) for cls in (Minted, Confirmed)}
 _GETTERS |= {Confirm: _getter_with_optional_end(Confirm, 4)}

@@ -81,7 +81,8 @@ class Merge:
 
     If `durable` is set, the node fsyncs them before it replies, whatever its durability level.
     `overwrites` flags the states of puts without a context, for which the node must report what
-    else it holds. It is empty if there are none, unless a put has a TTL.
+    else it holds. It is empty if there are none, unless a put has a TTL. `is_needed` says that a
+    put lacks W copies without this hinted one, which may therefore use all the room for hints.
     """
 
     KIND: ClassVar[int] = 11
@@ -91,6 +92,7 @@ class Merge:
     hint_for: bytes = b""
     durable: bool = False
     overwrites: Sequence[bool] = ()  # only for nodes of Level.SURVIVORS
+    is_needed: bool = False  # nodes before release 0.9 refuse a Merge with this flag
 
 
 @value
@@ -226,13 +228,14 @@ def is_too_new(code: int, request: object) -> bool:
         return True
     if isinstance(request, Mint):
         return request.again or request.overwrites
-    return isinstance(request, Merge) and bool(request.overwrites)
+    return isinstance(request, Merge) and bool(request.overwrites or request.is_needed)
 
 
 def without_newest_option(request: Mint | Merge) -> Mint | Merge:
     """Return a request that `is_too_new` as the release before its newest option would send it."""
     if isinstance(request, Merge):
-        return replace(request, overwrites=())
+        overwrites = request.overwrites if request.is_needed else ()
+        return replace(request, overwrites=overwrites, is_needed=False)
     if request.digest_above:
         return replace(request, digest_above=0)
     return replace(request, again=request.again and request.overwrites, overwrites=False)

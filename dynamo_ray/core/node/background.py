@@ -63,6 +63,8 @@ class BackgroundWork:
     limiter    limits handoff, anti-entropy and rebuilds together; `source` has its own
     is_quiet   whether no client has read or written since the last tick
     was_quiet  the same between the last two ticks
+
+    `is_catching_up` says whether the node lacked writes that it could fetch, at the last tick.
     """
 
     def __init__(
@@ -81,6 +83,7 @@ class BackgroundWork:
         self._pacer = Pacer()
         self.is_quiet = True
         self.was_quiet = True
+        self.is_catching_up = False
         self.contact = Contact(replica.node)
         self._handoff = Handoff(replica, self.limiter)
         self.rounds = RepairSchedule(replica.node, ring, settings.times.repair_s)
@@ -103,7 +106,7 @@ class BackgroundWork:
         self.is_quiet = True
         self._replica.forest.on_tick()
         self.limiter.on_tick(now_ms, self.idle_time.share)
-        if self._admission.log_failed:
+        if self._admission.log_failed or self._admission.is_log_stuck:
             self.source.abort(only_closed=True)  # or writes stay blocked until the disk recovers
             return []
         effects: list[Effect] = [*self._replica.corrections(self._ring, unreachable)]
@@ -111,6 +114,7 @@ class BackgroundWork:
         effects += self.reaper.on_tick(now_ms)
         self.rounds.on_tick(now_ms, unreachable, self.was_quiet)
         doubted = self._replica.in_doubt - self.source.inheriting
+        self.is_catching_up = bool(doubted) or self.rounds.has_uncompared
         effects += self.rebuild.on_tick(doubted, unreachable, now_ms, self.was_quiet)
         effects += self._paced(self.sync.advance(now_ms), now_ms)
         effects += self.source.on_tick(now_ms, unreachable, self.was_quiet, self.idle_time.share)
@@ -124,7 +128,7 @@ class BackgroundWork:
         return [*effects, *self.sweeper.on_wake(now_ms), *self.reaper.on_wake()]
 
     def _resume(self, now_ms: int) -> list[Effect]:
-        if self._admission.log_failed:
+        if self._admission.log_failed or self._admission.is_log_stuck:
             return []
         self.limiter.on_tick(now_ms)
         effects = self._handoff.advance(now_ms, self.contact.interrupted)

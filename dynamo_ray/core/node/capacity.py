@@ -48,7 +48,9 @@ class Capacity:
         """Take the sizes of the empty process, the whole one and its limit. Return its estimate."""
         memory = self._admission.memory
         estimate = estimate_memory(self._node.replica, self._node.exact) + own
-        memory.on_sample(estimate, resident, bound)
+        hints = self._node.replica.hints
+        memory.on_sample(estimate, resident, bound, hints.memory)
+        hints.limit_memory(memory.max_hinted)
         self._node.replica.puts.limit(memory.max_put_ids)
         self._sampled_s = now_s
         self._trend.on_sample(now_s, memory.used)

@@ -29,6 +29,7 @@ from dynamo_ray.core.messages.unions import (
 )
 from dynamo_ray.core.messages.watches import Poll
 from dynamo_ray.core.node.background import BackgroundWork
+from dynamo_ray.core.node.log_wait import LogWait
 from dynamo_ray.core.node.write_admission import READ_ONLY, WriteAdmission
 from dynamo_ray.core.pace import PriorityLimiter
 from dynamo_ray.core.repair.transfer_target import UNKNOWN_TRANSFER
@@ -65,6 +66,7 @@ class ExactKeys:
         owner.use_limiter(limiter)
         self.healer = Healer(replica.node, owner, ring, settings, limiter)
         self._watches = OwnerWatches(owner.acceptor)
+        self._log_wait = LogWait(settings.times)
         self.pending: list[Effect] = []
         background.source.begin_votes(owner.acceptor)
 
@@ -114,8 +116,11 @@ class ExactKeys:
         return effects
 
     def on_tick(self, now_ms: int, wall_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
+        self._log_wait.on_tick(*self._owner.registers.positions)
+        self._admission.is_vote_log_stuck = self._log_wait.is_stuck
         effects = self._owner.on_tick(now_ms, wall_ms, unreachable)
         has_room = not (self._admission.memory.is_critical or self._admission.disk.is_critical)
+        has_room &= not self._log_wait.is_stuck
         healing = self.healer.on_tick(now_ms, unreachable, self._replica.without_blocks, has_room)
         return [*effects, *self._owner.route_local(healing), *self._watches.on_tick(now_ms)]
 

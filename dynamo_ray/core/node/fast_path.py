@@ -51,7 +51,8 @@ class FastPathHooks:
     def is_allowed(self) -> bool:
         """Whether the C code may serve, which knows nothing of removed, closed or full nodes."""
         is_open = not self._node.is_removed and not self._background.emptying.is_closed
-        return is_open and self._node.admission.has_capacity
+        admission = self._node.admission
+        return is_open and admission.has_capacity and not admission.is_log_stuck
 
     @property
     def may_reply_at_once(self) -> bool:

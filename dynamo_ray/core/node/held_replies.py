@@ -69,6 +69,13 @@ class HeldReplies:
             return True
         return reply.after <= self.appended
 
+    @property
+    def answerable(self) -> int:
+        """The last position for which a client's write need not wait."""
+        if self.answers_at_once and not self.backlog.is_over_limit:
+            return self._replica.queue.last
+        return self.synced if self.answers_after_fsync else self.appended
+
     def hold(self, reply: Reply) -> list[NodeEffect]:
         """Keep a reply that is not due. Return an Fsync if it lacks only that."""
         assert reply.after < self._replica.queue.next, "the awaited record exists"

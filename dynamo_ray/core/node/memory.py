@@ -3,6 +3,8 @@
 At its limit, a node refuses new data from clients, but still accepts copies from other nodes. At
 1.25 times the limit, it refuses those too. Writes that need no additional memory are always
 accepted. See the rule bounded-resources in docs/internals/invariants.md.
+
+Hinted copies beyond W lie between these two limits, so that they take no room from clients.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ HINT_OVERHEAD = 200
 DUE_OVERHEAD = 100  # of an exact key that is queued for removal
 TREE_OVERHEAD = 18_000
 HARD_LIMIT = 1.25
+HINT_SHARE = 0.1  # of the limit, for hinted copies beyond W
 RESUME_RATIO = 0.98  # hysteresis: a full node stays full until usage drops below this fraction
 WARN_RATIO = 0.8
 
@@ -40,11 +43,14 @@ def estimate_memory(replica: Replica, exact: ExactOwner | None = None) -> int:
 
 
 class MemoryUsage:
-    """A node's memory usage (`used`) and limit (`bound`, or 0 for none), in bytes."""
+    """A node's memory usage (`used`) and limit (`bound`, or 0 for none), in bytes.
+
+    `used` leaves out `_hinted`, the memory of hints up to `max_hinted`.
+    """
 
     def __init__(self) -> None:
         self.bound = 0
-        self.used = 0
+        self.used = self._hinted = 0
         self.is_full = False
         self.advice = ""
         """How to make room, while the node is full."""
@@ -53,7 +59,7 @@ class MemoryUsage:
 
     @property
     def is_critical(self) -> bool:
-        return 0 < self.bound * HARD_LIMIT <= self.used
+        return 0 < self.bound * HARD_LIMIT <= self.used + self._hinted
 
     @property
     def is_nearly_full(self) -> bool:
@@ -63,11 +69,16 @@ class MemoryUsage:
     def max_put_ids(self) -> int:
         return int(self.bound / 10 / PUT_ID_OVERHEAD) if self.bound else 1 << 40
 
-    def on_sample(self, estimate: int, resident: int, limit: int) -> None:
+    @property
+    def max_hinted(self) -> int:
+        return int(self.bound * HINT_SHARE) if self.bound else 1 << 60
+
+    def on_sample(self, estimate: int, resident: int, limit: int, hinted: int = 0) -> None:
         """Record a new measurement of memory usage, and update `is_full`.
 
         `estimate` is the estimated size of the node's data, `resident` is the process's resident
-        size (0 if unknown), and `limit` is the memory limit. All are in bytes.
+        size (0 if unknown), `limit` is the memory limit, and `hinted` is the hints' part of the
+        estimate. All are in bytes.
         """
         if not self._peak_estimate:
             self._peak_estimate = resident  # memory needed only during startup will be reused
@@ -76,6 +87,7 @@ class MemoryUsage:
         if estimate >= self._peak_estimate:
             self._peak_estimate, self._overhead = estimate, max(0, resident - estimate)
         freed = self._peak_estimate - estimate
-        self.bound, self.used = limit, max(estimate, resident - freed)
+        self.bound, self._hinted = limit, min(hinted, estimate, int(limit * HINT_SHARE))
+        self.used = max(estimate, resident - freed) - self._hinted
         threshold = limit * RESUME_RATIO if self.is_full else limit
         self.is_full = 0 < threshold <= self.used

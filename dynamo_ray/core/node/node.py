@@ -25,6 +25,7 @@ from dynamo_ray.core.membership.cluster_time import ClusterTime
 from dynamo_ray.core.membership.drained import Phase, record_ids
 from dynamo_ray.core.membership.membership import View, merge_views
 from dynamo_ray.core.membership.slots import Placement
+from dynamo_ray.core.messages.conditions import BEHIND, HINTS_FULL, STALLED
 from dynamo_ray.core.messages.effects import (
     Effect,
     ExchangeViews,
@@ -65,6 +66,7 @@ from dynamo_ray.core.messages.watches import Poll
 from dynamo_ray.core.node.background import BackgroundWork
 from dynamo_ray.core.node.exact_keys import EXACT_NOT_READY, ExactKeys, NoExactKeys
 from dynamo_ray.core.node.held_replies import HeldReplies
+from dynamo_ray.core.node.log_wait import LogWait
 from dynamo_ray.core.node.ranges import RangeQueries
 from dynamo_ray.core.node.repair_requests import RepairRequests
 from dynamo_ray.core.node.request_checks import check_deadline, is_client_work, is_corrupt_block
@@ -110,6 +112,7 @@ class Node:
         self.exact: ExactOwner | None = None
         self.own_confirms = 0
         self.is_removed = False
+        self._log_wait = LogWait(settings.times)
         self._ranges = RangeQueries(replica)
         self._repairs = RepairRequests(replica, self.background, settings.limits.batch_bytes)
         self._settings = settings
@@ -193,12 +196,25 @@ class Node:
         refusal = check_deadline(message, expires_ms, now_ms, self._mint_max_ms)
         if refusal is None and self.is_removed and isinstance(message, Mint | Merge):
             refusal = OTHER_EPOCH  # a removed node could never pass these writes on
-        refusal = refusal or self._check_owners(message, epoch)
+        refusal = refusal or self._check_owners(message, epoch) or self._check_log(message)
         if isinstance(message, Merge):
             refusal = refusal or self.admission.merge_refusal(message) or self.replies.copy_refusal
             if refusal is not None and not message.durable:
                 self.background.rounds.on_missed(message.partitions)
         return refusal
+
+    def _check_log(self, message: NodeRequest) -> Refused | None:
+        """Refuse a request that would wait for a stuck log (rule bounded-resources)."""
+        if not self.admission.is_log_stuck:
+            return None
+        if isinstance(message, Fetch):
+            return READ_ONLY if self.replica.queue.pending_at(message.keys) else None
+        return READ_ONLY if isinstance(message, Mint | Range) else None
+
+    def condition(self) -> int:
+        """Return the flags by which coordinators choose nodes (core/messages/conditions.py)."""
+        flags = STALLED * self._log_wait.is_stalled | BEHIND * self.background.is_catching_up
+        return flags | HINTS_FULL * (self.replica.hints.is_full or not self.admission.has_capacity)
 
     def _check_owners(self, message: NodeRequest, epoch: bytes | None) -> Refused | None:
         """Refuse a request that assumes other owners, or a write that a transfer blocks."""
@@ -329,6 +345,8 @@ class Node:
     def on_tick(self, now_ms: int, wall_ms: int, unreachable: frozenset[bytes]) -> list[NodeEffect]:
         self._now_ms = now_ms
         self._wall_ms = wall_ms
+        self._log_wait.on_tick(self.replies.answerable, self.replica.queue.last)
+        self.admission.is_log_stuck = self._log_wait.is_stuck
         effects = self.background.deliver_hints(now_ms, unreachable)
         effects += self._ranges.on_tick(now_ms)
         if not self.admission.log_failed:

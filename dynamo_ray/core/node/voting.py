@@ -50,7 +50,8 @@ class Voting:
         """Whether the node has recorded that it votes, and still has the log of its votes."""
         owner = self._node.exact
         is_founded = owner is not None and not owner.acceptor.founding
-        return is_founded and not self._node.admission.has_lost_vote_log
+        admission = self._node.admission
+        return is_founded and not (admission.has_lost_vote_log or admission.is_vote_log_stuck)
 
     def page(
         self, to: ReplyTo, request: Copy, keys: list[bytes] | None, is_new: bool, now_ms: int

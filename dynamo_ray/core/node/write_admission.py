@@ -57,6 +57,8 @@ class WriteAdmission:
         self._paused: dict[bytes, int] = {}
         self.has_lost_vote_log = False
         """Whether the log of exact keys was deleted or moved (rule named-files)."""
+        self.is_log_stuck = self.is_vote_log_stuck = False
+        """Whether writes have waited for each log for longer than any time-out (log_wait.py)."""
 
     @property
     def log_failed(self) -> bool:
@@ -98,6 +100,8 @@ class WriteAdmission:
     def merge_refusal(self, message: NodeRequest) -> Refused | None:
         if not isinstance(message, Merge):
             return None
+        if self.is_log_stuck:
+            return READ_ONLY
         is_for_other, memory, disk = bool(message.hint_for), self.memory, self.disk
         is_low = disk.is_critical or (is_for_other and disk.is_low)
         if not is_low and not memory.is_critical and not (is_for_other and memory.is_full):
@@ -110,7 +114,9 @@ class WriteAdmission:
         return None
 
     def cannot_log(self, message: NodeRequest) -> bool:
-        """Return whether `message` writes exact keys although their log is known to be lost."""
+        """Return whether `message` needs the log of exact keys although that is lost or stuck."""
+        if self.is_vote_log_stuck:  # reads wait for it too
+            return True
         if not self.has_lost_vote_log:
             return False
         is_write = isinstance(message, Operate) and not READS.issuperset(message.kinds)

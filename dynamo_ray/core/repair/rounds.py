@@ -151,6 +151,13 @@ class RepairSchedule:
         """The partitions that are behind because this node itself may have missed writes."""
         return self._owned if self._now_ms == NEVER else self._missed
 
+    @property
+    def has_uncompared(self) -> bool:
+        """Whether a partition that has missed writes is yet to be compared with any other owner."""
+        # Waiting for all owners would keep this true for as long as one of them is down.
+        compared = (other.shared - other.behind for other in self._others.values())
+        return bool(self._missed and self._others and self._missed.difference(*compared))
+
     def _is_behind(self, partition: int) -> bool:
         return any(partition in other.behind for other in self._others.values())
 

@@ -4,6 +4,9 @@ A hint records that this node keeps its copy of a key for an owner. On every tic
 each reachable owner the oldest copies that it keeps for that owner. It deletes a hint only after
 the owner has fsynced the copy. If the key changed during the delivery, the hint stays and the key
 is sent again later. See the rule copy-with-hint in docs/internals/invariants.md.
+
+Most hinted copies are beyond W, and only spare the owner some anti-entropy. They get a part of the
+room, and leave the rest to the copies that a put needs for its quorum.
 """
 
 from __future__ import annotations
@@ -17,6 +20,9 @@ from dynamo_ray.core.replica.blocks import read_block
 
 NODE_BYTES = 8
 KEYS_PER_DELIVERY = 512
+COPY_OVERHEAD = 400  # the memory of a hint, and of its copy beside the state, with a usual key
+BEYOND_W_SHARE = 0.75  # of limits.hint_bytes
+RESUME_SHARE = 0.25  # of their room must be free before copies beyond W are invited again
 
 
 def owners_in(hints: bytes) -> list[bytes]:
@@ -27,6 +33,8 @@ class Hints:
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
         self._bytes = 0
+        self._max_memory = 1 << 60  # for copies beyond W
+        self._has_refused = False  # such a copy, and too little room has been freed since
         self.of_key: dict[bytes, bytes] = {}
         self._for_owner: dict[bytes, dict[bytes, int]] = {}
         self._sizes: dict[bytes, int] = {}
@@ -50,10 +58,39 @@ class Hints:
 
     @property
     def room(self) -> int:
-        """The number of bytes that are left for hinted copies."""
-        return self._bytes_max - self._bytes
+        """The number of bytes that are left for copies beyond W."""
+        return min(self._max_beyond_w - self._bytes, self._max_memory - self.memory)
+
+    @property
+    def _max_beyond_w(self) -> int:
+        return int(BEYOND_W_SHARE * self._bytes_max)
+
+    @property
+    def memory(self) -> int:
+        """An estimate of the bytes of memory that the hints and their copies take."""
+        return self._bytes + COPY_OVERHEAD * len(self.of_key)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether coordinators should send no more copies beyond W."""
+        return self._has_refused or self.room <= 0
+
+    def limit_memory(self, max_bytes: int) -> None:
+        """Take no copies beyond W while `memory` exceeds `max_bytes`."""
+        self._max_memory = max_bytes
+
+    def on_tick(self) -> None:
+        # Each change of `is_full` makes all coordinators rebuild their routes.
+        is_low = self.room < RESUME_SHARE * min(self._max_beyond_w, self._max_memory)
+        self._has_refused = self.is_full and is_low
 
     def has_room(self, size: int) -> bool:
+        """Return whether `size` bytes fit that a put needs for W."""
+        return size <= self._bytes_max - self._bytes
+
+    def admit_beyond_w(self, size: int) -> bool:
+        """Return whether `size` bytes of copies beyond W fit, and remember if they do not."""
+        self._has_refused |= size > self.room
         return size <= self.room
 
     def add(self, owner: bytes, key: bytes, partition: int, size: int) -> None:

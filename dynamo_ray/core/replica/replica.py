@@ -183,7 +183,8 @@ class Replica:
         if not self.importer.are_canonical(message.states):
             return [Reply(to, CORRUPT)]
         # The limits on the size and the siblings of a put do not apply to merges.
-        if message.hint_for and not self.hints.has_room(_size(message.states)):
+        fits = self.hints.has_room if message.is_needed else self.hints.admit_beyond_w
+        if message.hint_for and not fits(_size(message.states)):
             return [Reply(to, HINTS_FULL)]
         changes = Changes()
         to_report = rows_to_report(self.maps, message, self.expired_ms)
@@ -476,6 +477,7 @@ class Replica:
     def on_tick(self, now_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
         """Age the caches, and send the copies kept for other nodes to those that are reachable."""
         self._full.clear()
+        self.hints.on_tick()
         self.puts.on_tick(now_ms)
         self.pruned.on_tick(now_ms)
         self.key_index.on_tick(now_ms)

@@ -285,7 +285,7 @@ static PyMemberDef coord_members[] = {
      "The limit of `lingering`."},
     {"allows_exact_writes", T_BOOL, offsetof(Coordinator, allows_exact_writes), 0,
      "Whether all nodes understand every kind of exact write."},
-    {"overdue_s", T_DOUBLE, offsetof(Coordinator, overdue_s), 0,
+    {"overdue_after_s", T_DOUBLE, offsetof(Coordinator, overdue_after_s), 0,
      "How long after a mint is late it becomes overdue."},
     {"exact_margin_s", T_DOUBLE, offsetof(Coordinator, exact_margin_s), 0,
      "How much less time than the client an owner gets for an exact write, at most."},

@@ -211,7 +211,7 @@ typedef struct {
     uint32_t exact_quorum;         /* 0 if exact keys need the slow path */
     double min_timeout_to_wait_s;  /* see MIN_TICKS_TO_WAIT in exact_requests.py */
     double exact_margin_s;         /* see MARGIN_S in exact_requests.py */
-    double overdue_s;              /* see Lateness.overdue_s, for ordinary keys */
+    double overdue_after_s;        /* see Lateness.overdue_s, for ordinary keys */
     char allows_exact_writes;      /* all nodes understand every kind of exact write */
     double time_offset_s;          /* see `cluster_time_ms` */
     long long recent_ms;           /* see RECENT_MS in delayed_repair.py */

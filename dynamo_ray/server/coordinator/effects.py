@@ -46,8 +46,8 @@ class EffectRunner:
             begin(answer, message, expires, now, self._server.time.wall_ms(), client, steps)
         )
 
-    def on_suspicion(self, new: frozenset[bytes]) -> None:
-        suspected, now = self._server.detector.suspected, runtime.monotonic()
+    def on_suspicion(self, suspected: frozenset[bytes], new: frozenset[bytes]) -> None:
+        now = runtime.monotonic()
         self.perform(self.machine.on_suspected(suspected, new, now, self._server.time.wall_ms()))
 
     def on_ring(self, ring: Ring) -> None:
@@ -104,8 +104,9 @@ class EffectRunner:
 
     def _on_end(self, node: bytes, call: int, answer: Any) -> None:
         now = runtime.monotonic()
-        if isinstance(answer, Refused) and answer.code == Code.EXPIRED:
+        if isinstance(answer, Refused) and answer.code in (Code.EXPIRED, Code.HINTS_FULL):
             # If the node's clock was last read late, all deadlines are early until the next ping.
+            # A ping also tells that the node's hints are full.
             if (peer := self._server.peers.get(node)) is not None:
                 peer.listen()
         # A full send queue does not mean that the node is down, so treat it as a refusal.

@@ -84,6 +84,7 @@ class SlowPath(Member):
     ordinary: EffectRunner
     exact: EffectRunner
     answers: ClientMetrics
+    bypassed: frozenset[bytes] = frozenset()  # the nodes that requests treat as suspected
     requests = 0
     leaving = allows_absolute_ttl = False
     has_more_exact = False  # all nodes have the feature level MORE_EXACT
@@ -378,7 +379,7 @@ class CoordinatorFastPath:
             compiled.fall_back_if_answered(math.inf)
             copies, now = self._late_copies(math.inf), runtime.monotonic()
             effects = server.coordinator.on_late_copies(
-                copies, server.detector.suspected, now, server.time.wall_ms()
+                copies, server.bypassed, now, server.time.wall_ms()
             )
         compiled.fall_back()
         self.end()
@@ -396,7 +397,7 @@ class CoordinatorFastPath:
         self._server.coordinator.on_fast_puts(puts)
 
     def on_tick(self, now: float) -> None:
-        if self._server.detector.suspected:
+        if self._server.bypassed:
             self._count_puts()
         tick_s = self._server.settings.times.tick_s
         self._late.find_overdue(now)

@@ -38,7 +38,7 @@ class LateRequests:
 
     def update(self) -> None:
         """Tell the C code what is late, and which nodes are slow."""
-        self._compiled.overdue_s = self._kinds[False][1].lateness.overdue_s
+        self._compiled.overdue_after_s = self._kinds[False][1].lateness.overdue_s
         for is_exact, speculation in self._kinds:
             told = (
                 speculation.lateness.usual_s,

@@ -16,6 +16,7 @@ from typing import Any
 from dynamo_ray.core.coordination.coordinator import Coordinator
 from dynamo_ray.core.coordination.exact_requests import ExactRequests
 from dynamo_ray.core.coordination.nearness import node_ranks
+from dynamo_ray.core.coordination.node_conditions import NodeConditions
 from dynamo_ray.core.coordination.requests import RoutingContext
 from dynamo_ray.core.coordination.steps import TraceRecorder
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
@@ -78,6 +79,7 @@ class CoordinatorServer(SlowPath):
         self.coordinator = Coordinator(routing)
         self.exact_requests = ExactRequests(routing)
         self._speculations = self.coordinator.speculation, self.exact_requests.speculation
+        self._conditions = NodeConditions(settings)
         # Each mint is followed by N-1 merges. So mints may fill only 1/N of a send queue, which
         # leaves space for the remaining messages of the requests in flight.
         self.ordinary = EffectRunner(
@@ -224,11 +226,27 @@ class CoordinatorServer(SlowPath):
             self._must_rank |= has_changed
             if has_changed and self._fast_path is not None:
                 self._fast_path.update_distance(node)
+        connection = self.peers[node].connection if node in self.peers else None
+        condition = None if connection is None else connection.condition
+        if condition is not None and self._conditions.on_reported(node, condition):
+            self._follow_conditions()
+
+    def _follow_conditions(self) -> None:
+        conditions = self._conditions
+        if conditions.full != self.coordinator.routing.full:
+            self._reset_fast_path()
+            self.coordinator.on_full(conditions.full)
+        if conditions.bypassed(self.ring, self.detector.suspected) != self.bypassed:
+            self._report_suspicion(frozenset())
+        self.coordinator.speculation.on_behind(conditions.behind)
 
     def on_suspicion(self, new: frozenset[bytes]) -> None:
+        before = self.bypassed
+        self.bypassed = self._conditions.bypassed(self.ring, self.detector.suspected)
+        new |= self.bypassed - before
         self._reset_fast_path()
-        self.ordinary.on_suspicion(new)
-        self.exact.on_suspicion(new)
+        self.ordinary.on_suspicion(self.bypassed, new)
+        self.exact.on_suspicion(self.bypassed, new)
         self.watches.on_suspicion()
 
     def on_view(self, ring_changed: bool) -> None:
@@ -278,6 +296,8 @@ class CoordinatorServer(SlowPath):
         self.watches.on_tick(now)
         self._features.on_tick()
         report_missed(self, self.coordinator.skipped, now)
+        self._conditions.on_tick(self.ring, self.bypassed, self.coordinator.skipped.owners)
+        self._follow_conditions()
         for service in self.add_ons:
             service.on_tick(now)
 

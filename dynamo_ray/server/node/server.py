@@ -227,6 +227,7 @@ class NodeServer(Member):
     def on_open(self, connection: Connection) -> None:
         if connection.role == PEER:
             self._intercept(connection)
+            connection.own_condition = self.node.condition
             self._incoming.on_open(connection)
             self.disk_check.check.on_reached(monotonic_ms())
 

@@ -320,21 +320,22 @@ def test_number_of_hedged_writes_is_limited() -> None:
     assert len(hedges) == BURST
 
 
-def test_owners_may_no_longer_drop_puts_once_dropped_ones_have_used_up_the_budget() -> None:
+def test_owners_drop_only_overdue_puts_once_dropped_ones_have_used_up_the_budget() -> None:
     at = coordinator()
     for _ in range(BURST):
         (mint,) = ask(at, put_of(keys=[b"k"]))
-        assert mint.timeout_s < 1.0
+        assert mint.timeout_s < 0.3
         (again,) = reply(at, mint, Refused(Code.EXPIRED), now=0.0)
         for merge in reply(at, again, MINTED, now=0.0):
             reply(at, merge, Merged(), now=0.0)
-    assert [mint.timeout_s for mint in ask(at, put_of(keys=[b"k"]))] == [1.0]
+    (mint,) = ask(at, put_of(keys=[b"k"]))
+    assert 0.3 < mint.timeout_s < 0.5
 
 
-def test_large_batch_of_puts_is_not_hedged() -> None:
+def test_large_batch_of_puts_is_neither_hedged_nor_dropped_before_it_is_overdue() -> None:
     at = coordinator()
-    calls = ask(at, put_of(keys=[b"k"] * (MAX_KEYS + 1)))
-    assert [call.timeout_s for call in calls] == [1.0]
+    (mint,) = ask(at, put_of(keys=[b"k"] * (MAX_KEYS + 1)))
+    assert 0.3 < mint.timeout_s < 0.5
     assert at.wakes_at() is None
 
 

@@ -51,6 +51,10 @@ def hinted(message: Mint | Merge, owner: bytes) -> Mint | Merge:
     return Mint(message.keys, message.partitions, *columns, owner, message.again)
 
 
+def degraded(done: Done) -> Done:
+    return Done(replace(done.outcome, degraded=True))
+
+
 def ended(code: Code, received: int = 0, w: int = 2, text: str = "") -> Done:
     return Done(PutOutcome([None], (Failure(0, code, w, received, text),)))
 
@@ -104,7 +108,7 @@ def test_fallback_replica_assigns_the_version_if_all_owners_are_suspected() -> N
     put = new_put(A, B, C)
     assert put.start() == [Send(D, hinted(MINT, A))]
     assert put.on_minted(D, MINTED) == [Send(E, hinted(MERGE, B))]
-    assert put.on_merged(E) == [OK]
+    assert put.on_merged(E) == [degraded(OK)]
 
 
 def test_versions_that_two_nodes_assigned_to_one_put_are_merged_and_replicated() -> None:
@@ -130,7 +134,7 @@ def test_hedged_put_that_created_two_versions_replicates_both_and_returns_a_cont
     assert put.on_minted(A, MINTED) == [Send(A, both), Send(B, both), Send(D, hinted(both, C))]
     put.on_merged(A)
     (done,) = put.on_merged(D)
-    assert done == Done(PutOutcome([clock_of(merge(HELD, SECOND))]))
+    assert done == Done(PutOutcome([clock_of(merge(HELD, SECOND))], degraded=True))
 
 
 # The minter is slow.
@@ -339,7 +343,7 @@ def test_put_goes_to_fallback_replicas_if_the_owners_are_out_of_memory() -> None
     assert put.on_refused(C, Code.NO_MEMORY) == [Send(D, hinted(MINT, A))]
     assert put.on_minted(D, MINTED) == [Send(B, MERGE), Send(C, MERGE)]
     assert put.on_refused(B, Code.NO_MEMORY, MERGE) == [Send(E, hinted(MERGE, B))]
-    assert put.on_merged(E) == [OK]
+    assert put.on_merged(E) == [degraded(OK)]
 
 
 @pytest.mark.parametrize(
@@ -521,7 +525,7 @@ def test_fallback_replica_of_a_failed_owner_counts_towards_w() -> None:
     put.on_minted(A, MINTED)
     put.on_merged(B)
     assert put.on_failure(C) == [Send(D, hinted(MERGE, C))]
-    assert put.on_merged(D) == [OK]
+    assert put.on_merged(D) == [degraded(OK)]
 
 
 def test_owner_and_its_fallback_replica_count_as_one_copy() -> None:
@@ -543,7 +547,7 @@ def test_hinted_copy_does_not_count_toward_w_if_the_intended_node_already_stored
     assert put.on_failure(A, True, MARKED_MERGE) == [Send(D, hinted(MARKED_MERGE, A))]
     assert put.on_failure(B, True, MARKED_MERGE) == put.on_failure(C, True, MARKED_MERGE) == []
     assert put.on_merged(D) == [Send(D, hinted(MARKED_MERGE, B))]
-    assert put.on_merged(D) == [MARKED_OK]
+    assert put.on_merged(D) == [degraded(MARKED_OK)]
 
 
 @pytest.mark.parametrize("event", [Put.on_failure, Put.on_suspected])
@@ -556,7 +560,7 @@ def test_fallback_replica_is_reused_for_another_owner_once_the_owner_it_stood_in
     put.on_suspected(B)
     assert put.on_merged(D) == put.on_merged(B) == []
     assert event(put, C) == [Send(D, hinted(MERGE, C))]
-    assert put.on_merged(D) == [OK]
+    assert put.on_merged(D) == [degraded(OK)]
 
 
 def test_fallback_replica_with_a_pending_reply_is_not_reused_for_another_owner() -> None:
