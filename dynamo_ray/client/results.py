@@ -57,11 +57,11 @@ class DegradedWritten(Written):
         return True
 
 
-def as_written(result: bytes | Written) -> Written:
-    """Return the public result of a put, for which the transport usually has only the context."""
+def as_written(result: bytes | tuple[bytes]) -> Written:
+    """Return the public result of a put. C code gives a context, in a tuple if it is degraded."""
     if isinstance(result, bytes):
         return tuple.__new__(Written, (result,))  # skips the constructor's Python code
-    return result
+    return result if isinstance(result, Written) else DegradedWritten(*result)
 
 
 def written_of(results: list[bytes | Written]) -> Iterable[Written]:

@@ -229,6 +229,9 @@ class Coordinator:
     needs_timer: int
     exact_margin_s: float
     overdue_after_s: float
+    allows_degraded_puts: bool
+    degraded_puts: int
+    degraded_deletes: int
     allows_exact_writes: bool
     has_reports: bool
     digest_above: int
@@ -266,7 +269,9 @@ class Coordinator:
     ) -> None: ...
     def begin(self, now: float, wall_ms: int, /) -> None: ...
     def begin_chunk(self, size: int, /) -> bool: ...
-    def submit(self, request: FastPathRequest, columns: _Row, kind: int, quorum: int, /) -> int: ...
+    def submit(
+        self, request: FastPathRequest, columns: _Row, kind: int, is_strict: bool, quorum: int, /
+    ) -> int: ...
     def submit_frames(self, admit: _Admit, chunk: bytes, /) -> int: ...
     def submit_payload(self, admit: _Admit, payload: memoryview, /) -> bool: ...
     def take(self, index: int, payload: memoryview, /) -> bool: ...
@@ -352,6 +357,7 @@ class Sender:
     has_socket: bool
     is_open: bool
     is_pipelined: bool
+    takes_degraded: bool
     is_used: bool
     in_order: bool
     waiting: int

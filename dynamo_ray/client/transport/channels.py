@@ -249,10 +249,14 @@ class Channels:
             key=lambda one: (one in self._avoided, (one in self._far) == is_far),
         )
 
+    @property
+    def stays(self) -> bool:
+        """Whether `try_leave` would be in vain, because no coordinator has done better of late."""
+        return self._hedging.stays(runtime.monotonic())
+
     def try_leave(self, channel: Channel) -> bool:
         """Avoid a coordinator that seems cut off from nodes. Return False if none is better."""
-        others = self.others(channel)
-        if not others or not self._hedging.try_leave(channel, others, runtime.monotonic()):
+        if not self._hedging.try_leave(channel, self.others(channel), runtime.monotonic()):
             return False
         self._avoided |= {channel}
         return True

@@ -110,9 +110,12 @@ class Hedging(Generic[C]):
         self._left_at = {one: at for one, at in self._left_at.items() if now < at + LEFT_S}
         return self._answers.slow.union(self._left_at)
 
+    def stays(self, now: float) -> bool:
+        return now < self._stays_until
+
     def try_leave(self, coordinator: C, others: Iterable[C], now: float) -> bool:
         """Avoid a coordinator that seems cut off, and return True, unless the `others` do too."""
-        if now < self._stays_until:
+        if self.stays(now):
             return False
         if all(now < self._left_at.get(one, -inf) + LEFT_S for one in others):
             self._left_at, self._stays_until = {}, now + LEFT_S  # the nodes are the cause

@@ -245,11 +245,24 @@ static PyObject *decode_exact(Reader *reader, const SentRequest *request) {
     return Py_BuildValue("KKNK", outcome, version, bytes_or_none(value), left_ms);
 }
 
-static PyObject *decode_result(Reader reader, size_t fields, const SentRequest *request) {
+/* Return the context of a successful put in a tuple, which says that it is degraded. */
+static PyObject *decode_degraded(Reader *reader) {
+    Slice context = read_single(reader);
+    for (int i = 0; i < 3; i++) /* failures, unfinished puts and ages */
+        if (read_array(reader) != 0) return NULL;
+    if (read_array(reader) != 1 || read_uint(reader) != 0) return NULL;
+    if (reader->failed || reader->ptr != reader->end || context.ptr == NULL) return NULL;
+    return Py_BuildValue("(N)", to_bytes(context));
+}
+
+static PyObject *decode_result(Reader reader, size_t fields, const SentRequest *request,
+                               bool takes_degraded) {
     uint64_t kind = read_uint(&reader);
     if (request->kind == CLIENT_EXACT || request->kind == OPERATE)
         return fields == 8 && kind == EXACT_DONE ? decode_exact(&reader, request) : NULL;
     bool is_put = request->kind == CLIENT_PUT;
+    if (is_put && fields == 7 && kind == PUT_DONE && takes_degraded)
+        return decode_degraded(&reader);
     if (fields != (is_put ? 4 : 6) || kind != (is_put ? PUT_DONE : GET_DONE)) return NULL;
     Slice first = read_single(&reader), mac = is_put ? first : read_single(&reader);
     if (!is_put && read_bool(&reader)) return NULL; /* degraded: another coordinator is asked */
@@ -264,7 +277,8 @@ PyObject *decode_reply(Sender *sender, Slice payload, size_t *at) {
     size_t fields = read_array(&reader);
     *at = index_of(sender, read_uint(&reader));
     if (*at == sender->waiting || reader.failed) return NULL;
-    PyObject *result = decode_result(reader, fields, &sender->requests[*at]);
+    PyObject *result =
+        decode_result(reader, fields, &sender->requests[*at], sender->takes_degraded);
     if (result == NULL) sender->needs_fallback = true;
     return result;
 }
@@ -448,6 +462,8 @@ static PyMemberDef sender_members[] = {
     {"contended_at", T_DOUBLE, offsetof(Sender, contended_at), READONLY,
      "When too many threads last wanted to write exact keys at the same time."},
     {"is_open", T_BOOL, offsetof(Sender, is_open), 0, "False if it must accept no operation."},
+    {"takes_degraded", T_BOOL, offsetof(Sender, takes_degraded), 0,
+     "True if a degraded put is no reason to leave this coordinator."},
     {"is_pipelined", T_BOOL, offsetof(Sender, is_pipelined), 0,
      "True if it accepts operations while others are in flight."},
     {"in_order", T_BOOL, offsetof(Sender, in_order), READONLY,

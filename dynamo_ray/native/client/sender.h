@@ -42,6 +42,7 @@ typedef struct {
     Py_ssize_t max_bytes;              /* so do operations with more bytes */
     char is_open;                      /* false while operations must take the slow path */
     char is_pipelined;                 /* true if several operations may be in flight */
+    char takes_degraded;               /* true if a degraded put needs no fallback */
     char in_order;                     /* always false: replies may be processed in any order */
     char is_used;                      /* true once `on_first` has been called */
     char needs_fallback;               /* true if a reply has arrived but needs the slow path */

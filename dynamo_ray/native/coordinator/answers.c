@@ -13,6 +13,29 @@ static PyObject *token_object(const uint8_t *mac, const Slice *state, bool is_wh
     return out;
 }
 
+static bool is_degraded_row(const Coordinator *coord, const Pending *req, size_t row) {
+    return is_degraded(req, &coord->routes[coord->route_of[req->rows[row].partition]]);
+}
+
+/* Return the fields of a PutDone, without the empty ones at its end. */
+static PyObject *put_done_fields(const Coordinator *coord, const Pending *req, PyObject *contexts) {
+    if (!req->degraded) return PyTuple_Pack(1, contexts);
+    PyObject *rows = PyList_New(0);
+    for (size_t i = 0; rows != NULL && i < req->count; i++)
+        if (is_degraded_row(coord, req, i) && !append_new(rows, PyLong_FromSize_t(i)))
+            Py_CLEAR(rows);
+    return rows == NULL ? NULL : Py_BuildValue("O()()()N", contexts, rows);
+}
+
+/* Write the optional fields of a PutDone that has degraded rows. */
+static void put_degraded(Buffer *out, const Coordinator *coord, const Pending *req) {
+    put_array(out, 0); /* none is unfinished */
+    put_array(out, 0); /* no ages */
+    put_array(out, req->degraded);
+    for (size_t i = 0; i < req->count; i++)
+        if (is_degraded_row(coord, req, i)) put_uint(out, i);
+}
+
 /* Return the columns of a PutDone (contexts) or a GetDone (states and MACs). */
 static PyObject *answer_columns(Coordinator *coord, const Pending *req) {
     if (is_exact(req)) return exact_answer_columns(req);
@@ -25,7 +48,8 @@ static PyObject *answer_columns(Coordinator *coord, const Pending *req) {
         if (macs != NULL && !is_put(req)) set_or_clear(&states, i, bytes_or_none(*state));
         ok = states != NULL && macs != NULL;
     }
-    if (ok) columns = is_put(req) ? PyTuple_Pack(1, macs) : PyTuple_Pack(2, states, macs);
+    if (ok)
+        columns = is_put(req) ? put_done_fields(coord, req, macs) : PyTuple_Pack(2, states, macs);
     Py_XDECREF(states);
     Py_XDECREF(macs);
     return columns;
@@ -36,8 +60,8 @@ bool encode_answer(Coordinator *coord, const Pending *req) {
     clear_buffer(out);
     if (is_exact(req)) return encode_exact_answer(out, req);
     if (!sign_rows(coord, req)) return false;
-    size_t start =
-        begin_frame(out, is_put(req) ? 4 : 6, req->call, is_put(req) ? PUT_DONE : GET_DONE);
+    size_t fields = req->degraded ? 7 : is_put(req) ? 4 : 6;
+    size_t start = begin_frame(out, fields, req->call, is_put(req) ? PUT_DONE : GET_DONE);
     if (!is_put(req)) {
         put_array(out, req->count);
         for (size_t i = 0; i < req->count; i++)
@@ -58,6 +82,7 @@ bool encode_answer(Coordinator *coord, const Pending *req) {
     }
     if (!is_put(req)) put_bool(out, false); /* no stand-in was involved */
     put_array(out, 0);                      /* no failures */
+    if (req->degraded) put_degraded(out, coord, req);
     return end_frame(out, start) || PyErr_NoMemory() != NULL;
 }
 
@@ -81,6 +106,8 @@ static void count_answer(Coordinator *coord, const Pending *req) {
     OpStats *stats = &coord->stats[kind_index(req)];
     stats->keys += req->count;
     coord->deletes += req->deletes;
+    coord->degraded_puts += req->degraded - req->degraded_deletes;
+    coord->degraded_deletes += req->degraded_deletes;
     for (size_t i = 0; is_exact_write(req) && i < req->count; i++)
         coord->exact_outcomes[req->exact.kinds.ptr[i]][req->exact.results[i].outcome]++;
     Slice start = {(const uint8_t *)&req->start_time, sizeof req->start_time};

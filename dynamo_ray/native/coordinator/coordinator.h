@@ -118,7 +118,7 @@ struct Pending {
     Allocation *allocations;
     uint32_t quorum;
     size_t open, incomplete; /* groups that still lack a quorum; groups that lack any reply */
-    size_t count, group_count, deletes;
+    size_t count, group_count, deletes, degraded, degraded_deletes;
     Row *rows; /* each row's `value` is replaced by the state that an owner returns */
     uint32_t *order;
     Group groups[];
@@ -166,6 +166,11 @@ static inline bool is_exact(const Pending *req) {
 static inline bool is_write(const Pending *req) { return is_put(req) || is_exact_write(req); }
 
 static inline int key_kind(const Pending *req) { return is_exact(req) ? EXACT : ORDINARY; }
+
+/* Return whether a request has too few healthy owners on this route, so that stand-ins count. */
+static inline bool is_degraded(const Pending *req, const Route *route) {
+    return route->owners < req->quorum;
+}
 
 static inline Row *row_at(const Group *group, size_t index) {
     return &group->req->rows[group->rows[index]];
@@ -216,6 +221,7 @@ typedef struct {
     double time_offset_s;          /* see `cluster_time_ms` */
     long long recent_ms;           /* see RECENT_MS in delayed_repair.py */
     char allows_absolute_ttl;      /* all members understand an absolute expiry time */
+    char allows_degraded_puts;     /* all connected clients understand PutDone.degraded */
     char has_reports;              /* as in RoutingContext */
     unsigned int digest_above;     /* likewise */
     int repairs_left;              /* see IMMEDIATE_REPAIRS in delayed_repair.py */
@@ -231,6 +237,7 @@ typedef struct {
     size_t in_flight, unanswered;
     OpStats stats[REQUEST_KINDS];
     unsigned long long deletes; /* those of the keys counted as puts that were deletes */
+    unsigned long long degraded_puts, degraded_deletes;   /* likewise */
     uint64_t exact_outcomes[WRITE_KINDS][WRITE_OUTCOMES]; /* the numbers of answered writes */
     Buffer delayed, missed_ms; /* for `stale_reads`: keys that need repair; ages of missed writes */
     PyObject *answers;

@@ -137,7 +137,7 @@ bool read_client_frame(ClientRequest *request, const Limits *limits, const uint8
     else if (is_exact) read_exact_writes(&reader, request, false);
     if (request->kind == CLIENT_PUT) read_put_columns(&reader, request->rows, request->count);
     uint64_t quorum = is_exact ? 0 : read_uint(&reader);
-    if (!is_exact) read_bool(&reader); /* `strict`: every quorum on the fast path is */
+    request->is_strict = is_exact || read_bool(&reader);
     request->quorum = (uint32_t)quorum;
     return !reader.failed && reader.ptr == reader.end && quorum <= INT32_MAX &&
            within_limits(request, limits);

@@ -93,10 +93,12 @@ static int on_reply(Coordinator *coord, Peer *peer, Call call, size_t fields, Re
     group->replied_at = coord->now > group->replied_at ? coord->now : group->replied_at + 1e-7;
     group->messages[call.owner].replied_at = group->replied_at;
     group->replies++;
-    /* Only the slow path counts stand-ins, and answers that the put is degraded. Rule overwrites:
-     * an owner that doubts its data may lack a value that the put must replace. */
+    /* Rule distinct-copies: each stand-in of a route replaces a different owner. Rule
+     * overwrites: an owner that doubts its data may lack a value that the put must replace. */
     bool may_lack = is_doubted && group->lacks_context;
-    if (req->kind != CLIENT_GET) group->counted += !may_lack && call.owner < group->route->owners;
+    if (req->kind != CLIENT_GET)
+        group->counted +=
+            !may_lack && (call.owner < group->route->owners || is_degraded(req, group->route));
     if (req->kind != CLIENT_EXACT) group->has_quorum = group->counted >= req->quorum;
     peer->replied_at = coord->now;
     if (is_write(req)) record_write(coord, group, call.owner);

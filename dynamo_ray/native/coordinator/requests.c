@@ -74,10 +74,11 @@ Pending *prepare(Coordinator *coord) {
     uint32_t by_default = writes ? coord->default_w : coord->default_r;
     uint32_t quorum = request->quorum ? request->quorum : by_default;
     if (request->kind == CLIENT_EXACT || request->kind == OPERATE) quorum = coord->exact_quorum;
+    bool may_degrade = puts && !request->is_strict && coord->allows_degraded_puts;
     size_t groups = coord->partitions && quorum ? route_rows(coord) : 0;
     for (size_t g = 0; g < groups; g++) {
         const Route *route = &coord->routes[coord->used_routes[g]];
-        bool is_fast = quorum <= route->owners;
+        bool is_fast = quorum <= (may_degrade ? route->copies : route->owners);
         uint32_t first = writes ? first_owner(coord, route, puts ? ORDINARY : EXACT) : 0;
         for (uint32_t i = first; is_fast && i < (writes ? first + 1 : route->owners); i++)
             is_fast = open_peer(coord, &coord->peers[route->nodes[i]]);
@@ -90,6 +91,11 @@ Pending *prepare(Coordinator *coord) {
     req->start_time = coord->now;
     req->wall_ms = coord->wall_ms;
     for (size_t i = 0; puts && i < req->count; i++) req->deletes += !req->rows[i].value.ptr;
+    for (const Group *group = req->groups; group < req->groups + groups; group++)
+        for (size_t i = 0; is_degraded(req, group->route) && i < group->count; i++) {
+            req->degraded++;
+            req->degraded_deletes += !row_at(group, i)->value.ptr;
+        }
     if (is_exact_write(req)) {
         req->quorum = 1; /* the proposer replies for the majority */
         req->exact.kinds = request->kinds;
@@ -135,16 +141,18 @@ static bool start(Coordinator *coord, Pending *req, PyObject *handle, PyObject *
     return true;
 }
 
-/* submit(handle, columns, kind, quorum): returns the request's weight, or 0. */
+/* submit(handle, columns, kind, is_strict, quorum): returns the request's weight, or 0. */
 PyObject *coord_submit(Coordinator *coord, PyObject *args) {
     PyObject *handle, *columns;
-    int kind;
+    int kind, is_strict;
     ClientRequest *request = &coord->parsed;
-    if (!PyArg_ParseTuple(args, "OO!iI", &handle, &PyTuple_Type, &columns, &kind, &request->quorum))
+    if (!PyArg_ParseTuple(args, "OO!ipI", &handle, &PyTuple_Type, &columns, &kind, &is_strict,
+                          &request->quorum))
         return NULL;
     if (kind != CLIENT_PUT && kind != CLIENT_GET && kind != CLIENT_EXACT && kind != OPERATE)
         return PyLong_FromLong(0);
     request->kind = (uint64_t)kind;
+    request->is_strict = is_strict;
     Pending *req = read_client_columns(request, &coord->limits, columns) ? prepare(coord) : NULL;
     if (req == NULL) return PyErr_Occurred() ? NULL : PyLong_FromLong(0);
     PyObject *result = PyLong_FromUnsignedLongLong(req->weight);

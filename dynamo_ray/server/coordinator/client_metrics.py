@@ -52,6 +52,9 @@ _READS = frozenset({"get", KEYS, _EXACT[Kind.GET]})
 
 class FastPathCounts(Protocol):
     @property
+    def degraded(self) -> dict[str, int]: ...
+
+    @property
     def deletes(self) -> int: ...
     def stats(self) -> Sequence[tuple[int, Any]]: ...
     def exact_outcomes(self) -> Sequence[tuple[int, int, int]]: ...
@@ -126,6 +129,9 @@ def _fast_path_outcomes(fast_path: FastPathCounts | None) -> Counter[tuple[str, 
         gets, puts, exact_gets, _ = (count for count, _ in fast_path.stats())
         ends["get", OK], ends["put", OK] = gets, puts - fast_path.deletes
         ends["delete", OK], ends[_EXACT[Kind.GET], OK] = fast_path.deletes, exact_gets
+        for op, count in fast_path.degraded.items():
+            ends[op, OK] -= count
+            ends[op, DEGRADED] = count
         for kind, outcome, count in fast_path.exact_outcomes():
             ends[_EXACT[kind], _EXACT_OUTCOMES[outcome]] += count
     return +ends  # without the zeros

@@ -106,6 +106,7 @@ class CoordinatorFastPath:
         self._nodes: list[bytes] = []
         self._connections: list[Connection | None] = []
         self._routing = server.coordinator.routing  # as the C code knows it
+        self._old_clients: list[Connection] = []  # those that cannot decode `PutDone.degraded`
         self._has_routes = False
         self._is_draining = False
         speculations = server.coordinator.speculation, server.exact_requests.speculation
@@ -116,6 +117,7 @@ class CoordinatorFastPath:
         compiled.set_callbacks(runtime.monotonic, server.time.wall_ms, self._finish)
         compiled.recent_ms, compiled.exact_margin_s = RECENT_MS, MARGIN_S
         compiled.repairs_left = IMMEDIATE_REPAIRS
+        compiled.allows_degraded_puts = True
         compiled.max_lingering = MAX_LINGERING
 
     @property
@@ -126,6 +128,11 @@ class CoordinatorFastPath:
     def deletes(self) -> int:
         """The number of keys deleted on the fast path. `stats()` counts them among the puts."""
         return self._compiled.deletes
+
+    @property
+    def degraded(self) -> dict[str, int]:
+        """The numbers of puts and of deletes that were degraded."""
+        return {"put": self._compiled.degraded_puts, "delete": self._compiled.degraded_deletes}
 
     def sign_with(self, mac_key: bytes, token_prefix: bytes) -> None:
         self._compiled.sign_with(mac_key, token_prefix)
@@ -175,7 +182,7 @@ class CoordinatorFastPath:
             columns = (msgpack.packb(to_fields(message)),)
         else:
             columns = (tuple(message.keys),)
-        weight = compiled.submit(begun, columns, kind, options.quorum)
+        weight = compiled.submit(begun, columns, kind, options.strict, options.quorum)
         if weight:
             machine.on_submitted(begun, weight, reads)
         self.end()
@@ -409,6 +416,8 @@ class CoordinatorFastPath:
             linger_s = self._server.settings.times.linger_s
             self._server.coordinator.on_lost_copies(self._late_copies(now - linger_s))
         self._compiled.repairs_left = IMMEDIATE_REPAIRS
+        self._old_clients = [one for one in self._old_clients if one.connected]
+        self._compiled.allows_degraded_puts = not self._old_clients
         while self._admit_waiting(now - MAX_BACKLOG_S):
             pass
         self._server.coordinator.on_stale_reads(*self._compiled.stale_reads())
@@ -419,6 +428,9 @@ class CoordinatorFastPath:
             self._connect(self._indexes[node])
 
     def interceptor_for(self, connection: Connection) -> ClientFrames:
+        if not connection.knows_degraded_puts:
+            self._old_clients.append(connection)
+            self._compiled.allows_degraded_puts = False
         return ClientFrames(self, self._compiled, self._server, connection)
 
     def _update_routes(self) -> None:
