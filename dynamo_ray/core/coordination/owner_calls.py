@@ -36,6 +36,7 @@ from dynamo_ray.core.messages.unions import (
     CoordinatorRequest,
     NodeReply,
 )
+from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.values import value
 
 
@@ -173,6 +174,9 @@ class BaseCoordinator(ABC, Generic[G, S]):
             if group in self._groups:
                 self._resume(group, sent)
         return self._effects()
+
+    def on_settings(self, settings: Settings) -> None:
+        self.routing, self._limits = replace(self.routing, settings=settings), settings.limits
 
     def on_ring(self, ring: Ring, now: float, wall_ms: int) -> list[CoordinatorEffect]:
         self._now, self._wall_ms = now, wall_ms

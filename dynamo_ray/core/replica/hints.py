@@ -40,6 +40,9 @@ class Hints:
         self._sizes: dict[bytes, int] = {}
         self._in_flight: dict[bytes, dict[bytes, bytes]] = {}
 
+    def on_limit(self, bytes_max: int) -> None:
+        self._bytes_max = bytes_max
+
     def __len__(self) -> int:
         return len(self.of_key)
 

@@ -48,7 +48,7 @@ from dynamo_ray.core.replica.recent_put_ids import RecentPuts
 from dynamo_ray.core.replica.retried_puts import Corrections, marked, outdated_puts, result_of_retry
 from dynamo_ray.core.replica.survivor_reports import reports_of, rows_to_report
 from dynamo_ray.core.replica.unpersisted import Changes, WriteQueue
-from dynamo_ray.core.settings import Settings
+from dynamo_ray.core.settings import Limits, Settings
 from dynamo_ray.core.versions.clock import Dot
 from dynamo_ray.core.versions.dates import has_old_date
 from dynamo_ray.core.versions.digests import with_digests, without_value
@@ -148,6 +148,10 @@ class Replica:
         self.delivered = 0  # copies delivered to their owners
         self.recognised = 0  # puts recognised as retries
         self.removed = 0  # dead keys removed
+
+    def on_limits(self, limits: Limits) -> None:
+        self._limits = limits
+        self.hints.on_limit(limits.hint_bytes)
 
     # Requests
 
