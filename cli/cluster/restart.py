@@ -43,12 +43,13 @@ def confirm_and_restart(
     name: str, run: Callable[..., Restart], change: Change, as_json: bool
 ) -> None:
     plan = run(dry_run=True)
-    if plan.changes and not plan.members:
+    must_ask = bool(plan.members or (plan.risks and plan.changes))
+    if plan.changes and not must_ask:
         render.log(_describe(name, plan))
-    elif not plan.members:
+    elif not must_ask:
         render.log(f"cluster {name} has these settings already")
     # An interrupted change may have left something to clean up, even if no member restarts.
-    if confirmed(change, _describe(name, plan)) if plan.members else not change.dry_run:
+    if confirmed(change, _describe(name, plan)) if must_ask else not change.dry_run:
         advice = "the cluster keeps serving; run the same command again to finish"
         with explaining(advice), render.print_logs("dynamo_ray.upgrade"):
             plan = run(dry_run=False)

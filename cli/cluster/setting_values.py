@@ -21,11 +21,14 @@ def defaults() -> dict[str, Any]:
     return flat(Settings())
 
 
-def parse_settings(texts: Iterable[str]) -> dict[str, Any]:
-    """Parse NAME=VALUE texts for `dynamo_ray.start`. NAME may omit its group, such as `limits.`."""
+def parse_settings(texts: Iterable[str], **others: str) -> dict[str, Any]:
+    """Parse NAME=VALUE texts for `dynamo_ray.start`. NAME may omit its group, such as `limits.`.
+
+    `others` are further names to accept, each with an example of its value.
+    """
     from dynamo_ray.core.setting_changes import nested
 
-    usual = defaults()
+    usual = defaults() | others
     names = {spelling: name for name in usual for spelling in (name, name.rpartition(".")[2])}
     found: dict[str, Any] = {}
     for text in texts:

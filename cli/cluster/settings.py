@@ -32,11 +32,12 @@ def settings(
 
     A change restarts the members one at a time, while the cluster keeps serving. The new settings
     are saved, and also apply after `stop` and `start`. The limits `repair_bytes` and
-    `transfer_bytes` change without a restart, even while nodes are down.
+    `transfer_bytes` change without a restart, even while nodes are down, and so does
+    `node_memory`. In an outage, so do the settings that errors advise to change.
     """
     from dynamo_ray.cluster import reconfiguring
 
-    given = parse_settings(values or ())
+    given = parse_settings(values or (), node_memory="2GB")
     name = attached(target, changes=bool(given)).name
     if given:
         confirm_and_restart(

@@ -31,6 +31,7 @@ from dynamo_ray.actors import (
     deployment,
     disk_names,
     fleet,
+    live_settings,
     member_logs,
     rate_limits,
 )
@@ -49,6 +50,7 @@ from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import View, merge_views, view_from
 from dynamo_ray.core.membership.pool import LEAVING
 from dynamo_ray.core.membership.ring import Member as RingMember
+from dynamo_ray.core.setting_changes import needing_restart
 from dynamo_ray.core.settings import Durability
 from dynamo_ray.errors import ClusterNotFoundError
 from dynamo_ray.profiles.restarts import SETTLED_S, CrashHistory
@@ -188,6 +190,8 @@ class MemberActor:
                 self.secrets = changed or self.secrets
                 own = await asyncio.to_thread(deployment.id_of, self.config)
                 self.config = replace(self.config, deployment_id=own)
+                live = await asyncio.to_thread(live_settings.read, self.config.cluster_id)
+                self._adopt(None, live)
             server = await self._open()
         except Exception as error:
             self._run.note(f"{type(error).__name__}: {error}")
@@ -198,6 +202,8 @@ class MemberActor:
             in_loop: Callable[..., object] = asyncio.get_running_loop().call_soon_threadsafe
             apply = partial(in_loop, self._set_secrets, server)
             _in_background(current_secrets.follow, self.config.cluster_id, apply, self._stopping)
+            adopt = partial(in_loop, self._adopt, server)
+            _in_background(live_settings.follow, self.config.cluster_id, adopt, self._stopping)
             data_dir = self.data_dir if isinstance(self, NodeActor) else ""
             _in_background(temporary_files.protect, data_dir, self._stopping)
             server.on_unknown_process = partial(self._ask_ray_soon, server)
@@ -213,6 +219,22 @@ class MemberActor:
 
         if self._asking_ray is None or self._asking_ray.done():
             self._asking_ray = server.spawn(ask())
+
+    def _adopt(self, server: Any, live: live_settings.LiveSettings) -> None:
+        """Apply what has changed since this actor's creation. `server` is None before it starts."""
+        if live.node_memory:
+            os.environ[ENVIRONMENT] = live.node_memory
+            self.founding = {**self.founding, "node_memory": live.node_memory}
+            if server is not None and isinstance(self, NodeActor):
+                server.housekeeping.set_memory_limit(live.node_memory)
+        if (new := live.config) is None or new.revision <= self.config.revision:
+            return
+        if needing_restart(self.config.settings, new.settings):
+            return  # an earlier change was interrupted, and must be finished in its safe steps
+        self.config = replace(self.config, settings=new.settings, revision=new.revision)
+        self.founding = {**self.founding, "charter": self.config.to_dict()}
+        if server is not None:
+            server.set_config(self.config)
 
     def _set_secrets(self, server: Member, secrets: list[bytes]) -> None:
         server.set_secrets(secrets)

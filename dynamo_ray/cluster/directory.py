@@ -154,6 +154,10 @@ def keep_rate_limits(folder: Path, cluster_id: bytes, values: Mapping[str, int])
     return _keep(folder, cluster_id, config=replace(stored.config, settings=settings))
 
 
+def keep_node_memory(folder: Path, cluster_id: bytes, node_memory: str) -> bool:
+    return _keep(folder, cluster_id, node_memory=node_memory)
+
+
 def keep_encryption(folder: Path, cluster_id: bytes, encrypt: str) -> bool:
     return _keep(folder, cluster_id, encrypt=encrypt)
 

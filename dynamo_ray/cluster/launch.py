@@ -10,7 +10,15 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from dynamo_ray.actors import current_secrets, fleet, placement, pool, pool_setting, rate_limits
+from dynamo_ray.actors import (
+    current_secrets,
+    fleet,
+    live_settings,
+    placement,
+    pool,
+    pool_setting,
+    rate_limits,
+)
 from dynamo_ray.actors.ray_cluster import attaching, head
 from dynamo_ray.actors.ray_cluster.signal_shield import uninterrupted
 from dynamo_ray.cluster import directory, following, preparing, spread_checks
@@ -194,6 +202,7 @@ def start_members(
     nodes: dict[str, Any] = {}
     coordinators: list[Any] = []
     rate_limits.clear(config.cluster_id)  # the config has the latest ones
+    live_settings.clear(config.cluster_id)
     current_secrets.clear(config.cluster_id)
     try:
         for m in present.ring.members:

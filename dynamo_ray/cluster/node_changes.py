@@ -376,6 +376,7 @@ class NodeChanges:
 
     name: str
     encrypt: str
+    node_memory: str
     config: ClusterConfig
 
     def add_node(
@@ -571,6 +572,7 @@ class NodeChanges:
         durability: str | None = None,
         limits: dict[str, Any] | None = None,
         times: dict[str, Any] | None = None,
+        node_memory: str | None = None,
         force: bool = False,
         dry_run: bool = False,
         wait_s: float = 600.0,
@@ -579,13 +581,18 @@ class NodeChanges:
 
         Pass settings as in `start`. Increasing one also increases those that depend on it. A change
         that weakens a guarantee needs `force`. After an interruption or an error, repeat the call.
-        The limits `repair_bytes` and `transfer_bytes` change without a restart, in any state.
+        `node_memory` and the limits `repair_bytes` and `transfer_bytes` change without a restart,
+        in any state. In an outage, so do the settings that errors advise to change.
 
         Raises SettingsError if the change is refused. Otherwise it behaves like `restart`.
         """
         values = {"r": r, "durability": durability, "limits": limits, "times": times}
         given = plain_settings({name: one for name, one in values.items() if one is not None})
+        if node_memory is not None:
+            given["node_memory"] = node_memory
         force, dry_run = bool_of("force", force), bool_of("dry_run", dry_run)
         plan = reconfiguring.change(self.name, given, force, dry_run, seconds_of("wait_s", wait_s))
+        if node_memory and not dry_run:
+            self.node_memory = node_memory
         self.config = rate_limits.applied_to(actors.fleet.locate(self.name).config)
         return plan

@@ -1,28 +1,39 @@
 """Restarts members one at a time without upgrading them, for example to change the settings.
 
 Ray restarts an actor with its original arguments, which include the settings. So to change
-settings, each member gets a new actor. The allowed changes are in core/setting_changes.py. Only the
-rate limits change in place (actors/rate_limits.py).
+settings, each member gets a new actor. The allowed changes are in core/setting_changes.py. The rate
+limits change in place (actors/rate_limits.py). So does the memory limit, and in an outage, when no
+member may stop, so do the settings that errors advise to change (actors/live_settings.py).
 """
 
 from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from dynamo_ray import actors
-from dynamo_ray.actors import rate_limits
+from dynamo_ray.actors import live_settings, rate_limits
 from dynamo_ray.cluster import upgrading
-from dynamo_ray.cluster.directory import folders_of, keep_config, keep_rate_limits, save_anywhere
+from dynamo_ray.cluster.directory import (
+    folders_of,
+    keep_config,
+    keep_node_memory,
+    keep_rate_limits,
+    save_anywhere,
+)
+from dynamo_ray.cluster.start_arguments import check_memory
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
-from dynamo_ray.core.membership.rolling import GONE, INTERRUPTED
+from dynamo_ray.core.membership.rolling import GONE, INTERRUPTED, outage_of
+from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.core.setting_changes import (
+    NODE_MEMORY,
     changed,
     differences,
     flat,
+    needing_restart,
     rate_limits_of,
     steps,
     weakenings,
@@ -35,6 +46,7 @@ from dynamo_ray.profiles.files import CONFIG_FILE
 if TYPE_CHECKING:
     from dynamo_ray.actors.rolling_restart import ObservedCluster
 
+ADOPT_S = 10.0
 _log = logging.getLogger("dynamo_ray.upgrade")
 
 
@@ -81,6 +93,11 @@ def change(
     cluster: str, given: Mapping[str, Any], force: bool, dry_run: bool, wait_s: float
 ) -> Restart:
     """Apply new settings (`given`) to a cluster with rolling restarts; return the restart plan."""
+    if NODE_MEMORY in given:
+        check_memory(memory := given[NODE_MEMORY])
+        rest = {name: one for name, one in given.items() if name != NODE_MEMORY}
+        plan = change(cluster, rest, force, dry_run, wait_s) if rest else Restart((), {}, 0, ())
+        return replace(plan, changes=plan.changes | _change_memory(cluster, memory, dry_run))
     rates = rate_limits_of(given)
     if rates and rates == flat(given):
         return Restart((), _change_rate_limits(cluster, rates, dry_run), 0, ())
@@ -92,6 +109,9 @@ def change(
         if rates:
             _change_rate_limits(cluster, rates, dry_run)
         config = _with_rate_limits(observed.place.config, rounds[-1])
+        if not plan.rounds:
+            _change_in_place(observed, config.with_settings(rounds[-1]))
+            return plan
         for number, settings in enumerate(rounds, 1):
             if len(rounds) > 1:
                 _log.info("round %d of %d", number, len(rounds))
@@ -100,6 +120,50 @@ def change(
     if plan.members:
         time.sleep(upgrading.DETECT_S)  # until connected clients have fetched the new settings
     return plan
+
+
+def _change_in_place(observed: ObservedCluster, config: ClusterConfig) -> None:
+    if not observed.aiming_at(config).outdated:
+        return
+    # An absent member may have the next revision, from a change that was interrupted.
+    config = replace(config, revision=config.revision + 1)
+    _save(observed, keep_config, config)
+    live = live_settings.read(config.cluster_id)
+    live_settings.write(config.cluster_id, live._replace(config=config))
+    up = [one for one in observed.members if one.state == "up"]
+    deadline = time.monotonic() + ADOPT_S
+    while up and time.monotonic() < deadline:  # one that fails meanwhile gets it on its return
+        status = actors.rolling_restart.describe(config.name, up[-1])
+        if status.get("charter", {}).get("revision") == config.revision:
+            up.pop()
+        else:
+            time.sleep(live_settings.POLL_S / 10)
+    time.sleep(upgrading.DETECT_S)  # until connected clients have fetched the new settings
+
+
+def _change_memory(cluster: str, memory: str, dry_run: bool) -> dict[str, tuple[Any, Any]]:
+    """Change the nodes' memory limit in any state, and return its old and new value."""
+    if not memory:
+        raise SettingsError(f"{NODE_MEMORY} is empty; give a size or a share, like 2GB or 50%")
+    observed = actors.rolling_restart.observe(cluster)
+    _check_release(observed)
+    cluster_id = observed.place.config.cluster_id
+    before = live_settings.read(cluster_id).node_memory or observed.place.node_memory
+    if not dry_run:
+        with actors.rolling_restart.upgrade_lock(cluster):
+            _save(observed, keep_node_memory, cluster_id, memory)
+            live = live_settings.read(cluster_id)
+            live_settings.write(cluster_id, live._replace(node_memory=memory))
+    return {} if memory == before else {NODE_MEMORY: (before or "default", memory)}
+
+
+def _save(observed: ObservedCluster, keep: Callable[..., bool], *values: Any) -> None:
+    folder = actors.rolling_restart.folder_of(observed)
+    if why := save_anywhere([folder], keep, *values):
+        raise DataDirectoryError(
+            f"the settings cannot be saved in {folder / CONFIG_FILE}, because {why};"
+            " run the command on the machine where the cluster was started"
+        )
 
 
 def _change_rate_limits(
@@ -138,10 +202,16 @@ def _plan(
             f"the release of {', '.join(old)} cannot change settings; run `dynamo-ray upgrade"
             " --all` first"
         )
+    running = [config, *observed.configs.values()]
+    fixed = sorted({name for one in running for name in needing_restart(one.settings, wanted)})
+    if not fixed and outage_of(observed.described, _without_machine(observed)):
+        _check_release(observed)
+        return Restart((), differences(config.settings, wanted), 0, weaker), [wanted]
     # A silent member may be the only one that has the settings of an interrupted change.
     existing = {one.name for one in observed.members if one.state != GONE}
     if silent := sorted(existing - observed.configs.keys()):
-        why = f"no answer from {', '.join(silent)}; change settings when all members are up"
+        which = ", ".join(fixed) or "settings"
+        why = f"no answer from {', '.join(silent)}; change {which} when all members are up"
         raise UnavailableError(len(existing), len(existing) - len(silent), why)
     rounds = steps([one.settings for one in observed.configs.values()], wanted)
     rates = rate_limits_of(config.settings)  # their change alone restarts nobody
@@ -151,17 +221,31 @@ def _plan(
     return Restart(members, differences(config.settings, wanted), len(rounds), risks), rounds
 
 
-def _to_restart(observed: ObservedCluster, names: set[str]) -> tuple[str, ...]:
-    """Return the members to restart, in order: any whose restart was interrupted, then `names`.
+def _without_machine(observed: ObservedCluster) -> list[str]:
+    """Return the nodes that have no actor, and whose machines do not answer."""
+    gone = {one.name for one in observed.members if one.state == GONE}
+    nodes = placed(observed.place.config, observed.place.view).ring.members
+    homes = {one.name: one.machine for one in nodes if one.name in gone and one.machine}
+    there = {one.name for one in actors.fleet.known_machines(observed.place)} if homes else ()
+    return [name for name, machine in homes.items() if machine not in there]
 
-    Raises BadRequestError if a member's running or installed release differs from this program's.
-    """
+
+def _check_release(observed: ObservedCluster) -> None:
     members = observed.members
     if other := [o.name for o in members if o.runs and (o.runs, o.level) != upgrading.RELEASE]:
         raise BadRequestError(
             f"the release of {', '.join(other)} differs from that of this program; run"
             " `dynamo-ray upgrade` first"
         )
+
+
+def _to_restart(observed: ObservedCluster, names: set[str]) -> tuple[str, ...]:
+    """Return the members to restart, in order: any whose restart was interrupted, then `names`.
+
+    Raises BadRequestError if a member's running or installed release differs from this program's.
+    """
+    members = observed.members
+    _check_release(observed)
     first = [one.name for one in members if one.state in INTERRUPTED]
     order = tuple(dict.fromkeys([*first, *(one.name for one in members if one.name in names)]))
     if order:
@@ -186,9 +270,4 @@ class _SettingsRollout(upgrading.Rollout):
 
     def _save(self, observed: ObservedCluster, waiting: Sequence[str]) -> None:
         # Otherwise the next start could lower a limit that stored data already needs.
-        folder = actors.rolling_restart.folder_of(observed)
-        if why := save_anywhere([folder], keep_config, self._config):
-            raise DataDirectoryError(
-                f"the settings cannot be saved in {folder / CONFIG_FILE}, because {why};"
-                " run the command on the machine where the cluster was started"
-            )
+        _save(observed, keep_config, self._config)

@@ -279,7 +279,8 @@ class StartArguments:
         if self.node_memory not in ("", node_memory):
             raise SettingsError(
                 f"cluster {name!r} runs with node_memory={node_memory or 'its default'}, not"
-                f" {self.node_memory}; stop it, and start it with the new value"
+                f" {self.node_memory}; stop it, and start it with the new value, or change it"
+                f" without downtime: `dynamo-ray settings node_memory={self.node_memory}`"
             )
 
     def _zones(self, count: int) -> list[str]:

@@ -1,6 +1,6 @@
 """The rules for changing a cluster's settings: which changes are safe, and in which steps.
 
-A member keeps its settings for as long as it runs, so old and new ones coexist during a rolling
+A member keeps most settings for as long as it runs, so old and new ones coexist during a rolling
 restart. Settings are named as in docs/reference/settings.md, for example "limits.value_bytes".
 """
 
@@ -18,7 +18,12 @@ FIXED = {
     "partitions": "the ring and the data files are divided by it",
 }
 RATE_LIMITS = "limits.repair_bytes", "limits.transfer_bytes"
-"""The only settings that change without a restart."""
+"""The settings that always change without a restart."""
+# The C code keeps its lower limits, and passes what exceeds them to Python.
+_RISE_IN_PLACE = "limits.key_bytes", "limits.value_bytes", "limits.siblings", "limits.sibling_bytes"
+_CHANGE_IN_PLACE = *RATE_LIMITS, "limits.hint_bytes", "times.grace_s"
+NODE_MEMORY = "node_memory"
+"""The nodes' memory limit, which is no part of `Settings`, but is changed by the same command."""
 _LATE_MESSAGES = "a late message from a client with the old value could undo a delete"
 ONLY_UP = {
     "limits.key_bytes": "longer stored keys could not be read or deleted",
@@ -91,6 +96,15 @@ def with_values(old: Settings, given: Mapping[str, Any]) -> Settings:
 
 def rate_limits_of(values: Settings | Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in flat(values).items() if name in RATE_LIMITS}
+
+
+def needing_restart(old: Settings, new: Settings) -> list[str]:
+    """Return the names of the changed settings that a running member cannot adopt."""
+    return [
+        name
+        for name, (before, after) in differences(old, new).items()
+        if name not in _CHANGE_IN_PLACE and not (name in _RISE_IN_PLACE and after > before)
+    ]
 
 
 def changed(old: Settings, given: Mapping[str, Any]) -> Settings:
@@ -172,4 +186,5 @@ def how_to_allow(limit: str, size: int = 0) -> str:
     if size > (most := 65_535 if limit == "key_bytes" else MAX_BYTES):
         return f"make it smaller, because limits.{limit} can be raised only to {most:,}"
     value = f"{-(-size // MIB)}MiB" if size > MIB else size or "N"
-    return f"raise the limit with `dynamo-ray settings limits.{limit}={value}`"
+    when = " once all nodes are up" * (size > SAFE_BYTES)  # `frame_bytes` must rise too
+    return f"raise the limit with `dynamo-ray settings limits.{limit}={value}`{when}"

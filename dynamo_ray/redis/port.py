@@ -16,6 +16,7 @@ from typing import Any
 from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.metrics.families import Rows
+from dynamo_ray.core.settings import Settings
 from dynamo_ray.process import runtime
 from dynamo_ray.redis import port_setting
 from dynamo_ray.redis.commands.script_cache import has_lua
@@ -67,6 +68,10 @@ class RedisPort(Service):
             if self._has_lua:
                 workers.start()  # now, while the installed code is still this process's
             self._opening = self._coordinator.spawn(self._listen(self.server, port))
+
+    def on_settings(self, settings: Settings) -> None:
+        if self.server is not None:
+            self.server.on_settings(settings)
 
     def set_secrets(self, secrets: list[bytes]) -> None:
         self._secrets = secrets

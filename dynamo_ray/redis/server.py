@@ -86,6 +86,13 @@ class RedisServer:
         self._unchecked: list[OpenConnection] = []
         self._warned_at = -math.inf
 
+    def on_settings(self, settings: Settings) -> None:
+        self.settings = settings
+        self.max_command_bytes = max(self.max_command_bytes, 2 * settings.limits.value_bytes)
+        self.store.on_limits(settings.limits)
+        for connection in self.connections:
+            connection.session.limits = settings.limits
+
     def is_password(self, given: bytes) -> bool:
         return any(hmac.compare_digest(given, password) for password in self._passwords)
 

@@ -62,6 +62,7 @@ class Store:
         self._times = settings.times
         self.timeout_s = settings.times.timeout_s
         self._scheduler = Scheduler(runtime.random_bytes(CLIENT_BYTES), settings.limits)
+        self.on_limits = self._scheduler.on_limits
         self._loop = asyncio.get_running_loop()
         self.budgets = Budgets(runtime.thread_s, self._loop.call_soon)
         self._is_scheduled = self._is_closed = False

@@ -28,7 +28,11 @@ class MemoryBudget:
     """
 
     def __init__(self, given: str = "") -> None:
-        text = given or os.environ.get(ENVIRONMENT, "") or SHARE
+        self.set(given or os.environ.get(ENVIRONMENT, "") or SHARE)
+        self.own = resident()
+        """The memory that this process used before it loaded any data, in bytes."""
+
+    def set(self, text: str) -> None:
         found = SIZE_PATTERN.fullmatch(text)
         if found is None or not float(found[1]) or (found[2] == "%" and float(found[1]) > 100):
             raise ValueError(
@@ -38,8 +42,6 @@ class MemoryBudget:
         number, unit = float(found[1]), found[2].lower()
         self._bytes = 0 if unit == "%" else int(number * UNITS[unit])
         self._share = int(memory() * number / 100) if unit == "%" else 0
-        self.own = resident()
-        """The memory that this process used before it loaded any data, in bytes."""
 
     def bound(self, nodes: int) -> int:
         """Return the per-node limit in bytes if this machine runs `nodes` nodes; 0 if unknown."""

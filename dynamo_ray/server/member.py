@@ -338,7 +338,13 @@ class Member:
         if not self._closing:
             self.on_suspicion(new)
 
-    # ---- secrets
+    # ---- settings and secrets
+
+    def set_config(self, config: ClusterConfig) -> None:
+        """Adopt a later config whose changes need no restart, and give it to clients."""
+        self.config, self.settings = config, config.settings
+        self.placement = replace(self.placement, config=config)
+        self._view_replies = ViewReplies(config, rotation_ids(self.secrets))
 
     @property
     def secrets(self) -> list[bytes]:

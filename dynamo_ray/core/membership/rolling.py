@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
-from dynamo_ray.core.membership.health import Problem, Statuses, problems
+from dynamo_ray.core.membership.health import DECAY, Problem, Statuses, problems
 from dynamo_ray.core.membership.membership import NODE_ROLE
 from dynamo_ray.core.values import value
 
@@ -113,6 +113,19 @@ def blocking_problems(statuses: Statuses, moving: int, n: int = 0) -> list[Probl
     ]
 
 
+def outage_of(statuses: Statuses, lost: Collection[str]) -> list[str]:
+    """Return the problems that would hold up a rolling restart until somebody mends them.
+
+    A member whose restart was interrupted is none, unless it is `lost` with its machine.
+    """
+    resumed = {name for name, one in statuses.items() if one["state"] in INTERRUPTED} - {*lost}
+    return [
+        one.text
+        for one in problems(statuses)
+        if one.kind in ("state", "link", "memory", "disk", *DECAY) and one.member not in resumed
+    ]
+
+
 def restart_blockers(statuses: Statuses, moving: int, n: int = 0) -> Iterator[str]:
     """Yield a message for each reason why a rolling restart must not stop a member now."""
     return (one.text for one in blocking_problems(statuses, moving, n))
@@ -163,7 +176,7 @@ def _without_hints(owner: str, status: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _is_full_of_dead_keys(status: Mapping[str, Any]) -> bool:
-    # The cure is an upgrade or a lower `times.grace_s`, and both need a rolling restart.
+    # The cure may be an upgrade, which needs a rolling restart.
     keys: int = status.get("keys", 0)
     dead: int = keys - status.get("live_keys", keys)
     return dead > DEAD_SHARE * keys and status.get("lacks") == "memory"

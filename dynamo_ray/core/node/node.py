@@ -366,6 +366,12 @@ class Node:
         effects += self.background.on_wake(now_ms)
         return self.finish(effects)
 
+    def on_settings(self, settings: Settings) -> None:
+        """Adopt the settings that need no restart (core/setting_changes.py)."""
+        self._settings = settings
+        self.replica.on_limits(settings.limits)
+        self.background.reaper.on_times(settings.times)
+
     def on_rate_limits(self, repair_bytes: int, transfer_bytes: int) -> None:
         """Apply new values of the two rate limits in `Limits`."""
         self.background.limiter.bytes_per_s = repair_bytes

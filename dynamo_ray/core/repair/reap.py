@@ -206,6 +206,11 @@ class Reaper:
         self._abandon()
         self._reaping.clear()
 
+    def on_times(self, times: Times) -> None:
+        """Start again with another `grace_s`, by which other keys are due."""
+        if (waits := Waits.of(times)) != self._waits:
+            self._waits, self._queue, self._round = waits, BatchQueue(waits), None
+
     @property
     def is_busy(self) -> bool:
         return bool(self._reaping)

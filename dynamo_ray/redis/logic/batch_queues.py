@@ -69,18 +69,18 @@ class RowQueue(BatchQueue[Row | PlainWrite]):
     def __init__(self, limits: Limits, has_writes: bool = False) -> None:
         size_of = (lambda row: len(row.write[1] or b"")) if has_writes else None
         super().__init__(WRITES if has_writes else READS, size_of)
-        self.has_writes, self._limits = has_writes, limits
+        self.has_writes, self.limits = has_writes, limits
         self._value_bytes = 0  # a slowly falling maximum of the sizes of recently read values
 
     def next_batch(self) -> list[Row | PlainWrite]:
         most = max(1, MAX_REPLY_BYTES // (self._value_bytes + 1))
-        return self.take(min(most, MAX_KEYS, self._limits.batch_keys), self._limits.batch_bytes)
+        return self.take(min(most, MAX_KEYS, self.limits.batch_keys), self.limits.batch_bytes)
 
     def measure(self, reply: ExactDone | Refused) -> None:
         values = reply.values if isinstance(reply, ExactDone) else ()
         largest = max(map(len, filter(None, values)), default=0)
         if Code.TOO_LONG in [failure.code for failure in failures_of(reply, 1)]:
-            largest = self._limits.value_bytes
+            largest = self.limits.value_bytes
         self._value_bytes = max(largest, self._value_bytes * 7 // 8)
 
 

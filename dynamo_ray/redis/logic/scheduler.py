@@ -96,6 +96,11 @@ class Scheduler:
         self._paused: list[tuple[float, Row]] = []
         self._now, self._wall_ms = 0.0, 0
 
+    def on_limits(self, limits: Limits) -> None:
+        self._limits = limits
+        for queue in self._gets, self._inspections, self._writes, self._corrected:
+            queue.limits = limits
+
     def add(self, job: Job, writes: bool) -> None:
         """Queue one connection's commands on one key. `writes` is True if any may change it."""
         key = job.steps[0].key

@@ -112,6 +112,11 @@ class CoordinatorServer(SlowPath):
         if connection.role != READER:
             connection.interceptor = self.interceptor_for(connection)
 
+    def set_config(self, config: ClusterConfig) -> None:
+        super().set_config(config)
+        for part in self.coordinator, self.exact_requests, *self.add_ons:
+            part.on_settings(config.settings)
+
     def set_secrets(self, secrets: list[bytes]) -> None:
         self._reset_fast_path()  # first, because a fallback verifies a request's contexts again
         self.coordinator.on_secrets(secrets)

@@ -40,6 +40,9 @@ class Service:
     def follow_settings(self, cluster_id: bytes, call_in_loop: Callable[..., object]) -> None:
         """Poll Ray for changes to this service's settings. Runs outside the event loop's thread."""
 
+    def on_settings(self, settings: Settings) -> None:
+        """Adopt the limits that were raised without a restart."""
+
     def set_secrets(self, secrets: list[bytes]) -> None:
         """Accept the tokens of `secrets`, and disconnect the clients that used any other."""
 

@@ -47,6 +47,9 @@ class Housekeeping:
         """How many more bytes may be logged before free memory and disk space must be rechecked."""
         return max(0, self._trusted_bytes)
 
+    def set_memory_limit(self, text: str) -> None:
+        self._budget.set(text)
+
     def on_logged(self, size: int) -> None:
         self._trusted_bytes -= size
         if self._trusted_bytes < 0:

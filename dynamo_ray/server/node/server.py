@@ -386,6 +386,13 @@ class NodeServer(Member):
     def start_voting(self) -> None:
         self._exact_keys.begin(self.incarnation)
 
+    def set_config(self, config: ClusterConfig) -> None:
+        step = config_bits(config.revision) - config_bits(self.config.revision)
+        super().set_config(config)
+        self.node.on_settings(config.settings)
+        if self.record is not None:
+            self.announce(replace(self.record, revision=self.record.revision + step))
+
     def weigh(self, weight: float) -> None:
         assert self.record is not None
         self.announce(with_phase(replace(self.record, weight=weight), phase_after(self.record)))
