@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from contextlib import closing, suppress
 from typing import Any
@@ -19,7 +20,7 @@ from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.read_only import ONLY_READS
 from dynamo_ray.errors import ReadOnlyTokenError
 from dynamo_ray.wire.connections import Connection
-from dynamo_ray.wire.errors import CallError, WireError
+from dynamo_ray.wire.errors import CallError, Failure, WireError
 from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import Credentials
 from dynamo_ray.wire.options import Options
@@ -27,6 +28,7 @@ from dynamo_ray.wire.options import Options
 ANSWER_S = 5.0
 COORDINATOR_S = 1.0  # gossip tells the nodes within this time anyway
 RECONNECT_S = 5.0
+MAX_PAUSES = 12  # of that length, after repeated time-outs
 
 
 class NodeConnections:
@@ -45,6 +47,7 @@ class NodeConnections:
         self._problems: dict[bytes, WireError | None] = {}  # of the last attempts to connect
         self._reaching = asyncio.Lock()
         self._not_before: dict[bytes, float] = {}
+        self._timeouts = Counter[bytes]()
         self._has_discovered = False
 
     @property
@@ -110,14 +113,22 @@ class NodeConnections:
             return None
         try:
             reply = await connection.request(kind, tuple(fields), timeout_s)
-        except CallError:
+        except CallError as error:
             if self._connections.get(node) is connection:
                 del self._connections[node]
+                if error.failure is Failure.TIMED_OUT:
+                    self._avoid(node)
             connection.close()
             return None
         if reply[0] == Refused.KIND and message_in(reply) == ONLY_READS:
             raise ReadOnlyTokenError(ONLY_READS.text)
         return reply
+
+    def _avoid(self, node: bytes) -> None:
+        # A node with a stalled disk accepts connections, and would delay every partition anew.
+        pause_s = self._again_s * min(MAX_PAUSES, 2 * self._timeouts[node])
+        self._timeouts[node] += 1
+        self._not_before[node] = asyncio.get_running_loop().time() + pause_s
 
     async def ask_all(
         self, nodes: Collection[bytes], kind: int, fields: Sequence[Any] = ()

@@ -578,3 +578,15 @@ def test_backups_that_begin_at_the_same_time_get_different_names(
             assert [one.state for one in listing(str(place))] == ["whole", "whole"]
 
     run(scenario())
+
+
+def test_backup_goes_around_a_node_whose_disk_is_stalled(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with Loopback(tmp_path / "a", nodes=3, settings=Settings(partitions=32)) as cluster:
+            async with cluster.nodes["n2"]._backups._saving:  # no page leaves before a save
+                began = runtime.monotonic()
+                where = await back_up(cluster, tmp_path / "backups")
+            assert runtime.monotonic() - began < 15
+            assert opened(str(where))[1].origin.missing == ["n2"]
+
+    run(scenario())
