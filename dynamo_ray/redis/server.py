@@ -12,7 +12,7 @@ from typing import Protocol
 
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.ordered import OrderedSet
-from dynamo_ray.core.settings import MIB, Settings
+from dynamo_ray.core.settings import MIB, Limits, Settings
 from dynamo_ray.process import runtime
 from dynamo_ray.redis.commands.cursors import Cursors
 from dynamo_ray.redis.commands.key_count import KeyCount
@@ -42,6 +42,7 @@ class Login(Protocol):
     is_authenticated: bool
     password: bytes
     address: str
+    limits: Limits
 
     def description(self) -> str: ...
 

@@ -1,4 +1,4 @@
-"""Tests that rate limits change without a restart on real Ray, and reach a node that was down."""
+"""Tests that limits change without a restart on real Ray, and reach a node that was down."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 import dynamo_ray
+from dynamo_ray.cluster import reconfiguring
 from dynamo_ray.cluster.directory import read_stored
 from tests.actors.test_lifecycle import wait
 
@@ -48,3 +49,27 @@ def test_rate_limit_changes_while_a_node_is_down_and_persists(
     assert (saved.repair_bytes, saved.transfer_bytes) == (2000, 7000)
     with start(limits={"repair_bytes": 3000}) as cluster:
         assert in_force() == [3000, 3000] and cluster.settings()[REPAIR] == 3000
+
+
+@pytest.mark.slow
+def test_limits_rise_in_an_outage_and_reach_the_absent_node(ray_here: str, tmp_path: Path) -> None:
+    def bounds() -> list[int | None]:
+        return [node.memory.get("bound") for node in cluster.status().nodes]
+
+    folder, limits = tmp_path / "outage", {"value_bytes": 100}
+    options = {"nodes": 2, "coordinators": 1, "partitions": 4, "limits": limits}
+    with dynamo_ray.start("outage", data_dir=folder, **options) as cluster:
+        first, second = cluster.status().nodes
+        os.kill(second.pid, signal.SIGSTOP)
+        try:
+            cluster.change_settings(limits={"value_bytes": 200}, node_memory="3GB")
+            with dynamo_ray.connect("outage") as client:
+                client.put("key", bytes(200), w=1)
+            wait(lambda: bounds() == [3 * 10**9, None])
+        finally:
+            os.kill(second.pid, signal.SIGKILL)
+        wait(lambda: bounds() == [3 * 10**9] * 2, 120)
+        assert not reconfiguring.current("outage")[1], "no member is outdated"
+        assert cluster.status().nodes[0].pid == first.pid
+    saved = read_stored(folder)
+    assert (saved.config.settings.limits.value_bytes, saved.node_memory) == (200, "3GB")

@@ -119,6 +119,8 @@ def outage_of(statuses: Statuses, lost: Collection[str]) -> list[str]:
     A member whose restart was interrupted is none, unless it is `lost` with its machine.
     """
     resumed = {name for name, one in statuses.items() if one["state"] in INTERRUPTED} - {*lost}
+    if len(resumed) > 1:  # a restart stops only one member at a time
+        resumed.clear()
     return [
         one.text
         for one in problems(statuses)
