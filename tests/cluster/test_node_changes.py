@@ -12,6 +12,8 @@ from dynamo_ray.actors import fleet, pool
 from dynamo_ray.cluster import node_changes as changing
 from dynamo_ray.cluster.node_changes import NodeChanges, NodeSite, Transfers, commit
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
+from dynamo_ray.core.membership.drained import Phase
+from dynamo_ray.core.membership.levels import FIRST_REVISION
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, Slot, View
 from dynamo_ray.core.membership.plan import plan_rebalance
 from dynamo_ray.core.membership.ring import Member
@@ -20,6 +22,7 @@ from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import (
     BadRequestError,
     ClusterNotFoundError,
+    UnavailableError,
     UnsafeChangeError,
     WrongTypeError,
 )
@@ -163,7 +166,7 @@ def test_node_removal_is_published_together_with_the_full_membership_and_ring_st
     other = MemberRecord(b"i" * 16, 1, MEMBERS[0].node, NODE_ROLE, "n1", "127.0.0.1", 7301)
     placement = unbalanced().learn(View().with_records([other]))
     mock_observation(monkeypatch, placement)
-    monkeypatch.setattr(NodeChanges, "drain_node", lambda *given, **more: None)
+    monkeypatch.setattr(NodeChanges, "_move_surplus", lambda *given, **more: None)
     monkeypatch.setattr(fleet, "end", lambda *given: None)
     cluster = NodeChanges()
     cluster.name = "carts"
@@ -225,3 +228,32 @@ def test_progress_counts_only_what_this_change_has_sent(monkeypatch):
     seen = []
     changing.settle("carts", 60, lambda one: seen.append((one.keys, one.bytes)))
     assert seen == [(0, 0), (30, 300), (30, 300), (40, 400), (47, 470)]
+
+
+@pytest.mark.parametrize(("phase", "needs_force"), [(Phase.EMPTY, False), (Phase.CLOSED, True)])
+def test_drained_node_that_is_down_is_removed_if_it_was_empty_or_by_force(
+    monkeypatch: pytest.MonkeyPatch, sent_views: list[Any], phase: Phase, needs_force: bool
+) -> None:
+    record = MemberRecord(b"i", FIRST_REVISION + phase, b"6" * 8, NODE_ROLE, "n6", "h", 1, "", 0)
+    mock_observation(monkeypatch, placed(CONFIG, View().with_records([record])), ("n6",))
+    for module, name in (fleet, "end"), (changing.following, "on_resize"), (changing.time, "sleep"):
+        monkeypatch.setattr(module, name, Mock())
+    cluster = NodeChanges()
+    cluster.name = "carts"
+    if needs_force:
+        with pytest.raises(UnavailableError, match="may still hold copies"):
+            cluster.remove_node("n6")
+    cluster.remove_node("n6", force=needs_force)
+    assert [list(view.removals) for view in sent_views] == [[record.member]]
+
+
+def test_drain_warns_if_an_absent_node_cannot_learn_that_the_node_is_empty(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    record = MemberRecord(b"i", FIRST_REVISION, b"6" * 8, NODE_ROLE, "n6", "h", 1, "", 0)
+    mock_observation(monkeypatch, placed(CONFIG, View().with_records([record])), ("n1",))
+    monkeypatch.setattr(NodeChanges, "_move_surplus", Mock())
+    cluster = NodeChanges()
+    cluster.name = "carts"
+    with pytest.warns(RuntimeWarning, match="deleted keys would stay"):
+        cluster.drain_node("n6")

@@ -171,6 +171,7 @@ def test_no_node_starts_on_a_machine_with_an_earlier_release(monkeypatch) -> Non
 def test_draining_the_last_node_of_a_machine_or_zone_warns(zones, each, words, monkeypatch) -> None:
     cluster = Fake(monkeypatch, zones, each=each)
     monkeypatch.setattr(node_changes, "settle", lambda *_: None)
+    monkeypatch.setattr(node_changes, "_wait_until_empty", lambda *_: None)
     monkeypatch.setattr(fleet, "set_weight", lambda *_: None)
     monkeypatch.setattr(type(cluster.known), "owned", lambda *_: frozenset())
     members = cluster.known.ring.members
