@@ -60,10 +60,7 @@ class ClusterFullError(UnavailableError):
     def __init__(self, required: int, alive: int, text: str = "") -> None:
         super().__init__(required, alive, text)
         reason, _, advice = (text or "the nodes' memory is full").partition("; ")
-        advice = advice or (
-            "delete keys or add nodes, unless `dynamo-ray status` shows that deleted and expired"
-            " keys take the memory"
-        )
+        advice = advice or "delete keys, or make room as `dynamo-ray status` advises"
         self.args = (f"{reason}; nothing was applied: {advice}",)
 
 

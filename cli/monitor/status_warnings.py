@@ -26,7 +26,7 @@ def lost_files(known: Status) -> list[str]:
 
 def warnings_of(known: Status, copies: dict[int, int]) -> list[str]:
     from dynamo_ray.core.membership.rolling import TEMP_COORDINATOR
-    from dynamo_ray.monitor.advice import clock_advice, grace_advice, room_advice
+    from dynamo_ray.monitor.advice import absence_advice, clock_advice, grace_advice, room_advice
 
     remarks = lost_files(known)
     for node in known.nodes:
@@ -55,6 +55,7 @@ def warnings_of(known: Status, copies: dict[int, int]) -> list[str]:
     waiting = sum(sum(node.hints.values()) for node in known.nodes)
     if waiting:
         remarks.append(f"{waiting:,} hints wait to be handed to their owners")
+    remarks += absence_advice(known)
     remarks += [*clock_advice(known), *grace_advice(known), *_advice(known)]
     lanes = [(node.name, node.lane) for node in known.nodes]
     lanes += [(one["name"], one.get("lane", "")) for one in known.coordinators]

@@ -106,7 +106,7 @@ class LimitCheck:
             raise BackupRefusedError(
                 f"the copies of the backup's keys need over {needed:,} bytes of memory, but the"
                 f" nodes of {self._config.name} have {room:,} for data, so nothing was restored;"
-                " add nodes, or start the cluster with a higher --node-memory"
+                " add nodes, or raise --node-memory with `dynamo-ray settings node_memory=SIZE`"
             )
 
     def _refusal(self) -> str:

@@ -16,6 +16,7 @@ from dynamo_ray.admin.add_ons import RedisStatus, redis_status
 from dynamo_ray.admin.following_status import FollowingStatus, following_status
 from dynamo_ray.client.transport.own_faults import raise_own_fault
 from dynamo_ray.client.transport.session import Session
+from dynamo_ray.core.membership.absence import Absence, absence_of
 from dynamo_ray.core.membership.crowding import crowding
 from dynamo_ray.core.membership.health import Problem, problems
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, View
@@ -130,14 +131,16 @@ class Status:
     following: FollowingStatus = field(default_factory=FollowingStatus)
     grace_s: float = 0.0  # the setting `times.grace_s`
     moving: int = 0  # the partition copies that are to move to other nodes
+    absent: Absence = field(default_factory=Absence)
 
     @property
     def placement_problems(self) -> list[str]:
         """Warnings about partitions whose replicas needlessly share a machine or a zone."""
+        when = " once all nodes are up" * any(node.state == "down" for node in self.nodes)
         return [
             f"{count:,} of {self.partitions:,} partitions have copies that share a {place} without"
             f" need, so one failed {place} takes several of them; `dynamo-ray ring commit` spreads"
-            " them"
+            f" them{when}"
             for place, count in self.crowded.items()
         ]
 
@@ -253,6 +256,7 @@ def status_from(
         following_status(answers),
         settings.times.grace_s,
         len(placement.under_way),
+        absence_of(placement, [node.name for node in nodes if not node.pid]),
     )
     return status, metrics
 

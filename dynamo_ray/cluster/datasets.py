@@ -242,8 +242,8 @@ async def _partitions(arguments: ConnectArguments) -> int:
     async with admin_session(arguments) as (session, credentials):
         # The tasks warn too, but their logs may not reach the caller.
         with suppress(DynamoError):
-            nodes = (await status(session, credentials)).nodes
-            down = [one.name for one in nodes if not one.pid]
-            if session.config.settings.w <= len(down) < len(nodes):  # else only tasks reach them
-                warn_of_partial_result(down)
+            known = await status(session, credentials)
+            is_in_reach = any(one.pid for one in known.nodes)
+            if is_in_reach and len(known.absent.nodes) >= known.w:
+                warn_of_partial_result(known.absent.nodes)
         return session.config.settings.partitions

@@ -18,14 +18,36 @@ MIN_KEPT_BYTES = 16_000_000  # less is not worth a weaker guarantee
 
 def room_advice(status: Status, node: NodeStatus) -> str:
     """Say how to make room on a node that is short of memory."""
-    down = [one.name for one in status.nodes if not one.pid]
-    return how_to_make_room(node.memory, down, status.name, status.grace_s)
+    return how_to_make_room(node.memory, status.absent.nodes, status.name, status.grace_s)
+
+
+def tombstones_wait(status: Status) -> bool:
+    """Return whether dead keys exist while a node is down that must confirm their removal."""
+    return bool(status.absent.nodes) and any(one.keys > one.live_keys for one in status.nodes)
+
+
+def absence_advice(status: Status) -> Iterator[str]:
+    """Say for how long the cluster can wait for its absent nodes, and how to give them up."""
+    absent, are_waiting = status.absent, tombstones_wait(status)
+    # One node is usually just restarting. If none answers, the fault may be the observer's.
+    if not are_waiting and not 1 < len(absent.nodes) < len(status.nodes):
+        return
+    who = f"{join_names(absent.nodes)} {'is' if len(absent.nodes) == 1 else 'are'}"
+    if are_waiting:
+        times = ((one.memory.get("lasts_s"), one.name) for one in status.nodes)
+        outlook = "no node's memory has been seen to grow yet"
+        if first := min((one for one in times if one[0] is not None), default=None):
+            outlook = f"at this growth, the memory of {first[1]} lasts {duration(first[0] or 0)}"
+        yield f"deleted keys stay in memory until {who} back or replaced; {outlook}"
+    yield f"if {who} lost for good, run `{absent.command}`; that loses {absent.risk}"
 
 
 def grace_advice(status: Status) -> Iterator[str]:
     """Recommend a shorter `times.grace_s` if the tombstones that wait for it outweigh live data."""
     if any(node.memory.get("is_nearly_full") for node in status.nodes):
         return  # `room_advice` says it
+    if status.absent.nodes:
+        return  # no tombstone would leave
     kept = sum(node.memory.get("kept_for_backups", 0) for node in status.nodes)
     live = sum(node.memory.get("live", 0) for node in status.nodes)
     if kept > max(live, MIN_KEPT_BYTES) and (how := how_to_shorten(status.name, status.grace_s)):

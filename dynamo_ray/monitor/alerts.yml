@@ -132,7 +132,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.member }} of cluster {{ $labels.cluster }} is busy for {{ $value | humanizePercentage }} of the time"
-          runbook: "docs/operating/nodes.md, section Storage nodes: add nodes; for a coordinator see section Coordinators."
+          runbook: "docs/operating/nodes.md, section Storage nodes: start those that are down, or else add nodes; for a coordinator see section Coordinators."
       - alert: DynamoMemberStarved
         expr: rate(dynamo_loop_starved_seconds_total[5m]) > 0.3
         for: 10m
@@ -178,6 +178,13 @@ groups:
         annotations:
           summary: "The memory of {{ $labels.member }} of cluster {{ $labels.cluster }} will be full within an hour"
           runbook: "docs/operating/monitoring.md, section Memory is full: nothing is evicted, and `dynamo-ray status` says how to make room."
+      - alert: DynamoTombstonesWait
+        expr: dynamo_tombstones_waiting * on (cluster) group_left min by (cluster) (dynamo_memory_left_seconds)
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Deleted keys of cluster {{ $labels.cluster }} wait for {{ $labels.nodes }}, and the memory lasts {{ $value | humanizeDuration }}; start what is down, or if it is lost, run `{{ $labels.command }}`"
+          runbook: "docs/operating/nodes.md, section Long outages: `dynamo-ray status` says which writes that command can lose."
       - alert: DynamoClockDiffers
         expr: max by (cluster, machine) (abs(dynamo_clock_offset_seconds)) > 1
         for: 1m

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from dynamo_ray.admin.status import NodeStatus, Status
 from dynamo_ray.core.membership.health import DECAY, Problem
 from dynamo_ray.monitor.advice import (
+    absence_advice,
     clock_advice,
     grace_advice,
     limit_advice,
@@ -224,6 +225,7 @@ def _details(history: History, sample: Sample) -> Iterator[str]:
     for kind in DECAY:  # one node's text is enough, since the sentence names them all
         yield from [f"{one.text}." for one in status.problems if one.kind == kind][:1]
     problems = *status.redis.problems, *clock_advice(status), *grace_advice(status)
+    problems += tuple(absence_advice(status))
     problems += (*limit_advice(status), *(one.text for one in _lost_votes(status)))
     yield from (f"{problem[0].upper()}{problem[1:]}." for problem in problems)
     yield from (f"{one.text}." for one in status.slow_members)

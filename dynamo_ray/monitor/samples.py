@@ -15,7 +15,7 @@ from typing import Any
 from dynamo_ray.admin.status import Metrics, Status, fields_of
 from dynamo_ray.core.metrics.families import COUNTER, FAMILIES, GAUGE, HISTOGRAM, Family, Rows
 from dynamo_ray.core.metrics.histogram import BOUNDS
-from dynamo_ray.monitor.advice import machine_of
+from dynamo_ray.monitor.advice import machine_of, tombstones_wait
 
 CLUSTER = ""  # the member name for cluster-wide metrics
 Owners = tuple[tuple[str, ...], ...]
@@ -158,6 +158,9 @@ _OF_NODES: _Getters = {
     Family(
         "dynamo_memory_bound_bytes", GAUGE, "Memory limit, above which the node refuses new data"
     ): lambda node: node["memory"].get("bound") or None,
+    Family(
+        "dynamo_memory_left_seconds", GAUGE, "Estimated time until the limit, while memory grows"
+    ): lambda node: node["memory"].get("lasts_s"),
     **_plain("dynamo_memory_live_bytes", "Memory of keys that have a value", "memory.live"),
     **_plain("dynamo_memory_dead_bytes", "Memory of deleted and expired keys", "memory.dead"),
     **_plain(
@@ -245,6 +248,16 @@ _OF_CLUSTER: _Getters = {
         "Partitions with fewer than R owners up: reads may miss writes, or fail",
     ): lambda sample: sum(
         partitions for up, partitions in sample.copies_up.items() if up < sample.status.r
+    ),
+    Family(
+        "dynamo_tombstones_waiting",
+        GAUGE,
+        "1 while tombstones wait for nodes that are down, else absent. The command ends the wait",
+        ("nodes", "command"),
+    ): lambda sample: (
+        [[", ".join(sample.status.absent.nodes), sample.status.absent.command, 1]]
+        if tombstones_wait(sample.status)
+        else None
     ),
     Family(
         "dynamo_redis_listeners", GAUGE, "Machines that listen on the Redis port, if it is on"

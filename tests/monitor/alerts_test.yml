@@ -130,7 +130,7 @@ tests:
           - exp_labels: {cluster: c, member: n1, severity: ticket}
             exp_annotations:
               summary: "n1 of cluster c is busy for 95% of the time"
-              runbook: "docs/operating/nodes.md, section Storage nodes: add nodes; for a coordinator see section Coordinators."
+              runbook: "docs/operating/nodes.md, section Storage nodes: start those that are down, or else add nodes; for a coordinator see section Coordinators."
       - eval_time: 30m
         alertname: DynamoMemberStarved
         exp_alerts:
@@ -187,6 +187,21 @@ tests:
             exp_annotations:
               summary: "n2 of cluster c is much slower than the other members (cause: disk)"
               runbook: "docs/operating/monitoring.md, section Slow members: `dynamo-ray status` says what to check."
+  - name: tombstones wait for n3 from the tenth minute
+    interval: 1m
+    input_series:
+      - {series: 'dynamo_tombstones_waiting{cluster="c",nodes="n3",command="replace n3"}', values: '_x10 1x10'}
+      - {series: 'dynamo_memory_left_seconds{cluster="c",member="n1"}', values: '7200x20'}
+      - {series: 'dynamo_memory_left_seconds{cluster="c",member="n2"}', values: '9000x20'}
+    alert_rule_test:
+      - {eval_time: 12m, alertname: DynamoTombstonesWait, exp_alerts: []}
+      - eval_time: 17m
+        alertname: DynamoTombstonesWait
+        exp_alerts:
+          - exp_labels: {cluster: c, nodes: n3, command: replace n3, severity: ticket}
+            exp_annotations:
+              summary: "Deleted keys of cluster c wait for n3, and the memory lasts 2h 0m 0s; start what is down, or if it is lost, run `replace n3`"
+              runbook: "docs/operating/nodes.md, section Long outages: `dynamo-ray status` says which writes that command can lose."
   - name: a cache fills the memory of n1 in 25 minutes, while that of n2 levels off
     interval: 15s
     input_series:

@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from dynamo_ray.admin.status import NodeStatus, Status
+from dynamo_ray.core.membership.absence import Absence
 from dynamo_ray.core.metrics.histogram import Histogram
 from dynamo_ray.monitor.samples import Sample
 from dynamo_ray.redis.admin.status import redis_status
@@ -51,5 +52,7 @@ def sample(at: float, *nodes: NodeStatus, **given: Any) -> Sample:
     found = list(nodes) or [node("n1"), node("n2"), node("n3")]
     pool = given.pop("coordinators", [coordinator(uptime_s=at)])
     status = Status("shop", "ab" * 16, 3, 2, 2, 8, "written", found, pool, redis=redis_status(pool))
+    down = [one.name for one in found if not one.pid]
+    status = replace(status, absent=Absence(down, "COMMAND", "RISK"))
     default = Sample(at, 0.01, status, OWNERS, {"c1": counts()})
     return replace(default, **given)

@@ -21,6 +21,7 @@ from tests.monitor.samples import coordinator, node, sample
 from tests.server.node.test_capacity import little_memory, status_of
 from tests.support.loopback import Loopback, run, until
 
+WAITING = "dynamo_tombstones_waiting"
 COMMAND = "`dynamo-ray settings -c shop times.grace_s=3600 --force`"
 
 
@@ -65,6 +66,25 @@ def test_advice_depends_on_what_takes_the_memory(first, last, advice) -> None:
 )
 def test_shorter_grace_is_not_recommended_if_it_gains_little(first, grace_s) -> None:
     assert "grace_s" not in "".join(said(sample(1, first, node("n2"), node("n3")), grace_s))
+
+
+@pytest.mark.parametrize("live_keys", [4, 5])
+def test_waiting_tombstones_are_reported_with_the_time_left_and_the_command(live_keys) -> None:
+    first = node("n1", keys=5, live_keys=live_keys, memory={"lasts_s": 9000})
+    second = node("n2", keys=0, live_keys=0, memory={"lasts_s": 7200})
+    taken, are_waiting = sample(1, first, second, NodeStatus("n3", "down")), live_keys < 5
+    for text in said(taken):
+        assert ("the memory of n2 lasts 2 h 0 min" in text) == are_waiting
+        assert ("n3 is lost for good, run `COMMAND`; that loses RISK" in text) == are_waiting
+    rows = [row for of in taken.numbers().values() for row in of.get(WAITING, ())]
+    assert rows == [["n3", "COMMAND", 1]] * are_waiting
+    assert taken.numbers()["n2"]["dynamo_memory_left_seconds"] == [[7200]]
+
+
+@pytest.mark.parametrize("first", [holding(95, 5, 5), holding(0, 100, 90)])
+def test_advice_in_an_outage_names_only_what_works_then(first) -> None:
+    for text in said(sample(1, first, node("n2"), NodeStatus("n3", "down"))):
+        assert "node_memory=" in text and "add nodes" not in text and "grace_s" not in text
 
 
 def test_split_includes_exact_keys_and_is_empty_for_an_older_release() -> None:

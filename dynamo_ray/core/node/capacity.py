@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from dynamo_ray.core.membership.cluster_config import ClusterConfig
+from dynamo_ray.core.membership.absence import absence_of
 from dynamo_ray.core.membership.membership import MemberRecord, View
+from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.node.dead_data import how_to_make_room, split_of
 from dynamo_ray.core.node.memory import estimate_memory
 from dynamo_ray.core.node.node import Node
@@ -62,7 +63,7 @@ class Capacity:
         return self._admission.recheck_bytes
 
     def update_advice(
-        self, now_s: float, config: ClusterConfig, get_status: Callable[[], Mapping[str, Any]]
+        self, now_s: float, placement: Placement, get_status: Callable[[], Mapping[str, Any]]
     ) -> None:
         """Work out what the refusals of a full node advise."""
         memory = self._admission.memory
@@ -71,7 +72,7 @@ class Capacity:
         elif now_s >= self._next_advice_s:
             self._next_advice_s = now_s + ADVICE_EVERY_S
             status = get_status()
-            down = sorted(status["suspected"])
+            config, down = placement.config, absence_of(placement, status["suspected"]).nodes
             grace_s = config.settings.times.grace_s
             memory.advice = how_to_make_room(split_of(status), down, config.name, grace_s)
 

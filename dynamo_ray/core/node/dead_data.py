@@ -11,7 +11,6 @@ from typing import Any
 # From this share of the data, removing the dead part is worth waiting for.
 NOTABLE_SHARE = 0.1
 SHORT_GRACES_S = 3600, 300
-LIVE_ADVICE = "delete keys, or add nodes or memory"
 
 
 def split_of(status: Mapping[str, Any]) -> dict[str, int]:
@@ -37,16 +36,18 @@ def how_to_make_room(
     """Return advice for a node that is short of memory. `down` names the nodes that are down."""
     dead = split.get("dead", 0)
     share = dead / max(1, dead + split.get("live", 0))
+    more_memory = f"raise the limit with `dynamo-ray settings -c {cluster} node_memory=SIZE`"
     if share < NOTABLE_SHARE:
-        return LIVE_ADVICE
-    steps = []
-    if down:
-        steps.append(
-            f"deleted ones stay until all nodes are up, so start or replace {', '.join(down)}"
+        # A new node would wait for its share of the absent nodes' partitions.
+        return f"delete keys, or {'add nodes, or ' * (not down)}{more_memory}"
+    advice = "they leave by themselves within minutes"
+    if down:  # a shorter grace period would remove nothing
+        advice = (
+            f"deleted ones stay until all nodes are up, so start or replace {', '.join(down)}, or"
+            f" {more_memory}"
         )
-    if 2 * split["kept_for_backups"] > dead and (shorter := how_to_shorten(cluster, grace_s)):
-        steps.append(f"most are kept for backups, so {shorter}")
-    advice = "; ".join(steps) or "they leave by themselves within minutes"
+    elif 2 * split["kept_for_backups"] > dead and (shorter := how_to_shorten(cluster, grace_s)):
+        advice = f"most are kept for backups, so {shorter}"
     return f"deleted and expired keys take {100 * share:.0f} % of the data's memory; {advice}"
 
 

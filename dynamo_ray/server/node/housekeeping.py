@@ -60,7 +60,7 @@ class Housekeeping:
         if self._defragmenter is not None:
             self._defragmenter.on_tick(now_s)
         self._check_if_due(now_s)
-        self._capacity.update_advice(now_s, self._member.config, self._member.summary)
+        self._capacity.update_advice(now_s, self._member.placement, self._member.summary)
 
     def _check_if_due(self, now_s: float) -> None:
         if now_s >= self._next_check_s or not self._capacity.has_room:
