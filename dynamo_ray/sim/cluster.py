@@ -11,7 +11,7 @@ from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member, partition_of
 from dynamo_ray.core.membership.slots import placed
-from dynamo_ray.core.messages.messages import Merge, Merged
+from dynamo_ray.core.messages.messages import Merge, Merged, PutDone
 from dynamo_ray.core.messages.ranges import ClientRange
 from dynamo_ray.server.coordinator.embedded import EmbeddedChannel
 from dynamo_ray.server.coordinator.server import CoordinatorServer
@@ -19,6 +19,8 @@ from dynamo_ray.sim.checkers.history import Write
 from dynamo_ray.sim.checkers.instruments import install
 from dynamo_ray.sim.checkers.witness import CHECKED_AT_SENDER, DURABLE_KINDS, Witness, witness_of
 from dynamo_ray.sim.faults.operator import Operator
+from dynamo_ray.sim.faults.periods import FaultPeriods
+from dynamo_ray.sim.faults.schedule import SURVIVOR
 from dynamo_ray.sim.faults.upgrading import RollingUpgrade
 from dynamo_ray.sim.hosts import Hosts, NodeHost
 from dynamo_ray.sim.network import NAMES, WatchedNetwork, WatchedStream, WireFrame
@@ -43,6 +45,7 @@ class SimCluster(Hosts):
         self.embedded_channels: list[EmbeddedChannel] = []
         self.upgrade = RollingUpgrade(self)
         self.operator = Operator(self)
+        self.periods = FaultPeriods(self, self.operator, lambda: self.embedded)
         for host in self.directory.values():
             host.witness = Witness(host)
 
@@ -74,6 +77,7 @@ class SimCluster(Hosts):
         self._wait_for(lambda: all(host.server is not None for host in self.coordinators))
         self.spread_view()
         self.first_view = self.view()
+        self.periods.start()
 
     def _wait_for(self, is_done: Callable[[], bool]) -> None:
         if not self.run(START_S, is_done):
@@ -110,6 +114,7 @@ class SimCluster(Hosts):
                 host.process.callback_s = 0.0
             if isinstance(host, NodeHost):
                 host.fill(False)
+                host.computer.stall("")
                 host.set_shortage("")
                 host.computer.disk.failing = False
                 if host.up and host.is_damaged:
@@ -189,6 +194,8 @@ class SimCluster(Hosts):
         if frame.kind in CHECKED_AT_SENDER and isinstance(self.members.get(stream.host), NodeHost):
             if isinstance(receiver := self.members.get(stream.other.host), NodeHost):
                 witness_of(self.node(stream.host)).check_sent(receiver, frame.kind)
+        if frame.kind == PutDone.KIND and self.plan.episodes and frame.message.unfinished:
+            self.fire_event(*SURVIVOR)
         if frame.kind == ClientRange.KIND:
             self.requested_at[stream.host] = self.now_us
         if self.trace is not None and (message := frame.message) is not None:
@@ -204,7 +211,9 @@ class SimCluster(Hosts):
         self.fire_event(stream.host, NAMES.get(frame.kind, ""))
 
     def on_reset(self, stream: Stream) -> None:
-        self.limits.breaks.append(Span(stream.host, self.now_us, self.now_us))
+        self.limits.breaks.append(
+            Span(stream.host, self.now_us, self.now_us, peer=stream.other.host)
+        )
 
     def on_inline_input(self, stream: WatchedStream, chunk: bytes) -> None:
         host = self.members.get(stream.host)

@@ -467,6 +467,9 @@ class Hosts:
             has_stand_ins=plan.nodes > plan.n or plan.changes,
             overwrites=not plan.is_mixed,
             tolerance_us=(2 * plan.skew_ms + 2) * MILLISECOND,
+            machines=plan.machines,
+            can_lose_machine=plan.can_lose_machine,
+            r=plan.r,
         )
         self.on_event: Callable[[str, str], None] | None = None
         self.first_view = View()

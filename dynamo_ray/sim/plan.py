@@ -2,7 +2,7 @@
 
 This is swarm testing: each seed enables a random subset of the faults, because enabling all of them
 at once hides some bugs. 70 % of the runs are short and use only one or two keys, because high
-contention exposes causality bugs fastest.
+contention exposes causality bugs fastest. Half of all seeds have the quorums and timings that ship.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from dynamo_ray.sim.virtual.network import DEFAULT_LINKS, LinkQuality
 from dynamo_ray.sim.virtual.times import MILLISECOND
 from dynamo_ray.sim.virtual.world import World
 
-# The fault "crowded" is not listed, because `draw_plan` enables it separately.
+# "crowded", "stall" and "sides" are not listed, because `draw_plan` enables them separately.
 FAULTS = (
     *("crash", "coordinator", "stop", "pause", "busy"),
     *("cut", "split", "reset", "full", "point"),
@@ -41,6 +41,9 @@ SESSION_SHARE = 0.5
 LATE_SHARE = 0.25
 CUT_OFF_SHARE = 0.4  # of the seeds in which tombstones are removed
 CLOCK_SHARE = 0.25
+STALL_SHARE = SIDES_SHARE = 0.2
+EPISODE_SHARE = 0.7  # of the seeds with the shipped settings
+EPISODES = "machine", "machine", "stall", "sides", "missed writes"
 SNAPSHOT_S = 0.7
 STYLES = ("mixed", "set", "cart", "blind", "concurrent")
 
@@ -136,6 +139,32 @@ class Plan:
     """If True, a node is cut off, is replaced, and returns after tombstones may have left."""
     digest_above: int = DIGEST_ABOVE
     """The size above which nodes send digests of states. Simulated states have about 110 bytes."""
+    episodes: tuple[str, ...] = ()
+    """Faults that come one after another, with healthy times between them (faults/episodes.py)."""
+    batch_keys: int = 0
+    """The largest batch of the programs that use default options, or 0 if there are none."""
+    short_segments: bool = False
+    """If True, log segments end often, so that appends wait for fsyncs at any durability."""
+
+    @property
+    def machines(self) -> dict[str, str]:
+        """The node on whose machine each coordinator runs, unless it has its own."""
+        count = self.coordinators if self.spread else 0
+        return {f"c{i + 1}": f"n{i % self.nodes + 1}" for i in range(count)}
+
+    @property
+    def is_shipped(self) -> bool:
+        """True if the quorums and timings are the default ones, and there are stand-ins."""
+        return self == with_shipped_settings(self)
+
+    @property
+    def can_lose_machine(self) -> bool:
+        """True if calls have enough members and time to go around any one machine."""
+        has_members = max(self.r, self.w) < self.n and self.coordinators > 1
+        has_time = (
+            self.timeout_ms >= 1000 * Times().timeout_s and self.suspect_s <= Times().suspect_s
+        )
+        return has_members and has_time and not self.is_mixed
 
     @property
     def changes(self) -> bool:
@@ -192,6 +221,82 @@ class Plan:
 
 
 def draw_plan(world: World) -> Plan:
+    plan, rng = _with_any_settings(world), world.stream("outages")
+    if has_shipped_settings(world.seed):
+        plan = with_shipped_settings(replace(plan, nodes=rng.choice((4, 4, 5))))
+        plan = replace(plan, coordinators=rng.choice((2, 2, 3)), cut_off_oust=False)
+        if rng.random() < EPISODE_SHARE:
+            return _with_episodes(plan, rng)
+    if rng.random() < STALL_SHARE:
+        plan = replace(plan, faults=plan.faults | {"stall"}, short_segments=True)
+    if rng.random() < SIDES_SHARE and plan.nodes > 3:
+        plan = replace(plan, faults=plan.faults | {"sides"})
+    return plan
+
+
+def has_shipped_settings(seed: int) -> bool:
+    # This is one seed of each pair, but not every second, which one of two jobs would get.
+    return seed.bit_count() % 2 == 0
+
+
+def with_shipped_settings(plan: Plan) -> Plan:
+    """Return `plan` with the default quorums and timings, and enough nodes for a stand-in."""
+    settings, times = Settings(), Times()
+    return replace(
+        plan,
+        nodes=max(plan.nodes, settings.n + 1),
+        n=settings.n,
+        r=settings.r,
+        w=settings.w,
+        timeout_ms=int(1000 * times.timeout_s),
+        timeout_max_s=times.timeout_max_s,
+        heartbeat_s=times.heartbeat_s,
+        suspect_s=times.suspect_s,
+        tick_s=times.tick_s,
+        sync_s=times.sync_s,
+        linger_s=times.linger_s,
+        purge_s=times.purge_s,
+        grace_s=times.grace_s,
+        repair_s=times.repair_s,
+        real_storage=False,  # which would change `times.snapshot_s`
+        short_segments=plan.short_segments or plan.real_storage,
+    )
+
+
+def _with_episodes(plan: Plan, rng: Random) -> Plan:
+    """Return a plan in which nothing but its episodes is faulty, so that little is excused."""
+    episodes = tuple(rng.sample(EPISODES, 3))
+    return replace(
+        plan,
+        episodes=episodes,
+        batch_keys=rng.choice((200, 300, 400)),
+        # With more partitions, no node would get a large part of a batch.
+        partitions=rng.choice((2, 4, 4, 8)),
+        durability=rng.choice(("written", "synced", "memory")),
+        short_segments="stall" in episodes,
+        hint_bytes=rng.choice((2000, Limits().hint_bytes)),
+        sibling_bytes=Limits().sibling_bytes,
+        spread=rng.random() < 0.6,
+        operations=min(plan.operations, 10),
+        think_us=500 * MILLISECOND,
+        repeats=0,
+        strict_share=min(plan.strict_share, 0.3),
+        link_quality=LinkQuality(100, 50, kept_by_cut=plan.link_quality.kept_by_cut),
+        skew_ms=min(plan.skew_ms, 50),
+        append_us=50,
+        sync_us=500,
+        release=LATEST,
+        faults=frozenset(),
+        newcomers=0,
+        old_disks=0,
+        sessions=0,
+        wrong_clocks=0,
+        late_links=0,
+        slow_return=False,
+    )
+
+
+def _with_any_settings(world: World) -> Plan:
     plan = _random_base_plan(world.stream("settings"))
     plan = replace(plan, native=world.stream("lane").random() < 0.5)
     plan = replace(plan, inline_serving=plan.native and world.stream("leases").random() < 0.7)

@@ -22,6 +22,7 @@ from dynamo_ray.sim.checkers.ordinary_keys import Verdict, are_equal, check
 from dynamo_ray.sim.checkers.prefix_checks import check_prefixes
 from dynamo_ray.sim.checkers.witness import witness_of
 from dynamo_ray.sim.cluster import SimCluster
+from dynamo_ray.sim.faults.episodes import draw_episodes
 from dynamo_ray.sim.faults.nemesis import Nemesis
 from dynamo_ray.sim.faults.schedule import (
     Fault,
@@ -44,6 +45,7 @@ from dynamo_ray.sim.outside.promises import judge
 from dynamo_ray.sim.plan import Plan, draw_plan
 from dynamo_ray.sim.virtual.times import SECOND
 from dynamo_ray.sim.virtual.world import World
+from dynamo_ray.sim.workloads.applications import Applications
 from dynamo_ray.sim.workloads.clients import Worker
 from dynamo_ray.sim.workloads.exact import NO_COUNTS, ExactCounts, ExactWorkload
 from dynamo_ray.sim.workloads.ordinary_keys import Workload, draw_keys
@@ -127,6 +129,7 @@ class Run(ExitStack):
             schedule += draw_wrong_clocks(plan, self.world.stream("clock tape"), schedule)
             schedule += draw_late_links(plan, self.world.stream("late tape"))
             schedule += draw_slow_return(plan, self.world.stream("return tape"))
+            schedule += draw_episodes(plan, self.world.stream("episode tape"))
         self.schedule = tuple(schedule)
         self.keys = draw_keys(plan, self.world.stream("settings"))
         self.cluster = SimCluster(self.world, plan)
@@ -137,6 +140,7 @@ class Run(ExitStack):
         self.history.styles.update(self.workload.styles)
         self.exact = self.exact_workload(self.cluster)
         self.prefixes = PrefixWorkload(self.cluster, self.keys)
+        self.applications = Applications(self.cluster)
         self.add_ons = AddOns(self.cluster, self.exact)
         self.keys = [*self.add_ons.ordinary_keys, *self.keys, *self.workload.session_keys]
         self.clients: list[Worker] = []
@@ -180,7 +184,9 @@ class Run(ExitStack):
         for add_on in self.add_ons.all:
             add_on.begin()
         self.prefixes.begin()
+        self.applications.begin(self.schedule)
         clients = [*self.clients, *self.exact.clients, *self.prefixes.clients]
+        clients += self.applications.clients
         clients += [one for add_on in self.add_ons.all for one in add_on.clients]
         limit_s = FAULTS_S_MAX + self.plan.work_us / SECOND
         if not self.cluster.run(limit_s, lambda: not any(one.is_busy for one in clients)):
@@ -219,6 +225,7 @@ class Run(ExitStack):
         self.prefixes.final_check()
         # The reads above have brought the duplicates of resent puts together.
         self._read("last reader", is_final=True)
+        self.applications.final_check()
 
     def calm(self) -> None:
         """Run the recovery phase. An alias of `heal`, kept for compatibility."""
@@ -255,6 +262,7 @@ class Run(ExitStack):
         """Return what the clients of ordinary keys and shared values saw."""
         calls = calls_in(self.history, self.add_ons.ordinary_keys)
         self.add_ons.shared.add_calls_to(calls)
+        self.applications.add_calls_to(calls)
         return calls
 
     def inner_verdicts(self) -> tuple[Verdict, ...]:
@@ -266,10 +274,11 @@ class Run(ExitStack):
         for text in self.world.problems:
             self._violation("error", text)
         self.world.problems.clear()
+        self.cluster.periods.look()
         calls = self.calls()
         verdicts = tuple(starmap(Verdict, judge(calls, self.cluster.limits).items()))
         verdicts += self.inner_verdicts()
-        writes = self.history.writes or calls.puts
+        writes = self.history.writes if self.plan.shared_clients else calls.puts
         diagram = self._diagram() if ladder and self.cluster.trace is not None else ""
         return Result(
             self.seed,
@@ -368,7 +377,8 @@ def run_seed(
         changes["faults"] = frozenset(changes["faults"])
         # These fields cause faults too, which the caller has not named.
         changes = (
-            dict(wrong_clocks=0, late_links=0, slow_return=False, cut_off_oust=False) | changes
+            dict(wrong_clocks=0, late_links=0, slow_return=False, cut_off_oust=False, episodes=())
+            | changes
         )
     if changes:
         plan = replace(plan or draw_plan(World(seed)), **changes)

@@ -81,7 +81,7 @@ class RecordingClient(AsyncClient):
         except DynamoError as error:
             self._worker.end_write(write, error)
             raise
-        self._worker.end_write(write, written.context)
+        self._worker.end_write(write, written)
         self._is_reserved = self._is_reserved or _is_reservation(write)
         return written
 
@@ -229,6 +229,7 @@ class SharedWorkload:
         except DynamoError as error:
             is_unknown = isinstance(error, OperationTimeoutError) and error.maybe_applied
             call.outcome, failure = UNKNOWN if is_unknown else FAILED, error
+            call.error = repr(error)
         call.ended = worker.now_us
         return failure
 

@@ -64,6 +64,7 @@ class SharedCall:
     ended: int = 0
     outcome: str = OPEN
     result: Any = None
+    error: str = ""
     read: Read | None = None
     batch: tuple[SharedCall, ...] = field(default=(), repr=False)
     """The calls in the batch of this call's last attempt, including this call."""

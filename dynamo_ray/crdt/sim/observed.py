@@ -19,6 +19,7 @@ def observed(call: SharedCall) -> Change | Get:
     basics = call.client, call.key, call.invoked, *ending(call.ended, call.outcome)
     options: dict[str, Any] = {"r": call.r, "w": call.w, "strict": call.strict}
     options["is_final"] = call.is_final and call.outcome == OK  # `shared_answers` allows retries
+    options["error"] = call.error
     if call.is_read:
         degraded = call.read is not None and call.read.degraded
         return Get(*basics, **options, values=_items_read(call), degraded=degraded)

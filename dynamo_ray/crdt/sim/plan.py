@@ -17,7 +17,7 @@ def draw_shared_plan(world: World) -> Plan:
     plan, rng = draw_plan(world), world.stream("shared")
     if not plan.changes and rng.random() < 0.25:
         plan = with_membership_changes(plan, rng)
-    if not plan.reaps and rng.random() < 0.15:
+    if not plan.reaps and rng.random() < 0.3 and not plan.is_shipped:
         plan = with_tombstone_removal(plan, rng)
     return replace(
         plan,
@@ -34,7 +34,7 @@ def draw_shared_plan(world: World) -> Plan:
         compaction_period=rng.choice((3, 7, policy.COMPACTION_PERIOD)),
         small_bytes=rng.choice((0, 0, 300, policy.SMALL_BYTES)),
         burst_share=rng.choice((0.0, 0.2, 0.4)),
-        faults=plan.faults | {"point"},
+        faults=plan.faults if plan.episodes else plan.faults | {"point"},
     )
 
 

@@ -17,6 +17,9 @@ from dynamo_ray.sim.outside.calls import OK as OK
 from dynamo_ray.sim.outside.calls import UNKNOWN as UNKNOWN
 
 OPEN = "open"
+# The history leaves out keys with this prefix. They are many, and only the public client knows the
+# ids of their puts, so sim/outside/ alone judges them.
+UNRECORDED = b"user:"
 
 
 @lru_cache(maxsize=8192)
@@ -50,6 +53,8 @@ class Write:
     attempts: int = 1
     first: int = 0
     """For a client's second put (rule overwrites), the number of the write that it finishes."""
+    degraded: bool | None = None
+    error: str = ""
 
 
 @dataclass(slots=True)
@@ -190,7 +195,7 @@ class History:
         `before` and `after` are the node's states of `key` before and after the put. Returns None
         if the put created no version, or an invalid one.
         """
-        if after is None or after == before:
+        if after is None or after == before or key.startswith(UNRECORDED):
             return None
         seen = decode(before) if before is not None else State()
         old = {version.dot for version in seen.versions}

@@ -78,7 +78,7 @@ def install(patches: Patches, cluster: Hosts) -> None:
     patches.set(locality, BUSY_RATE=plan.busy_rate)
     if plan.append_us > SLOW_US:
         patches.set(log_driver, INLINE_BYTES=0)
-    if plan.real_storage:
+    if plan.real_storage or plan.short_segments:
         patches.set(Store, open=staticmethod(partial(Store.open, segment_bytes=SEGMENT_BYTES)))
 
     def if_native(original: Any, *args: Any) -> Any:

@@ -35,6 +35,8 @@ def _put(write: Write) -> Put:
         returned=write.token,
         ttl_us=write.ttl_ms * MILLISECOND,
         was_repeated=write.attempts > 1,
+        degraded=write.degraded,
+        error=write.error,
     )
 
 

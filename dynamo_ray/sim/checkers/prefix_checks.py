@@ -13,7 +13,7 @@ from itertools import pairwise
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.exact import OPERATIONS, Kind
 from dynamo_ray.core.versions.clock import Dot
-from dynamo_ray.sim.checkers.history import OK, History, Read, Write, decode
+from dynamo_ray.sim.checkers.history import OK, UNRECORDED, History, Read, Write, decode
 from dynamo_ray.sim.checkers.linearizable import CHANGING
 from dynamo_ray.sim.checkers.ordinary_keys import (
     KeyOracle,
@@ -77,7 +77,7 @@ class PageChecker:
     def wrong(self, page: PageRequest) -> Iterator[str]:
         assert page.done is not None
         for key in sorted({*self._oracle.keys, *page.done.keys}):
-            if page.covers(key):
+            if page.covers(key) and not key.startswith(UNRECORDED):
                 is_listed = key in page.done.keys
                 if not is_listed and (numbers := self._required_writes(page, key)):
                     yield f"omits {key!r}, which held the values of writes {numbers}"

@@ -34,7 +34,7 @@ from dynamo_ray.core.versions.self_contained import is_droppable
 from dynamo_ray.core.versions.version import State, Version, encode
 from dynamo_ray.server.node.requests import BLOCK_KINDS
 from dynamo_ray.server.node.server import NodeServer
-from dynamo_ray.sim.checkers.history import ReapEvent, decode
+from dynamo_ray.sim.checkers.history import UNRECORDED, ReapEvent, decode
 from dynamo_ray.sim.checkers.ordinary_keys import ms
 from dynamo_ray.sim.faults.releases import MIN_LEVELS, is_old_format, refusal
 from dynamo_ray.sim.hosts import NodeHost
@@ -97,7 +97,7 @@ class Witness:
         """The data that this node must not lose under its durability setting, as {key: state}."""
         durability = self._host.cluster.durability
         if not durability.survives_process:
-            return {key: state for of in self._host.replica.maps for key, state in of.items()}
+            return _in_memory(self._host)
         if not durability.survives_power:
             return self.logged
         # Leave out data that the node deleted on purpose, even if the deletion is not synced yet.
@@ -120,7 +120,7 @@ class Witness:
         host.is_damaged |= host.has_old_disk or server.storage.verdict is not None
         self.recent_views.clear()
         replica = host.replica
-        found = {key: state for of in replica.maps for key, state in of.items()}
+        found = _in_memory(host)
         hints = {key: hint for key in found if (hint := bytes(replica.hints.of(key)))}
         if self._is_intact and not host.was_damaged:
             self._compare(found, hints)
@@ -325,6 +325,8 @@ class Witness:
 
     def record_removal(self, key: bytes, before: bytes, after: bytes | None) -> None:
         """Record that this node removed or ignored a key's state, or entries of its clock."""
+        if key.startswith(UNRECORDED):
+            return
         host = self._host
         peers = [p for p in host.peers.values() if p.is_member and not p.has_old_disk]
         others = {p.name: p.witness.logged.get(key) for p in peers}
@@ -394,7 +396,7 @@ class Witness:
         held = self.synced if durable else self.logged
         for key, state in zip(keys, states, strict=True):
             known = held.get(key)
-            if not state or known == state:
+            if not state or known == state or key.startswith(UNRECORDED):
                 continue
             # The node may have removed a tombstone or a delivered copy after it prepared the reply.
             reaped = [x.before for x in host.history.reaped.get(key, ()) if x.node == host.name]
@@ -448,7 +450,12 @@ class Witness:
 def _rows(persist: Persist) -> list[LogRow]:
     hints = persist.hints or [b""] * len(persist.keys)
     columns = persist.partitions, persist.keys, persist.states, hints
-    return [LogRow(*row) for row in zip(*columns, strict=True)]
+    return [LogRow(*row) for row in zip(*columns, strict=True) if not row[1].startswith(UNRECORDED)]
+
+
+def _in_memory(host: NodeHost) -> dict[bytes, bytes]:
+    rows = (row for of in host.replica.maps for row in of.items())
+    return {key: state for key, state in rows if not key.startswith(UNRECORDED)}
 
 
 def _versions(record: bytes) -> tuple[Version, ...]:

@@ -81,6 +81,13 @@ class Nemesis:
 
 def inject(cluster: SimCluster, fault: Fault) -> Undo | None:
     """Inject a fault. Return a function that undoes it, or None if it cannot be injected now."""
+    cluster.periods.look()
+    undo = _inject(cluster, fault)
+    cluster.periods.look()
+    return undo
+
+
+def _inject(cluster: SimCluster, fault: Fault) -> Undo | None:
     if fault.kind == "join":
         return _join(cluster)
     if fault.kind == "upgrade":
@@ -114,10 +121,15 @@ def inject(cluster: SimCluster, fault: Fault) -> Undo | None:
         return _no_undo
     if fault.kind == "cut":
         return _cut(cluster, [(host.name, fault.other)])
-    if fault.kind == "split":
-        others = [name for name in cluster.members if name != host.name]
-        return _cut(cluster, [pair for o in others for pair in ((host.name, o), (o, host.name))])
+    if fault.kind in ("split", "isolate"):
+        return _split(cluster, [host.name, *fault.other.split()], fault.kind == "isolate")
+    if fault.kind == "lag":
+        cluster.network.lags_s[host.name] = float(fault.other)
+        return partial(cluster.network.lags_s.update, {host.name: 0.0})
     assert isinstance(host, NodeHost), fault
+    if fault.kind == "stall":
+        host.computer.stall(fault.other or "fsyncs")
+        return partial(host.computer.stall, "")
     if fault.kind == "leave":
         return _no_undo if cluster.operator.leave(host) else None
     if fault.kind == "replace":
@@ -202,6 +214,12 @@ def _slow_down(host: Host) -> Undo | None:
         return None
     process.callback_s = host.world.stream("processors").choice(CALLBACK_S)
     return partial(setattr, process, "callback_s", 0.0)
+
+
+def _split(cluster: SimCluster, side: Sequence[str], cuts_clients: bool) -> Undo:
+    clients = [one.host for one in cluster.world.processes] if cuts_clients else []
+    others = [name for name in dict.fromkeys([*cluster.members, *clients]) if name not in side]
+    return _cut(cluster, [pair for a in side for b in others for pair in ((a, b), (b, a))])
 
 
 def _cut(cluster: SimCluster, pairs: Sequence[tuple[str, str]]) -> Undo:

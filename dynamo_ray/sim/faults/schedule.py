@@ -15,6 +15,9 @@ and upgrades are not undone. The kinds of faults are:
     sleep           a member's machine stops, and so does its monotonic clock
     backup          a client makes a backup, for which tombstones must be kept
     cut, split      one direction of one link is blocked (cut), or all links of a node (split)
+    isolate         a split that also cuts the links to clients
+    lag             all links of a member are slow
+    stall           a node's fsyncs hang, or all disk calls of its threads, but it answers pings
     full            a node's disk is full or nearly full
     crowded         a node measures low memory or disk space, and refuses new data
     flip            bits flip in a node's log or snapshot, whether or not the node is running
@@ -53,6 +56,9 @@ EXACT_POINTS = (
 EXACT_POINTS_MAX = 4
 SLOW_MINTS = 12
 OLD_DISK = "old disk"
+# The crash point at which any coordinator tells a client that a put has left a survivor.
+SURVIVOR = "any coordinator", "survivor"
+STALLS = "fsyncs", "all"
 WEEK_S = 7 * 86_400
 CLOCK_ERRORS_S = -5 * WEEK_S, -WEEK_S, -7200, -20, 20, 7200, WEEK_S, 5 * WEEK_S
 
@@ -65,6 +71,8 @@ class Fault:
     meaning of `other` depends on the kind of fault:
 
     - For a blocked link (`cut`), it is the host at the far end.
+    - For `split` and `isolate`, it names further hosts on the same side, with spaces between them.
+    - For a `stall`, it is one of `STALLS`, and for a `lag` the delay in seconds.
     - For a resource shortage (`crowded`), it names the resource.
     - For a wrong `clock`, it is the error in seconds.
     - For file damage or an old disk, it is the path prefix of the affected files.
@@ -240,6 +248,16 @@ def draw_upgrade(plan: Plan, rng: Random) -> tuple[Fault, ...]:
     return tuple(Fault(kind, "n1", at) for kind, at in zip(kinds, at_us, strict=False))
 
 
+def draw_sides(plan: Plan, rng: Random, at_us: int, for_us: int) -> Fault:
+    """Return a split with half of the nodes on each side. Clients reach one side, or both."""
+    nodes = [f"n{i + 1}" for i in range(plan.nodes)]
+    side = rng.sample(nodes, max(1, (plan.nodes + rng.randint(0, 1)) // 2))
+    side += [one for one, node in plan.machines.items() if node in side] if plan.spread else ["c1"]
+    kind = rng.choice(("split", "isolate"))
+    side += ["client1", "app1"] if kind == "isolate" else []
+    return Fault(kind, side[0], at_us, for_us, " ".join(side[1:]))
+
+
 def _random_fault(
     plan: Plan, rng: Random, kind: str, span_us: int, bad_disks: Sequence[str]
 ) -> Fault:
@@ -263,5 +281,9 @@ def _random_fault(
         other = rng.choice([name for name in names if name != node])
         host, other = (node, other) if rng.random() < 0.5 else (other, node)
         return Fault(kind, host, at_us, for_us, other)
+    if kind == "sides":
+        return draw_sides(plan, rng, at_us, for_us)
+    if kind == "stall":
+        return Fault(kind, node, at_us, for_us, rng.choice(STALLS))
     other = rng.choice(SHORTAGES) if kind == "crowded" else ""
     return Fault(kind, host, 0 if after else at_us, for_us, other, after)

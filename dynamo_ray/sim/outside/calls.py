@@ -16,6 +16,8 @@ class Call:
     """A call of one key, with its options and its outcome.
 
     `is_final` marks a call that began after all faults had ended and the cluster had settled.
+    `degraded` is what its result said, or None if it says nothing about that. `error` is the `repr`
+    of what it raised.
     """
 
     client: str
@@ -27,6 +29,8 @@ class Call:
     w: int = field(default=2, kw_only=True)
     strict: bool = field(default=True, kw_only=True)
     is_final: bool = field(default=False, kw_only=True)
+    degraded: bool | None = field(default=None, kw_only=True)
+    error: str = field(default="", kw_only=True)
 
     @property
     def verb(self) -> str:
@@ -62,7 +66,7 @@ class Get(Call):
 
     values: frozenset[Hashable] = frozenset()
     returned: bytes | None = None
-    degraded: bool = False
+    degraded: bool | None = False
 
 
 @dataclass(slots=True, eq=False, kw_only=True)

@@ -6,19 +6,25 @@ Every excuse of the checkers is here, and quotes docs/using/limits.md or the pag
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from itertools import chain
 
-from dynamo_ray.sim.outside.calls import FOREVER, OK, SECOND, Call, Get, Put
+from dynamo_ray.sim.outside.calls import FOREVER, OK, SECOND, Call, Change, Get, Put
 
 HEDGE_US = 10_000  # guide.md: a call "is also sent to another after ... at least 10 ms"
+EVERY_MEMBER = "every member"
 
 
 @dataclass(slots=True)
 class Span:
-    """The time in which something happened to a member. For an event, the bounds of its moment."""
+    """The time in which something happened to a member. For an event, the bounds of its moment.
+
+    If it happened to a link, `peer` is the other end, and either end can be taken for the cause.
+    """
 
     member: str
     began: int
     ended: int = FOREVER
+    peer: str = field(default="", kw_only=True)
 
     def overlaps(self, call: Call) -> bool:
         return self.began <= call.ended and call.began <= self.ended
@@ -49,11 +55,50 @@ class Limits:
     losses: list[Loss] = field(default_factory=list)
     replaced: list[Span] = field(default_factory=list)
     """The times during which nodes that had been replaced still ran."""
+    faults: list[Span] = field(default_factory=list)
+    """When members or links were faulty in any way, until the cluster had noticed the end."""
+    changes: list[Span] = field(default_factory=list)
+    """When slots were moving, so that stand-ins took writes although nothing was faulty."""
+    healthy: list[int] = field(default_factory=list)
+    """Moments at which nothing was faulty, and all hints had been delivered."""
+    machines: dict[str, str] = field(default_factory=dict)
+    """The machine of each member or client that shares one."""
+    can_lose_machine: bool = True
+    """False if the quorums, the coordinators or the time-out leave no way around a machine."""
+    r: int = 2
+    _during: dict[tuple[int, int], list[Span]] = field(default_factory=dict, init=False, repr=False)
+
+    def is_faultless(self, call: Call) -> bool:
+        """Return whether no fault and no change of nodes overlaps a call."""
+        return not self._faults_during(call) and not any(x.overlaps(call) for x in self.changes)
+
+    def must_be_available(self, call: Call) -> bool:
+        """Return whether a call has default options, and at most one other machine was faulty."""
+        if call.strict or (call.r > self.r if isinstance(call, Get) else call.w > self.w):
+            return False
+        causes = [
+            {self.machines.get(name, name) for name in (one.member, one.peer) if name}
+            for one in self._faults_during(call)
+        ]
+        if not causes or not self.can_lose_machine:
+            return self.can_lose_machine
+        own = self.machines.get(call.client, call.client)
+        return bool(set.intersection(*causes) - {own, EVERY_MEMBER})
+
+    def may_refuse(self, write: Put | Change) -> bool:
+        """Return whether a write may fail although enough nodes answer.
+
+        With wrong clocks, "puts that a freeze shortens raise an error". guide.md limits siblings.
+        """
+        has_too_many = write.error.startswith("TooManySiblingsError")
+        return has_too_many or (write.ttl_us > 0 and self.tolerance_us > SECOND)
 
     def may_be_resent(self, call: Call) -> bool:
-        """Return whether a write was slow enough to be hedged, or may have lost a connection."""
+        """Return whether a fault may have delayed a write until it was hedged, or cut it off."""
         if call.outcome != OK or (isinstance(call, Put) and call.was_repeated):
             return True
+        if self.is_faultless(call):
+            return False
         return call.ended - call.began >= HEDGE_US or any(x.overlaps(call) for x in self.breaks)
 
     def last_effect(self, write: Call) -> int:
@@ -70,8 +115,11 @@ class Limits:
             return False
         if read.is_final and read.r == self.n:
             return self._copies(write, read.ended) > 0
-        # guide.md: only if fewer than R owners answer is a read `degraded`.
-        has_owners = not read.degraded if isinstance(read, Get) else self._is_strict(read)
+        if isinstance(read, Get) and read.degraded is not None:
+            # guide.md: only if fewer than R owners answer is a read `degraded`.
+            return not read.degraded and self._meets(write, read, read.r)
+        has_owners = read.strict or self.is_faultless(read)
+        has_owners |= not self.has_stand_ins and not isinstance(read, Get)
         return has_owners and self._meets(write, read, read.r)
 
     def must_overwrite(self, write: Put, earlier: Put) -> bool:
@@ -83,14 +131,38 @@ class Limits:
         if not self.overwrites or earlier.outcome != OK or earlier.ended > write.began:
             return False
         quorum = write.w - len(self._lost_during(write))
+        if self.has_stand_ins and not write.strict and not self.is_faultless(write):
+            # guide.md: only a strict call insists on a third owner while one doubts its data.
+            losses = self._lost_between(earlier, write)
+            quorum = write.w - len({one.member for one in losses if one.healed >= write.began})
         return self._is_strict(write) and self._meets(earlier, write, quorum)
 
-    def _is_strict(self, call: Call) -> bool:
-        return call.strict or not self.has_stand_ins
+    def _is_strict(self, write: Call) -> bool:
+        """Return whether W owners must have taken a write.
+
+        guide.md: without a failure, a sloppy "read sees every write that was acknowledged before
+        it". And a write that fewer than W owners took is `degraded`.
+        """
+        if write.strict or not self.has_stand_ins or write.degraded is False:
+            return True
+        return self.is_faultless(write)
+
+    def _is_handed_off(self, write: Call, later: Call) -> bool:
+        """Return whether stand-ins had given their copies of a write to owners before `later`."""
+        was_healthy = any(write.ended < at <= later.began for at in self.healthy)
+        return was_healthy and not self._lost_between(write, later)
+
+    def _faults_during(self, call: Call) -> list[Span]:
+        # The keys of a batch share their times.
+        if (times := (call.began, call.ended)) not in self._during:
+            spans = chain(self.faults, self.breaks, self.losses, self.replaced)
+            self._during[times] = [one for one in spans if one.overlaps(call)]
+        return self._during[times]
 
     def _meets(self, write: Call, later: Call, quorum: int) -> bool:
         """Return whether `quorum` owners that answer `later` include one that has the write."""
-        if not self._is_strict(write) or self._replaced_during(later) >= quorum:
+        is_at_owners = self._is_strict(write) or self._is_handed_off(write, later)
+        if not is_at_owners or self._replaced_during(later) >= quorum:
             return False
         return self._copies(write, later.ended) + quorum > self.n
 
@@ -111,6 +183,9 @@ class Limits:
         # A node gets back what was acknowledged before its loss, by the cluster's W.
         lost = early | {one.member for one in later if write.w < self.w}
         return max(0, write.w - len(lost))
+
+    def _lost_between(self, first: Call, last: Call) -> list[Loss]:
+        return [one for one in self.losses if first.began <= one.ended and one.began <= last.ended]
 
     def _lost_during(self, call: Call) -> set[str]:
         return {one.member for one in self.losses if one.overlaps(call)}

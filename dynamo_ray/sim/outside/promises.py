@@ -1,11 +1,12 @@
-"""Judges all calls of a run. The promises about locks and about answers are here too."""
+"""Judges all calls of a run. The promises about locks are here too."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from itertools import chain, islice
 
-from dynamo_ray.sim.outside import items, values
+from dynamo_ray.sim.outside import answers, items, values
 from dynamo_ray.sim.outside.calls import OK, Calls, by_key
 from dynamo_ray.sim.outside.limits import Limits
 
@@ -32,20 +33,13 @@ def fencing_rises(calls: Calls) -> Iterator[str]:
                     yield f"{second} got the number {second.number} after {first.number}"
 
 
-def calls_answered(calls: Calls) -> Iterator[str]:
-    """README: "Writes are accepted while W nodes of the cluster can be reached." guide.md has reads
-    continue as well. So no call fails once all faults have ended and the cluster has settled."""
-    shared = chain(calls.changes, calls.shared_reads)
-    for call in chain(calls.puts, calls.gets, shared, calls.locks, calls.others):
-        if call.is_final and call.outcome != OK:
-            yield f"{call} did not succeed, although all faults had ended"
-
-
 def judge(calls: Calls, limits: Limits) -> dict[str, tuple[str, ...]]:
     """Return, by the name of each rule, descriptions of the first calls that break it."""
+    limits = replace(limits)  # without what it remembers of an earlier judgement
     keys, shared = values.keys_of(calls, limits), items.shared_values_of(calls, limits)
     found: dict[str, Iterator[str]] = {}
     found |= {rule.__name__: chain.from_iterable(map(rule, keys)) for rule in values.RULES}
     found |= {rule.__name__: chain.from_iterable(map(rule, shared)) for rule in items.RULES}
-    found |= {rule.__name__: rule(calls) for rule in (one_holder, fencing_rises, calls_answered)}
+    found |= {rule.__name__: rule(calls) for rule in (one_holder, fencing_rises)}
+    found |= {rule.__name__: rule(calls, limits) for rule in answers.RULES}
     return {name: tuple(islice(texts, EVIDENCE_MAX)) for name, texts in found.items()}

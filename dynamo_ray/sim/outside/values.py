@@ -34,12 +34,16 @@ class KeyCalls:
         """Return the writes that `put`, which has no context, may replace after it has returned.
 
         limits.md: "A write with CONCURRENT or an older context counts as concurrent for the whole
-        time-out, if the call was resent", and "A write that timed out appears later".
+        time-out, if the call was resent", and "A write that timed out appears later". The first
+        also holds for a write without a context, if it or the resent call was `degraded`.
         """
         later = [one for one in self.puts if put.ended <= one.began < self.last_effect[put]]
         if put.outcome != OK or not self.limits.overwrites:
             return later
-        return [one for one in later if one.context is not None and not self.follows(one, put)]
+        hit = [one for one in later if one.context is None and (put.degraded or one.degraded)]
+        return hit + [
+            one for one in later if one.context is not None and not self.follows(one, put)
+        ]
 
     def follows(self, put: Put, earlier: Put) -> bool:
         """Return whether the context of `put` is from `earlier`, or a read that had to see that."""

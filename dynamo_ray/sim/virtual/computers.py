@@ -7,7 +7,7 @@ from pathlib import PurePosixPath
 from typing import Any
 
 from dynamo_ray.sim.virtual.disk import SimulatedDisk
-from dynamo_ray.sim.virtual.world import KilledError, Process, World
+from dynamo_ray.sim.virtual.world import KilledError, Process, Thread, World
 from dynamo_ray.storage.errors import DirectoryInUseError
 
 TOTAL_BYTES = 100 << 30
@@ -23,6 +23,21 @@ class Computer:
         self.boots = 1
         self.locks: dict[str, FolderHandle] = {}
         self.appending: set[str] = set()  # the files with an append in progress
+        self.stalled = ""
+        """The disk calls that do not return for now: "fsyncs", "all", or "" for none."""
+        self._threads = world.threads
+        self._waiting: list[Thread] = []
+
+    def stall(self, calls: str) -> None:
+        self.stalled = calls
+        self._threads.wake(self._waiting)
+
+    def wait_for_disk(self, is_sync: bool) -> None:
+        """Hold the calling thread while its call is stalled."""
+        # An event loop that waited here would answer no pings, which the fault "pause" covers.
+        if self.stalled and self._threads.current is not None:
+            held_by = ("all", "fsyncs") if is_sync else ("all",)
+            self._threads.wait(lambda: self.stalled not in held_by, self._waiting)
 
     def boot_id(self) -> str:
         return f"{self.name}, boot {self.boots}"
@@ -129,6 +144,7 @@ class FolderHandle:
         computer = self._computer
         typical_s = computer.call_s + sync_s + size / computer.bytes_per_s
         self._threads.sleep(typical_s * (0.5 + self._rng.random()))
+        computer.wait_for_disk(is_sync=sync_s > 0)
 
 
 def open_folder(computers: dict[str, Computer], process: Process, path: Any) -> FolderHandle:

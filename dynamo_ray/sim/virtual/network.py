@@ -39,12 +39,17 @@ class LinkQuality:
 DEFAULT_LINKS = LinkQuality()
 
 
+def no_delay(source: str, target: str, size: int) -> float:
+    return 0.0
+
+
 class Network:
     def __init__(self, world: World, link_quality: LinkQuality = DEFAULT_LINKS) -> None:
         self.world = world
         self.link_quality = link_quality
         # The further delay of a write on a slow link, by source host, target host and size.
-        self.extra_delay_s: Callable[[str, str, int], float] = lambda source, target, size: 0.0
+        self.extra_delay_s: Callable[[str, str, int], float] = no_delay
+        self.lags_s: dict[str, float] = {}  # the further delay on all links of some hosts
         self.rng = world.stream("network")
         self._streams: dict[Stream, None] = {}
         self._listeners: dict[Address, SimListener] = {}
@@ -71,7 +76,12 @@ class Network:
         if not self._cuts[source, target]:
             self._release()
 
+    @property
+    def cut_links(self) -> list[tuple[str, str]]:
+        return [link for link, count in self._cuts.items() if count]
+
     def heal_all(self) -> None:
+        self.lags_s.clear()
         self._cuts.clear()
         self._release()
 
@@ -288,6 +298,8 @@ class Stream(asyncio.Transport):
             return
         size = len(what) if isinstance(what, bytes) else 0
         extra_s = self._network.extra_delay_s(self.host, self.other.host, size)
+        if lags_s := self._network.lags_s:
+            extra_s += max(lags_s.get(self.host, 0.0), lags_s.get(self.other.host, 0.0))
         delay_s = self._network.delay_s(size, extra_s)
         self._arrives_at = max(self._arrives_at, self._world.now + delay_s)
         arrival = ScheduledCall(self.other.process, self.other._arrive, (what,))

@@ -13,10 +13,15 @@ from contextlib import closing
 from typing import Any
 
 from dynamo_ray.client.async_client import AsyncClient
+from dynamo_ray.client.results import Written
 from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.messages.options import RequestOptions
-from dynamo_ray.errors import ClusterNotFoundError, DynamoError, OperationTimeoutError
+from dynamo_ray.errors import (
+    ClusterNotFoundError,
+    DynamoError,
+    OperationTimeoutError,
+)
 from dynamo_ray.server.coordinator.embedded import EmbeddedChannel, embedded_channel
 from dynamo_ray.server.coordinator.embedded_restarts import EmbeddedCoordinator
 from dynamo_ray.sim.checkers.history import FAILED, OK, UNKNOWN, Read, Write
@@ -116,16 +121,20 @@ class Worker:
         rows = [(one.key, one.value, one.context, one.put_id, one.ttl_ms) for one in writes]
         if len(rows) > 1:
             columns = tuple(zip(*rows, strict=True))
-            return await self.client._shared.puts.many(columns, options)
+            results = await self.client._shared.puts.many(columns, options)
+            return [Written(one) if isinstance(one, bytes) else one for one in results]
         try:
-            return [(await self.client._write(rows[0], options)).context]
+            return [await self.client._write(rows[0], options)]
         except DynamoError as error:
             return [error]
 
-    def end_write(self, write: Write, result: Any) -> None:
+    def end_write(self, write: Write, result: Written | DynamoError) -> None:
         write.ended = self.now_us
+        write.error = repr(result) if isinstance(result, DynamoError) else ""
         if not isinstance(result, DynamoError):
-            write.outcome, write.token = OK, result
+            write.outcome, write.token = OK, result.context
+            # A coordinator of an earlier release does not say that.
+            write.degraded = None if self.cluster.plan.is_mixed else result.degraded
             self.cluster.on_acknowledged(write)
         elif isinstance(result, OperationTimeoutError) and result.maybe_applied:
             write.outcome = UNKNOWN

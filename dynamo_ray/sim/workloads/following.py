@@ -130,6 +130,7 @@ def following_plan(seed: int) -> Plan:
     world = World(seed)
     plan, rng = draw_plan(world), world.stream("following")
     n = rng.choice((2, 3, 3, 3))
+    n = plan.n if plan.is_shipped else n
     return replace(
         plan,
         follows=True,
@@ -143,6 +144,8 @@ def following_plan(seed: int) -> Plan:
         faults=plan.faults.intersection(FAULTS),
         fault_count=rng.randint(0, 3),
         newcomers=0,
+        episodes=(),
+        batch_keys=0,
         old_disks=0,
         wrong_clocks=0,
         slow_return=False,

@@ -22,10 +22,10 @@ from dynamo_ray.errors import DynamoError
 from dynamo_ray.sim.checkers.ordinary_keys import Verdict
 from dynamo_ray.sim.faults.nemesis import inject
 from dynamo_ray.sim.faults.old_disk import VolumeSnapshot
-from dynamo_ray.sim.faults.schedule import CLOCK_ERRORS_S, Fault
+from dynamo_ray.sim.faults.schedule import CLOCK_ERRORS_S, Fault, draw_sides
 from dynamo_ray.sim.hosts import NodeHost
 from dynamo_ray.sim.outside.calls import Calls
-from dynamo_ray.sim.plan import Plan
+from dynamo_ray.sim.plan import Plan, has_shipped_settings, with_shipped_settings
 from dynamo_ray.sim.run import Result, Run
 from dynamo_ray.sim.virtual.network import LinkQuality
 from dynamo_ray.sim.virtual.times import SECOND
@@ -37,11 +37,11 @@ from dynamo_ray.wire.keys import client_credentials, client_token
 SPAN_S = 120.0
 SETTLE_S = 90.0
 BUSY_S = 0.7  # programs hurry for this long after each change, because most bugs show then
-HARMLESS = "crash", "pause", "split", "stop", "reset", "full"
+HARMLESS = "crash", "pause", "split", "stop", "reset", "full", "stall"
 OF_CLOCKS = "clock", "freeze", "sleep"
 # These may cost a node its data, so they wait until the cluster is healthy.
 LOSSES = "power", "wipe", "replace", "oust", "old disk"
-KINDS = (*HARMLESS, *OF_CLOCKS, *LOSSES, "join", "leave", "late", "blackout", "restore")
+KINDS = (*HARMLESS, *OF_CLOCKS, *LOSSES, "join", "leave", "late", "sides", "blackout", "restore")
 # repair.md: a copy from a node's last two seconds is not recognised.
 SNAPSHOT_AGE_S = 5.0
 
@@ -60,6 +60,8 @@ class LongRun(Run):
         self.programs = Programs(
             lambda: self.cluster.now_us, self._think, self.world.stream("programs")
         )
+        if plan.is_shipped:
+            self.programs.sloppy_share = 0.8
 
     def work(self) -> None:
         self._folder = self.enter_context(TemporaryDirectory())
@@ -165,6 +167,8 @@ class LongRun(Run):
             self._during([Fault("power", one.name) for one in cluster.nodes if one.is_active], 0.5)
         elif kind == "late":
             self._delay_links(node)
+        elif kind == "sides":
+            self._during([draw_sides(self.plan, rng, 0, fault.for_us)], for_s)
         elif kind == "oust":
             self._oust(node, for_s + 10)
         elif kind in OF_CLOCKS:
@@ -249,6 +253,7 @@ def long_plan(seed: int) -> tuple[Plan, tuple[str, ...]]:
         link_quality=LinkQuality(delay_us=100, tail_us=50, kept_by_cut=rng.choice((0.5, 1.0))),
         skew_ms=rng.choice((0, 200)),
         sync_us=500,
+        short_segments=True,
         native=native,
         inline_serving=native,
         # With these, a tombstone leaves after about 8 s, and an idle second is cheap.
@@ -259,6 +264,8 @@ def long_plan(seed: int) -> tuple[Plan, tuple[str, ...]]:
         suspect_s=1.2,
         tick_s=0.3,
     )
+    if has_shipped_settings(seed):
+        plan = with_shipped_settings(plan)
     kinds = [kind for kind in KINDS if kind != "blackout" or plan.durability == "synced"]
     return plan, (*rng.sample(kinds, 6), "restore", "restore")
 

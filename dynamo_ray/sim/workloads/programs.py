@@ -8,25 +8,21 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from itertools import count
 from random import Random
 from typing import Any
 
 from dynamo_ray.client.async_client import AsyncClient
-from dynamo_ray.core.versions.mint import CONCURRENT
-from dynamo_ray.errors import BatchError, DynamoError, OperationTimeoutError
+from dynamo_ray.client.results import CONCURRENT
+from dynamo_ray.errors import DynamoError
 from dynamo_ray.sim.outside.calls import (
-    FAILED,
     OK,
     SECOND,
-    UNKNOWN,
     Call,
-    Calls,
     Change,
     Get,
     Lock,
-    Put,
 )
+from dynamo_ray.sim.workloads.recorded_calls import RecordedCalls, outcome_of, ttl_us_of
 
 BATCH_KEYS = 6
 RETIRED_SHARE = 0.4
@@ -34,7 +30,7 @@ LOOK_S = 0.25  # how often a holder asks whether it still has its lock
 Ttls = Sequence[float | None]
 
 
-class Programs:
+class Programs(RecordedCalls):
     """The programs of one run, on a cluster with N=3. They work until `is_over` is set.
 
     `think` waits between two calls. Each key is soon retired, which means that it is only read from
@@ -44,14 +40,12 @@ class Programs:
     def __init__(
         self, now_us: Callable[[], int], think: Callable[[], Awaitable[None]], rng: Random
     ) -> None:
-        self._now_us, self._think, self._rng = now_us, think, rng
-        self.calls = Calls()
+        super().__init__(now_us)
+        self._think, self._rng = think, rng
         self.is_over = False
         self.sloppy_share = 0.2
-        self._numbers = count(1)
         self._keys: list[bytes] = []
         self._in_use: list[bytes] = []
-        self._contexts: dict[bytes, list[bytes]] = {}
 
     def add_keys(self, prefix: str, number: int) -> None:
         self._in_use += [self._new_key(prefix.encode()) for _ in range(number)]
@@ -62,7 +56,7 @@ class Programs:
         while await self._goes_on():
             keys = rng.sample(self._in_use, rng.choice((1, 1, BATCH_KEYS)))
             strict, is_delete = self._is_strict(), rng.random() < 0.35
-            await self._write(client, who, keys, strict, is_delete, ttl_s=rng.choice(ttls))
+            await self.write(client, who, keys, strict, is_delete, ttl_s=rng.choice(ttls))
             self._retire(keys)
             if rng.random() < 0.5:
                 keys = rng.sample(self._keys, len(keys))
@@ -74,10 +68,10 @@ class Programs:
         while await self._goes_on():
             key = rng.choice(self._in_use)
             await self.read(client, who, [key], 2, self._is_strict())
-            known = [CONCURRENT, *self._contexts.get(key, ())]
+            known = [CONCURRENT, *self.contexts.get(key, ())]
             context = known[-1] if rng.random() < 0.7 else rng.choice(known)
             strict, is_delete = self._is_strict(), rng.random() < 0.35
-            await self._write(client, who, [key], strict, is_delete, context, rng.choice(ttls))
+            await self.write(client, who, [key], strict, is_delete, context, rng.choice(ttls))
             self._retire([key])
 
     async def share(
@@ -89,7 +83,7 @@ class Programs:
             shown = sorted(await self._read_set(client, who, key), key=repr)
             strict, chance = self._is_strict(), rng.random()
             shared = client.with_options(strict=strict).shared_set(key, ttl_s=ttl_s)
-            change = Change(who, key, self._now_us(), strict=strict, ttl_us=_us(ttl_s))
+            change = Change(who, key, self._now_us(), strict=strict, ttl_us=ttl_us_of(ttl_s))
             self.calls.changes.append(change)
             with self._ending(change):
                 if chance < 0.1:
@@ -100,7 +94,7 @@ class Programs:
                     change.removes = {item}.__contains__
                     await shared.discard(item)
                 else:
-                    change.adds = frozenset({item := next(self._numbers)})
+                    change.adds = frozenset({item := next(self.numbers)})
                     await shared.add(item)
 
     async def compete(self, client: AsyncClient, who: str, key: bytes, ttl_s: float) -> None:
@@ -121,68 +115,7 @@ class Programs:
             self.calls.others.append(call := Call(who, lock.key, self._now_us(), is_final=True))
             with self._ending(call):
                 await client.exact.add(b"new " + key)
-        await self._write(client, who, [self._new_key(b"last")], True, False, is_final=True)
-
-    async def read(
-        self,
-        client: AsyncClient,
-        who: str,
-        keys: Sequence[bytes],
-        r: int,
-        strict: bool,
-        is_final: bool = False,
-    ) -> None:
-        client, now = client.with_options(r=r, strict=strict), self._now_us()
-        gets = [Get(who, key, now, r=r, strict=strict, is_final=is_final) for key in keys]
-        self.calls.gets += gets
-        call = client.get(keys[0]) if len(keys) == 1 else client.get_many(keys)
-        for get, found in await self._results(gets, call):
-            get.values, get.degraded = frozenset(found.values), found.degraded
-            get.returned = found.context
-            self._contexts.setdefault(get.key, []).append(found.context)
-
-    async def _write(
-        self,
-        client: AsyncClient,
-        who: str,
-        keys: Sequence[bytes],
-        strict: bool,
-        is_delete: bool,
-        context: bytes | None = None,
-        ttl_s: float | None = None,
-        is_final: bool = False,
-    ) -> None:
-        client, now = client.with_options(strict=strict), self._now_us()
-        values = {key: b"%d" % next(self._numbers) for key in keys}
-        puts = [Put(who, key, now, strict=strict, is_final=is_final, value=None) for key in keys]
-        for put in puts:
-            put.context = context
-            if not is_delete:
-                put.value, put.ttl_us = values[put.key], _us(ttl_s)
-        self.calls.puts += puts
-        call: Awaitable[Any]
-        if len(keys) > 1:
-            call = client.delete_many(keys) if is_delete else client.put_many(values, ttl_s=ttl_s)
-        elif is_delete:
-            call = client.delete(keys[0], context)
-        else:
-            call = client.put(keys[0], values[keys[0]], context, ttl_s=ttl_s)
-        for put, written in await self._results(puts, call):
-            put.returned = written.context
-            self._contexts.setdefault(put.key, []).append(written.context)
-
-    async def _results(self, calls: Sequence[Any], call: Awaitable[Any]) -> list[tuple[Any, Any]]:
-        """Await a call of one or several keys. Return each key that succeeded, with its result."""
-        results: dict[Any, Any]
-        try:
-            results = await call if len(calls) > 1 else {calls[0].key: await call}
-        except BatchError as error:
-            results = {**error.results, **error.failures}
-        except DynamoError as error:
-            results = {one.key: error for one in calls}
-        for one in calls:
-            one.ended, one.outcome = self._now_us(), _outcome(results[one.key])
-        return [(one, results[one.key]) for one in calls if one.outcome == OK]
+        await self.write(client, who, [self._new_key(b"last")], True, False, is_final=True)
 
     async def _read_set(
         self, client: AsyncClient, who: str, key: bytes, is_final: bool = False
@@ -220,7 +153,7 @@ class Programs:
             yield
             call.outcome = OK
         except DynamoError as error:
-            call.outcome = _outcome(error)
+            call.outcome = outcome_of(error)
         call.ended = self._now_us()
 
     async def _goes_on(self) -> bool:
@@ -238,13 +171,3 @@ class Programs:
         for key in keys:
             if key in self._in_use and self._rng.random() < RETIRED_SHARE:
                 self._in_use[self._in_use.index(key)] = self._new_key(key.rpartition(b":")[0])
-
-
-def _outcome(result: object) -> str:
-    if isinstance(result, OperationTimeoutError) and result.maybe_applied:
-        return UNKNOWN
-    return FAILED if isinstance(result, DynamoError) else OK
-
-
-def _us(ttl_s: float | None) -> int:
-    return int((ttl_s or 0) * SECOND)

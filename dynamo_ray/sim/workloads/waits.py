@@ -171,6 +171,7 @@ def waiting_plan(seed: int) -> Plan:
         plan,
         clients=1,
         sessions=0,
+        batch_keys=0,
         slow_return=False,
         late_links=0,
         prefix_clients=0,

@@ -1,6 +1,7 @@
 """Tests the checkers of the promises with written histories, each right or wrong by the manual.
 
-Times are in seconds. Unless a case says otherwise, a call is strict, takes 1 ms and succeeds.
+Times are in seconds. Unless a case says otherwise, a call is strict, takes 1 ms and succeeds, and
+all members are faulty for the first 50 s.
 """
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ from __future__ import annotations
 import pytest
 
 from dynamo_ray.sim.outside.calls import FAILED, OK, SECOND, UNKNOWN, Calls, Change, Get, Lock, Put
-from dynamo_ray.sim.outside.limits import Limits, Loss, Span
+from dynamo_ray.sim.outside.limits import EVERY_MEMBER, Limits, Loss, Span
 from dynamo_ray.sim.outside.promises import judge
 
 
@@ -52,6 +53,12 @@ def lost(*losses):
     return Limits(losses=[Loss(node, us(at), us(at), *map(us, end)) for node, at, *end in losses])
 
 
+def faulty(*members, at=0, until=50, **more):
+    """Return limits with faults of `members`. "a-b" is the link between two of them."""
+    ends = (member.partition("-") for member in members)
+    return Limits(faults=[Span(a, us(at), us(until), peer=b) for a, _, b in ends], **more)
+
+
 def broken_rules(*history):
     """Judge calls, and a `Limits` if there is one. With changes, gets read a shared value."""
     of = {
@@ -59,7 +66,7 @@ def broken_rules(*history):
     }
     calls = Calls(puts=of[Put], changes=of[Change], locks=of[Lock])
     (calls.shared_reads if of[Change] else calls.gets).extend(of[Get])
-    limits = next(iter(of[Limits]), Limits())
+    limits = next(iter(of[Limits]), faulty(EVERY_MEMBER))
     return [name for name, found in judge(calls, limits).items() if found]
 
 
@@ -69,8 +76,34 @@ CONCURRENT = b"no call returned this"
 STILL_RUNS = Limits(replaced=[Span("n1", 0)])
 CRASHED = Limits(breaks=[Span("c1", us(1), us(1))])
 SKEWED = Limits(tolerance_us=SECOND)
+NO_FAULT = Limits()
+SLOPPY_A, SLOPPY_DELETE = put(1, "a", strict=False), delete(3, strict=False)
+REFUSED = put(1, "a", strict=False, outcome=FAILED)
+BY_OWNERS = dict(strict=False, degraded=False)
+MOVING = Limits(changes=[Span("the ring", 0)])
 
 RIGHT = {
+    "a resent delete hits a degraded put": (
+        delete(0.5, took=0.1),
+        put(1, "a", strict=False, degraded=True),
+        last_get(),
+    ),
+    "a fault overlaps only the put": (SLOPPY_A, SLOPPY_DELETE, get(4, "a"), faulty("n1", until=2)),
+    "a fault overlaps only the delete": (SLOPPY_A, SLOPPY_DELETE, get(4, "a"), faulty("n1", at=2)),
+    "an owner that took a delete was rebuilding": (
+        *(A, delete(3, **BY_OWNERS), last_get("a")),
+        faulty("n2", losses=[Loss("n1", us(2), us(2))]),
+    ),
+    "a put is degraded while slots move": (put(1, "a", strict=False, degraded=True), MOVING),
+    "two machines are faulty": (REFUSED, faulty("n1", "n2")),
+    "two unrelated links are cut": (REFUSED, faulty("n1-c1", "n2-c2")),
+    "the client's machine is faulty": (REFUSED, faulty("n1", machines={"client": "n1"})),
+    "the only coordinator is faulty": (REFUSED, faulty("c1", can_lose_machine=False)),
+    "a put asks for all copies": (put(1, "a", strict=False, w=3, outcome=FAILED), faulty("n1")),
+    "a key has too many siblings": (
+        put(1, "a", outcome=FAILED, error="TooManySiblingsError()"),
+        NO_FAULT,
+    ),
     "a put is read": (A, get(2, "a"), last_get("a")),
     "a read during a put shows either": (A, put(2, "b", took=1), get(2.1, "b"), get(2.2, "a")),
     "a put overwrites": (A, put(2, "b"), get(3, "b")),
@@ -119,6 +152,25 @@ WRONG = {
         "the put had not begun": (get(0, "a"), A),
     },
     "values_kept": {
+        "a resent delete hits a default put": (
+            delete(0.5, took=0.1, **BY_OWNERS),
+            put(1, "a", **BY_OWNERS),
+            last_get(),
+        ),
+        "a default get misses a default put": (SLOPPY_A, get(2, strict=False), NO_FAULT),
+        "a fault began only after the put": (SLOPPY_A, get(3), faulty("n1", at=2)),
+        "a put that was not degraded is missed": (put(1, "a", **BY_OWNERS), get(2)),
+        "a put is missed after its handoff": (
+            SLOPPY_A,
+            get(4),
+            faulty("n1", until=2, healthy=[us(3)]),
+        ),
+        "a slow delete hits a sibling": (
+            delete(1, took=0.02),
+            put(2, "b", CONCURRENT),
+            get(3),
+            NO_FAULT,
+        ),
         "a strict read misses a put": (A, get(2)),
         "a sloppy put never arrives": (put(1, "a", strict=False, w=1), last_get()),
         "a delete that failed is applied": (A, delete(2, outcome=FAILED), get(3)),
@@ -141,6 +193,19 @@ WRONG = {
         "a put's own value stays": (put(1, "a", returned=b"a"), put(2, "b", b"a"), get(3, "ab")),
     },
     "puts_overwrite": {
+        "a default delete deletes nothing": (SLOPPY_A, SLOPPY_DELETE, last_get("a"), NO_FAULT),
+        "a fault lay between the writes": (
+            SLOPPY_A,
+            SLOPPY_DELETE,
+            get(4, "a"),
+            faulty("n1", at=2, until=2.5),
+        ),
+        "neither write was degraded": (
+            put(1, "a", **BY_OWNERS),
+            delete(2, **BY_OWNERS),
+            get(3, "a"),
+        ),
+        "a put was slow without a fault": (SLOW_A, delete(2), get(3, "a"), NO_FAULT),
         "a delete deletes nothing": (A, delete(2), get(3, "a")),
         "a delete follows at the same instant": (SLOW_A, delete(1.02), last_get("a")),
         "a put leaves a sibling": (A, put(2, "b"), get(3, "ab")),
@@ -150,7 +215,7 @@ WRONG = {
         "a rebuilding owner hides a value": (A, delete(3), last_get("a"), lost(("n1", 2))),
         "sloppy calls have no stand-ins": (
             *(put(1, "a", strict=False), delete(2, strict=False), get(3, "a")),
-            Limits(has_stand_ins=False),
+            faulty(EVERY_MEMBER, has_stand_ins=False),
         ),
     },
     "values_expire": {"a lifetime ends late": (put(1, "a", ttl=5), get(7.5, "a", r=1), SKEWED)},
@@ -173,6 +238,21 @@ WRONG = {
         "a number repeats": (lock(1, 7, until=2), lock(3, 7, until=4)),
     },
     "calls_answered": {"the last read fails": (get(1, outcome=FAILED, is_final=True),)},
+    "writes_accepted": {
+        "a strict put fails without a fault": (put(1, "a", outcome=UNKNOWN), NO_FAULT),
+        "an addition fails without a fault": (add(1, "a", outcome=FAILED), NO_FAULT),
+        "one node is faulty": (REFUSED, faulty("n1")),
+        "one machine has two members": (REFUSED, faulty("n1", "c1", machines={"c1": "n1"})),
+        "one node's links are cut": (REFUSED, faulty("n1-n2", "c1-n1", "client-n1")),
+        "two faults were over": (REFUSED, faulty("n1", "n2", until=0.9)),
+        "slots are moving": (REFUSED, MOVING),
+    },
+    "reads_answered": {"one node is faulty": (get(1, strict=False, outcome=FAILED), faulty("n1"))},
+    "owners_answer": {
+        "a get is degraded without a fault": (get(1, strict=False, degraded=True), NO_FAULT),
+        "a put is degraded without a fault": (put(1, "a", strict=False, degraded=True), NO_FAULT),
+        "a strict put is degraded": (put(1, "a", degraded=True),),
+    },
 }
 
 

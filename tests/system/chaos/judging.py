@@ -27,7 +27,7 @@ from dynamo_ray.sim.checkers import ordinary_keys
 from dynamo_ray.sim.checkers.history import OK, History, MintEvent, Write, decode
 from dynamo_ray.sim.checkers.observed import calls_in
 from dynamo_ray.sim.checkers.ordinary_keys import Oracle, Verdict
-from dynamo_ray.sim.outside.limits import Limits, Span
+from dynamo_ray.sim.outside.limits import EVERY_MEMBER, Limits, Span
 from dynamo_ray.sim.outside.promises import judge
 
 APPLY = (
@@ -41,6 +41,7 @@ APPLY = (
     ordinary_keys.elements_kept,
     ordinary_keys.no_breach,
 )
+NOTICE_US = 5_000_000  # a member waits this long for a stalled handshake
 
 
 def judged(history: History) -> dict[str, Verdict]:
@@ -52,7 +53,8 @@ def judged(history: History) -> dict[str, Verdict]:
 
 def judged_from_outside(history: History, began: int, healed: int) -> dict[str, Verdict]:
     """Judge only what the clients saw. A connection may have broken at any time of the fault."""
-    limits = Limits(breaks=[Span("any member", began, healed)])
+    limits = Limits(breaks=[Span(EVERY_MEMBER, began, healed)])
+    limits.faults.append(Span(EVERY_MEMBER, began, healed + NOTICE_US))
     return {name: Verdict(name, found) for name, found in judge(calls_in(history), limits).items()}
 
 

@@ -131,6 +131,7 @@ class Recorder:
             self._note("strict put" if strict else "put", who, write.invoked, error)
             return None
         write.ended, write.outcome, write.token = now_us(), OK, done.context
+        write.degraded = done.degraded
         return done.context
 
     def _note(self, what: str, who: str, invoked: int, error: DynamoError) -> None:

@@ -13,7 +13,7 @@ from random import Random
 import pytest
 
 from dynamo_ray.sim.outside.calls import OK
-from dynamo_ray.sim.outside.limits import Limits, Loss, Span
+from dynamo_ray.sim.outside.limits import EVERY_MEMBER, Limits, Loss, Span
 from dynamo_ray.sim.outside.promises import judge
 from dynamo_ray.sim.workloads.programs import Programs
 from tests.system.chaos.clusters import DrillCluster, _ran, hurt, wait
@@ -30,6 +30,7 @@ TIMEOUT_S = 2.0
 def injure(cluster: DrillCluster, home: Path, limits: Limits) -> None:
     """Kill and suspend nodes and coordinators, replace a node, and add one."""
     time.sleep(1)
+    limits.faults.append(Span(EVERY_MEMBER, now_us()))  # each fault begins before the last is over
     for name in "n1", "c1":
         pid = cluster.signal(signal.SIGSTOP, name)[name]
         time.sleep(1.5)

@@ -1,0 +1,55 @@
+"""The promises about which calls succeed. Each rule quotes the sentence that it checks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import chain
+
+from dynamo_ray.sim.outside.calls import OK, Call, Calls, Change, Put
+from dynamo_ray.sim.outside.limits import Limits
+
+
+def calls_answered(calls: Calls, limits: Limits) -> Iterator[str]:
+    """README: "Writes are accepted while W nodes of the cluster can be reached." guide.md has reads
+    continue as well. So no call fails once all faults have ended and the cluster has settled."""
+    shared = chain(calls.changes, calls.shared_reads)
+    for call in chain(calls.puts, calls.gets, shared, calls.locks, calls.others):
+        if call.is_final and call.outcome != OK:
+            yield f"{call} did not succeed, although all faults had ended"
+
+
+def writes_accepted(calls: Calls, limits: Limits) -> Iterator[str]:
+    """README: "Writes are accepted while W nodes of the cluster can be reached." So none fails
+    without a fault, and none with default options because of one other machine."""
+    for write in list[Put | Change]((*calls.puts, *calls.changes)):
+        if write.outcome != OK and not limits.may_refuse(write):
+            yield from _unexcused(write, limits)
+
+
+def reads_answered(calls: Calls, limits: Limits) -> Iterator[str]:
+    """guide.md: if "one owner is killed or hangs", "reads and writes continue"."""
+    for read in chain(calls.gets, calls.shared_reads):
+        if read.outcome != OK:
+            yield from _unexcused(read, limits)
+
+
+def owners_answer(calls: Calls, limits: Limits) -> Iterator[str]:
+    """guide.md: a result is `degraded` "if fewer than R owners answer", or W for a write. That
+    takes a fault, and makes a strict call fail."""
+    for call in chain(calls.puts, calls.gets, calls.shared_reads):
+        if call.outcome == OK and call.degraded and (call.strict or limits.is_faultless(call)):
+            why = "it was strict" if call.strict else "nothing was faulty"
+            yield f"{call} was degraded, although {why}"
+
+
+def _unexcused(failed: Call, limits: Limits) -> Iterator[str]:
+    if failed.is_final:  # `calls_answered` reports it
+        return
+    what = f"raised {failed.error}" if failed.error else "did not succeed"
+    if limits.is_faultless(failed):
+        yield f"{failed} {what}, although nothing was faulty"
+    elif limits.must_be_available(failed):
+        yield f"{failed} {what}, although at most one machine was faulty"
+
+
+RULES = calls_answered, writes_accepted, reads_answered, owners_answer
