@@ -95,3 +95,9 @@ def test_round_without_an_empty_node_is_refused_by_a_node_that_knows_better() ->
     sent = {one.node: one.message for one in reaper.on_tick(10_000)}
     nodes.tell(RECALLED, B, saves=False)
     assert [type(nodes.ask(*one)) for one in sent.items()] == [Confirmed, Refused, Confirmed]
+
+
+def test_node_asks_no_other_before_its_own_disk_has_its_phase() -> None:
+    nodes = Nodes(RECORDS[-1])
+    nodes.tell(CLOSED, D, saves=False)
+    assert not any(isinstance(one, SendToPeer) for one in nodes[D].on_tick(1, 0, frozenset()))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -14,6 +15,7 @@ from dynamo_ray.core.node.disk_check import DiskCheck
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.repair.contact import Contact
 from dynamo_ray.server.node.disk_check import DiskCheckDriver
+from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.sim.faults.old_disk import VolumeSnapshot
 from dynamo_ray.sim.hosts import NodeHost
 from dynamo_ray.sim.workloads.backups import start_backup
@@ -81,7 +83,8 @@ def test_drained_node_that_gets_a_weight_takes_data_and_is_waited_for() -> None:
         s.put()
         weigh(s, node, 0)
         node.stop()
-        s.start(0.2)
+        with mock.patch.object(NodeServer, "_publish_phase"):  # it must not open even for a tick
+            s.start(0.2)
         assert node.node.is_closed
         weigh(s, node, 1)
         assert len(node.replica.owned) == 3
