@@ -488,6 +488,7 @@ class Hosts:
             self._add_computer(member.name)
         all_nodes = [NodeHost(self, one, one in founders) for one in members]
         self.nodes, self.newcomers = all_nodes[: plan.nodes], all_nodes[plan.nodes :]
+        self.limits.nodes = frozenset(one.name for one in members)
         self.directory = {host.id: host for host in all_nodes}
         self.coordinators = [CoordinatorHost(self, f"c{i + 1}") for i in range(plan.coordinators)]
         hosts: list[Host] = [*self.nodes, *self.coordinators]

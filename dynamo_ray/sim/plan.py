@@ -227,6 +227,8 @@ def draw_plan(world: World) -> Plan:
         plan = replace(plan, coordinators=rng.choice((2, 2, 3)), cut_off_oust=False)
         if rng.random() < EPISODE_SHARE:
             return _with_episodes(plan, rng)
+        # With these timings, calls that time out one after another would make a run expensive.
+        plan = replace(plan, operations=min(plan.operations, 16), repeats=min(plan.repeats, 1))
     if rng.random() < STALL_SHARE:
         plan = replace(plan, faults=plan.faults | {"stall"}, short_segments=True)
     if rng.random() < SIDES_SHARE and plan.nodes > 3:
@@ -265,7 +267,7 @@ def with_shipped_settings(plan: Plan) -> Plan:
 
 def _with_episodes(plan: Plan, rng: Random) -> Plan:
     """Return a plan in which nothing but its episodes is faulty, so that little is excused."""
-    episodes = tuple(rng.sample(EPISODES, 3))
+    episodes = (*rng.sample(EPISODES, 3), "outage")
     return replace(
         plan,
         episodes=episodes,

@@ -50,6 +50,12 @@ def _machine(plan: Plan, rng: Random) -> list[Fault]:
     return [Fault(kind, host, 0, for_us, lag_s) for host in hosts]
 
 
+def _outage(plan: Plan, rng: Random) -> list[Fault]:
+    """Take a node away for so long that it is suspected, and stand-ins get its copies."""
+    kind = rng.choice(("crash", "crash", "pause", "isolate"))
+    return [Fault(kind, rng.choice(_nodes(plan)), 0, _until_suspected_us(plan))]
+
+
 def _stall(plan: Plan, rng: Random) -> list[Fault]:
     node = rng.choice(_nodes(plan))
     return [Fault("stall", node, 0, _beyond_timeout_us(plan), rng.choice(STALLS))]
@@ -98,6 +104,7 @@ def _coordinators(plan: Plan) -> list[str]:
 
 _DRAWS: dict[str, Callable[[Plan, Random], list[Fault]]] = {
     "machine": _machine,
+    "outage": _outage,
     "stall": _stall,
     "sides": _sides,
     "missed writes": _missed_writes,

@@ -35,10 +35,10 @@ def reads_answered(calls: Calls, limits: Limits) -> Iterator[str]:
 
 def owners_answer(calls: Calls, limits: Limits) -> Iterator[str]:
     """guide.md: a result is `degraded` "if fewer than R owners answer", or W for a write. That
-    takes a fault, and makes a strict call fail."""
+    takes a fault of more than one node, and makes a strict call fail."""
     for call in chain(calls.puts, calls.gets, calls.shared_reads):
-        if call.outcome == OK and call.degraded and (call.strict or limits.is_faultless(call)):
-            why = "it was strict" if call.strict else "nothing was faulty"
+        if call.outcome == OK and call.degraded and not limits.may_be_degraded(call):
+            why = "it was strict" if call.strict else "enough owners were healthy"
             yield f"{call} was degraded, although {why}"
 
 

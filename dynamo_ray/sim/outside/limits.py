@@ -66,6 +66,8 @@ class Limits:
     can_lose_machine: bool = True
     """False if the quorums, the coordinators or the time-out leave no way around a machine."""
     r: int = 2
+    nodes: frozenset[str] = frozenset()
+    """The members that are known to be storage nodes."""
     _during: dict[tuple[int, int], list[Span]] = field(default_factory=dict, init=False, repr=False)
 
     def is_faultless(self, call: Call) -> bool:
@@ -84,6 +86,14 @@ class Limits:
             return self.can_lose_machine
         own = self.machines.get(call.client, call.client)
         return bool(set.intersection(*causes) - {own, EVERY_MEMBER})
+
+    def may_be_degraded(self, call: Call) -> bool:
+        """Return whether too few owners may have answered. One faulty node leaves enough."""
+        if call.strict or self.is_faultless(call):
+            return False
+        if not self.must_be_available(call) or any(x.overlaps(call) for x in self.changes):
+            return True
+        return not self.nodes.intersection(*({x.member, x.peer} for x in self._faults_during(call)))
 
     def may_refuse(self, write: Put | Change) -> bool:
         """Return whether a write may fail although enough nodes answer.
@@ -131,10 +141,8 @@ class Limits:
         if not self.overwrites or earlier.outcome != OK or earlier.ended > write.began:
             return False
         quorum = write.w - len(self._lost_during(write))
-        if self.has_stand_ins and not write.strict and not self.is_faultless(write):
-            # guide.md: only a strict call insists on a third owner while one doubts its data.
-            losses = self._lost_between(earlier, write)
-            quorum = write.w - len({one.member for one in losses if one.healed >= write.began})
+        if write.degraded and self._lost_between(earlier, write):
+            return False  # without stand-ins too, it need not wait for an owner that has its data
         return self._is_strict(write) and self._meets(earlier, write, quorum)
 
     def _is_strict(self, write: Call) -> bool:

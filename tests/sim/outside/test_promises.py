@@ -91,8 +91,8 @@ RIGHT = {
     "a fault overlaps only the put": (SLOPPY_A, SLOPPY_DELETE, get(4, "a"), faulty("n1", until=2)),
     "a fault overlaps only the delete": (SLOPPY_A, SLOPPY_DELETE, get(4, "a"), faulty("n1", at=2)),
     "an owner that took a delete was rebuilding": (
-        *(A, delete(3, **BY_OWNERS), last_get("a")),
-        faulty("n2", losses=[Loss("n1", us(2), us(2))]),
+        *(A, delete(3, strict=False, degraded=True), last_get("a")),
+        faulty("n1", "n2", has_stand_ins=False, losses=[Loss("n1", us(2), us(2))]),
     ),
     "a put is degraded while slots move": (put(1, "a", strict=False, degraded=True), MOVING),
     "two machines are faulty": (REFUSED, faulty("n1", "n2")),
@@ -249,6 +249,10 @@ WRONG = {
     },
     "reads_answered": {"one node is faulty": (get(1, strict=False, outcome=FAILED), faulty("n1"))},
     "owners_answer": {
+        "one node degrades a put": (
+            put(1, "a", strict=False, degraded=True),
+            faulty("n1", "c1-n1", nodes=frozenset({"n1"})),
+        ),
         "a get is degraded without a fault": (get(1, strict=False, degraded=True), NO_FAULT),
         "a put is degraded without a fault": (put(1, "a", strict=False, degraded=True), NO_FAULT),
         "a strict put is degraded": (put(1, "a", degraded=True),),
