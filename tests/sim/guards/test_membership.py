@@ -10,6 +10,7 @@ import pytest
 from dynamo_ray.core.coordination import get, put
 from dynamo_ray.core.membership import slots
 from dynamo_ray.core.membership.membership import View
+from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.effects import Reply
 from dynamo_ray.core.messages.repair import (
@@ -25,6 +26,7 @@ from dynamo_ray.core.repair import (
     transfer_source,
     transfer_target,
 )
+from dynamo_ray.core.repair.emptying import Emptying
 from dynamo_ray.core.replica import replica
 from dynamo_ray.core.replica.unpersisted import Changes
 from dynamo_ray.core.settings import Settings
@@ -317,6 +319,9 @@ def removed_nodes_serve(patch: Patch) -> None:
         original(self, placement)
         self.is_removed = False
 
+    # A node that leaves is drained first, which would keep copies away from it too.
+    patch.setattr(Emptying, "on_placement", lambda *_: None)
+    patch.setattr(Ring, "drained", frozenset())
     original = node.Node.on_placement
     patch.setattr(node.Node, "on_placement", on_placement)
 
