@@ -174,9 +174,10 @@ def test_fast_path_writes_to_a_fallback_replica_if_an_owner_is_down(
         cluster.suspect(frozenset({down}))
         send(cluster, put(b"milk", strict=strict))
         deliver_to(cluster, minter, SPARE)
-        assert len(cluster.answers) == (not strict), "a stand-in counts only for a sloppy put"
+        assert not cluster.answers, "a stand-in does not count while a second owner can answer"
         deliver_to(cluster, other)
         assert not cluster.answers[0][1].failures and not cluster.waiting
+        assert not cluster.answers[0][1].degraded
         assert cluster.nodes[SPARE].replica.hints.of_key == {b"key": down}
         assert not cluster.nodes[other].replica.hints.of_key
 
@@ -190,7 +191,8 @@ def test_put_with_only_one_reachable_owner_succeeds_only_with_a_sloppy_quorum(
 ) -> None:
     def scenario(cluster: Cluster) -> None:
         cluster.suspect(frozenset(OWNERS[:2]))
-        assert bool(ask(cluster, put(b"milk", strict=strict)).failures) == strict
+        done = ask(cluster, put(b"milk", strict=strict))
+        assert bool(done.failures) == strict and list(done.degraded) == ([] if strict else [0])
         assert ask(cluster, put(b"eggs", quorum=3, strict=strict)).failures
 
     assert on_both_paths(clock, scenario).begun == (not strict)

@@ -225,7 +225,7 @@ def hinted_copies(count: int, owner: bytes = NODES[0]) -> Merge:
 
 def test_limit_on_hints_holds_within_one_batch_of_the_fast_path() -> None:
     node, copies = Served(NODES[1], with_fast_path=True), hinted_copies(4)
-    node.replica.hints = Hints(3 * len(copies.states[0]))
+    node.replica.hints = Hints(4 * len(copies.states[0]))  # a quarter is kept for quorums
     rows = zip(copies.keys, copies.partitions, copies.states, strict=True)
     frames = [frame_of(1, Merge([key], [at], [state], NODES[0])) for key, at, state in rows]
     node.fast_path.begin(RING, NOW_MS, WALL_MS)

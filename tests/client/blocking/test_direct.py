@@ -154,8 +154,8 @@ def test_single_blocking_operations_bypass_the_event_loop(setup):
         client, one = setup.client, setup.coordinator
         assert client.put("clé", b"value", ttl_s=2).context == b"context"
         assert client.with_options(w=3).delete("key", b"seen", strict=True).context == b"context"
-        one.answer = lambda message: GetDone([None], [b"seal"], True)
-        assert client.with_options(r=3, resolver=max).get("key", r=1).degraded
+        one.answer = lambda message: GetDone([None], [b"seal"], False)
+        assert client.with_options(r=3, resolver=max).get("key", r=1).context.startswith(b"seal")
         assert setup.requests.sender.latencies()[0] >= 3
     put, delete, get = one.asked
     assert (put.keys, put.values, put.ttls_ms) == (["clé".encode()], [b"value"], [2000])
