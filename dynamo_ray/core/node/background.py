@@ -97,6 +97,7 @@ class BackgroundWork:
 
     def deliver_hints(self, now_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
         """Send a block of hinted copies to each owner that can take one, once per tick."""
+        self._replica.hints.is_busy = not self.is_quiet
         effects = self.contact.on_tick(self._replica.hints.owners(), unreachable)
         skipped = unreachable | self.contact.interrupted | self._admission.paused_peers(now_ms)
         return [*effects, *self._replica.on_tick(now_ms, skipped)]
@@ -112,7 +113,7 @@ class BackgroundWork:
         effects: list[Effect] = [*self._replica.corrections(self._ring, unreachable)]
         effects += self.sweeper.on_tick(now_ms, self._admission.memory.is_full)
         effects += self.reaper.on_tick(now_ms)
-        self.rounds.on_tick(now_ms, unreachable, self.was_quiet)
+        self.rounds.on_tick(now_ms, unreachable, self.was_quiet, self.idle_time.share)
         doubted = self._replica.in_doubt - self.source.inheriting
         self.is_catching_up = bool(doubted) or self.rounds.has_uncompared
         effects += self.rebuild.on_tick(doubted, unreachable, now_ms, self.was_quiet)

@@ -7,6 +7,8 @@ from dynamo_ray.core.messages.messages import Merge
 from dynamo_ray.core.pace import RateLimiter
 from dynamo_ray.core.replica.replica import Replica
 
+BUSY_BACKLOG = 5  # blocks; with clients, fewer can wait for the next ticks
+
 
 class Handoff:
     def __init__(self, replica: Replica, limiter: RateLimiter) -> None:
@@ -22,7 +24,8 @@ class Handoff:
     def on_delivered(self, owner: bytes, block: Merge, now_ms: int) -> None:
         if (sent_ms := self._sent_ms.pop(owner, None)) is not None:
             self._limiter.spend(sum(map(len, block.states)), now_ms - sent_ms)
-        if self._replica.hints.count_for(owner) > len(block.keys):
+        hints = self._replica.hints
+        if hints.count_for(owner) > (BUSY_BACKLOG if hints.is_busy else 1) * len(block.keys):
             self._backlogs[owner] = None
 
     def on_not_delivered(self, owner: bytes) -> None:

@@ -26,6 +26,8 @@ from dynamo_ray.core.pace import NEVER
 FIRST_ROUND_S = 2.0  # lets the other nodes of a new cluster start
 NOTICE_S = 2.0  # within which a coordinator notices that a node is back
 SPREAD_S = 2.0
+SPREAD_BY_LOAD_S = 8.0  # is added in proportion to the time that is not idle
+HINTS_FIRST_S = 0.7  # a node that is back first works off old requests and takes its hints
 BUSY_FOR_MS = 500  # a node that has just woken gets no requests until it is no longer suspected
 FIRST_RETRY_S, MAX_RETRY_S = 0.05, 0.8
 
@@ -52,7 +54,7 @@ class _Peer:
         self.reachable = False
         self.quota = inf  # the queued comparisons that may still begin before the next tick
         self.is_all_queued = False  # all partitions are behind, and no comparison has begun since
-        self.resume_ms = self.searched_ms = NEVER
+        self.resume_ms = self.searched_ms = self.back_ms = NEVER
         self.retries = Backoff(min(FIRST_RETRY_S, max_retry_s), max_retry_s)
 
     def fall_behind(self, partitions: Collection[int]) -> None:
@@ -181,15 +183,20 @@ class RepairSchedule:
         oldest = (next(iter(other.led.values())) for other in self._others.values() if other.led)
         return min(oldest, default=self._now_ms)
 
-    def on_tick(self, now_ms: int, unreachable: frozenset[bytes], is_quiet: bool = True) -> None:
+    def on_tick(
+        self, now_ms: int, unreachable: frozenset[bytes], is_quiet: bool = True, idle: float = 1.0
+    ) -> None:
         if self._now_ms == NEVER:
             self._first_round_ms = now_ms + self._pause_ms(FIRST_ROUND_S)
-        share = min(now_ms - self._now_ms, BUSY_FOR_MS) / max(1, self._pause_ms(SPREAD_S))
+        spread_s = SPREAD_S + SPREAD_BY_LOAD_S * (1 - idle)
+        share = min(now_ms - self._now_ms, BUSY_FOR_MS) / max(1, self._pause_ms(spread_s))
         self._now_ms = now_ms
         self._busy_ms = self._busy_ms if is_quiet else now_ms
         is_busy = now_ms < self._busy_ms + BUSY_FOR_MS
         for node, other in self._others.items():
             other.quota = ceil(share * len(other.shared)) if is_busy else inf
+            if is_busy and now_ms < other.back_ms + self._pause_ms(HINTS_FIRST_S):
+                other.quota = 0
             other.reachable = node not in unreachable
             if not other.reachable:
                 self.on_interrupted(node, now_ms)
@@ -219,6 +226,7 @@ class RepairSchedule:
             other.fall_behind(sorted(other.shared, key=self._rank))
             other.is_all_queued = True
         other.retries.reset()
+        other.back_ms = now_ms
         other.resume_ms = now_ms + self._pause_ms(NOTICE_S) if self.has_old_coordinators else NEVER
 
     def _pause_ms(self, pause_s: float) -> int:

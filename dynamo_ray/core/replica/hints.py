@@ -20,6 +20,7 @@ from dynamo_ray.core.replica.blocks import read_block
 
 NODE_BYTES = 8
 KEYS_PER_DELIVERY = 512
+BUSY_KEYS_PER_DELIVERY = 160  # with clients, whose requests wait for the block in hand
 COPY_OVERHEAD = 400  # the memory of a hint, and of its copy beside the state, with a usual key
 BEYOND_W_SHARE = 0.75  # of limits.hint_bytes
 RESUME_SHARE = 0.25  # of their room must be free before copies beyond W are invited again
@@ -33,6 +34,8 @@ class Hints:
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
         self._bytes = 0
+        self.is_busy = False
+        """Whether the node has clients, to which deliveries give way."""
         self._max_memory = 1 << 60  # for copies beyond W
         self._has_refused = False  # such a copy, and too little room has been freed since
         self.of_key: dict[bytes, bytes] = {}
@@ -174,7 +177,8 @@ class Hints:
         Returns None if there is nothing to send, or if a delivery to `owner` is in progress.
         The states total at most `max_bytes`, except that the first one is always included.
         """
-        due = dict(self.next_for(owner, KEYS_PER_DELIVERY))
+        most = BUSY_KEYS_PER_DELIVERY if self.is_busy else KEYS_PER_DELIVERY
+        due = dict(self.next_for(owner, most))
         block = read_block(maps, [*due.values()], [*due], max_bytes, logged)
         if len(block.keys) < block.consumed:
             for key, partition in due.items():
