@@ -267,3 +267,19 @@ def test_most_answers_can_be_skipped_without_a_change_of_the_estimate(mean_s):
             skipped += 1
         assert sparing.usual_s == whole.usual_s
     assert skipped > 4000
+
+
+@pytest.mark.parametrize(
+    "ticks, expected",
+    [
+        ([{"a": 0.4}, {"a": 0.5}], ["a"]),
+        ([{"a": 0.2}, {"a": 0.3}], []),
+        ([{"a": 0.02}, {"a": 5.0}], []),  # the judge itself has stalled
+        ([{"b": 0.4}, {}, {"a": 0.4}, {"a": 0.5}], []),  # most members take as long
+    ],
+)
+def test_member_is_overdue_if_it_alone_keeps_owing_an_answer(ticks, expected):
+    lateness = Lateness()
+    for member in "abc":
+        lateness.on_round_trip(member, 0.001)
+    assert [lateness.overdue(waits_s) for waits_s in ticks][-1] == expected

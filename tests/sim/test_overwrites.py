@@ -282,7 +282,7 @@ def test_client_of_the_previous_release_gets_only_the_fields_that_it_knows(trace
         with down(run, owners[0], program):
             program.put("k", b"old")
         for connection in run.cluster.coordinators[0].server.listener.connections:
-            connection.finishes_puts = False
+            connection.finishes_puts = connection.knows_degraded_puts = False
         monkeypatch.setattr(
             failover, "from_fields", lambda kind, got: counts.append(len(got)) or usual(kind, got)
         )

@@ -603,3 +603,35 @@ def test_put_is_resent_without_the_retry_flag_to_coordinators_of_an_older_releas
     ]
     assert attempts.on_failure(maybe_applied=True) == [Attempt("c3", PUT)]
     assert code_of(attempts.on_reply(Refused(Code.BAD_REQUEST, "no"), PUT)) == Code.UNKNOWN
+
+
+DEGRADED = GetDone([b"stale"], [b"mac"], True)
+FRESH = GetDone([b"fresh"], [b"mac"])
+
+
+@pytest.mark.parametrize(
+    "second, expected",
+    [
+        (FRESH, FRESH),
+        (replace(FRESH, degraded=True), DEGRADED),
+        (GetDone([None], [b""], False, (Failure(0, Code.UNAVAILABLE, 2, 0),)), DEGRADED),
+        (BUSY, DEGRADED),
+    ],
+)
+def test_degraded_read_stands_unless_one_other_coordinator_does_better(second, expected):
+    attempts = Attempts(GET, ["c1", "c2", "c3"])
+    attempts.start()
+    assert attempts.on_reply(DEGRADED, GET, ["c3", "c2"]) == [Attempt("c3", GET)]
+    assert attempts.on_reply(second, GET, ["c2"]) == [Answered(expected)]
+
+
+@pytest.mark.parametrize(
+    "second", [DONE, BUSY, PutDone([None], (Failure(0, Code.UNAVAILABLE, 2, 0),))]
+)
+def test_put_with_too_few_copies_is_resent_once_and_stays_unknown_if_that_fails(second):
+    attempts = Attempts(PUT, ["c1", "c2", "c3"])
+    attempts.start()
+    unknown = PutDone([None], (Failure(0, Code.UNKNOWN, 2, 1),))
+    assert attempts.on_reply(unknown, PUT) == [Attempt("c2", PUT_AGAIN)]
+    (answered,) = attempts.on_reply(second, PUT_AGAIN)
+    assert [one.code for one in answered.reply.failures] == [Code.UNKNOWN] * (second != DONE)

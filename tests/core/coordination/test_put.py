@@ -794,3 +794,41 @@ def test_fully_replicated_put_sends_nothing_when_an_owner_is_replaced() -> None:
     for node in (B, C):
         put.on_merged(node)
     assert put.closed and put.on_removed(frozenset({A})) == []
+
+
+# Stand-ins whose hints are full.
+
+
+def test_refused_copy_beyond_w_goes_to_no_further_stand_in():
+    put = new_put(C)
+    put.start()
+    put.on_minted(A, MINTED)
+    assert put.on_refused(D, Code.HINTS_FULL, hinted(MERGE, C)) == []
+    assert put.on_merged(B) == [OK] and put.closed
+
+
+@pytest.mark.parametrize("is_known", [False, True])
+def test_put_that_lacks_w_tries_every_full_stand_in(is_known):
+    full = frozenset({D, E} if is_known else ())
+    put = Put(MINT, Route((A, B, C), (D, E), frozenset({C}), full=full), 2)
+    put.start()
+    assert len(put.on_minted(A, MINTED)) == (1 if is_known else 2)
+    if not is_known:
+        put.on_refused(D, Code.HINTS_FULL, hinted(MERGE, C))
+    needed = replace(hinted(MERGE, C), is_needed=True)
+    assert put.on_failure(B) == [Send(D, needed)]
+    assert put.on_refused(D, Code.HINTS_FULL, needed) == [Send(E, needed)]
+    assert put.on_refused(E, Code.BAD_REQUEST, needed) == [Send(E, hinted(MERGE, C))], "release 0.8"
+    assert put.on_merged(E) == [degraded(OK)]
+
+
+@pytest.mark.parametrize(
+    "event, expected",
+    [(Put.on_merged, OK), (Put.on_suspected, degraded(OK)), (Put.on_failure, degraded(OK))],
+)
+def test_stand_in_counts_only_once_no_second_owner_is_expected(event, expected):
+    put = new_put(C, candidates=(D,))
+    put.start()
+    put.on_minted(A, MINTED)
+    assert put.on_merged(D) == []
+    assert event(put, B) == [expected]

@@ -26,6 +26,7 @@ from dynamo_ray.core.node.space import DiskMonitor, DiskSpace
 from dynamo_ray.core.replica.unpersisted import size_of
 from dynamo_ray.core.settings import MIB
 from dynamo_ray.core.versions.mint import CONCURRENT
+from dynamo_ray.core.versions.version import decode_clock
 from tests.core.histories import dot, incarnation, state, version
 from tests.core.node.test_node import B, answers, ask, code_of, node
 from tests.core.replica.test_replica import FOREIGN, OWNED, merge_of, mint
@@ -286,3 +287,11 @@ def test_hint_delivery_pauses_if_the_owner_has_no_room(reply: Refused) -> None:
     at.on_peer(B, home.message, reply, 1000)
     assert at.on_tick(1100, 0, frozenset()) == [] and at.on_tick(1900, 0, frozenset()) == []
     assert at.on_tick(2100, 0, frozenset()) == [home]
+
+
+def test_full_node_that_takes_some_large_puts_of_a_batch_returns_valid_contexts():
+    at, ids = holding(1.0), [b"a" * 16, b"b" * 16]
+    puts = Mint([b"held", b"new"], [OWNED] * 2, [LONG] * 2, [None] * 2, ids, [0] * 2)
+    minted = settled(at, ask(at, replace(puts, digest_above=100)))
+    assert minted.codes == [Code.OK, Code.NO_MEMORY]
+    assert list(decode_clock(minted.contexts[0]).vector.values()) == [2]
