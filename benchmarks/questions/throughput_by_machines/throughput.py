@@ -112,6 +112,26 @@ def dead(trial: Trial) -> None:
             print_row(machines, 1, *after.cells(), after.per_s / before.per_s)
 
 
+def full_hints(trial: Trial) -> None:
+    """Throughput while a machine or a zone is dead, before and after all hints are full"""
+    print_head("machines", "dead", "hints", *COLUMNS, "of the throughput")
+    for machines in trial.sizes(12):
+        for step in machines, ZONES:
+            with new_model(trial.seed) as model:
+                cluster = _prepared(trial, Cluster(model, machines))
+                lost = cluster.machines[1::step]
+                for core in [core for machine in lost for core in cluster.processes_on(machine)]:
+                    core.kill()
+                model.wait(NOTICE_S)
+                before = _at_full_load(trial, cluster)
+                print_row(machines, len(lost), "have room", *before.cells(), "")
+                for server in cluster.nodes.values():  # filling them would take the model hours
+                    server.node.replica.hints.on_limit(1)
+                model.wait(NOTICE_S)
+                after = _at_full_load(trial, cluster)
+                print_row(machines, len(lost), "full", *after.cells(), after.per_s / before.per_s)
+
+
 def of_new_cluster(trial: Trial, machines: int, pool: int = 0, zones: int = ZONES) -> Throughput:
     with new_model(trial.seed) as model:
         return _at_full_load(trial, _prepared(trial, Cluster(model, machines, pool, zones=zones)))
