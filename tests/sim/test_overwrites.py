@@ -12,6 +12,7 @@ import pytest
 
 from dynamo_ray.client.transport import failover, operations
 from dynamo_ray.core.coordination.coordinator import Coordinator
+from dynamo_ray.core.coordination.speculation import Speculation
 from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.repair.rebuild import Rebuild
 from dynamo_ray.core.repair.rounds import RepairSchedule
@@ -82,6 +83,8 @@ def started(native=True, **changes):
         run.begin()
         run.world.run(1)
         patch.setattr(RepairSchedule, "next", lambda schedule: None)
+        # The stale owner must mint, as it does for a coordinator that has not seen it away.
+        patch.setattr(Speculation, "on_behind", lambda *_: None)
         yield run, [run.cluster.node(name) for name in run.cluster.owners(b"k")]
         assert not run.world.problems
 

@@ -134,4 +134,5 @@ def test_overdue_requests_are_hedged_within_the_budget(monkeypatch):
     hedges = calls_to(monkeypatch, Attempts, "on_silence")
     with started(suspect_s=3.0) as run:
         put_during_stall(run, run.cluster.nodes, 1.5, 10, 16)
-    assert sum(len(attempts.rows) for attempts, *_ in hedges) == 64
+    # The first request leaves its coordinator. The second shows that the other is no better.
+    assert sum(len(attempts.rows) for attempts, *_ in hedges) == 16 + 64

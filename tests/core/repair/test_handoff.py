@@ -9,9 +9,10 @@ from tests.core.transfers import ALONE, A, B, World, keys
 HINTED = keys(6 * KEYS_PER_DELIVERY)
 
 
-def with_backlog():
+def with_backlog(has_clients=False):
     world = World(ALONE, {})
     world.ask(B, Merge([*HINTED], [0] * len(HINTED), [*HINTED.values()], A))
+    world.nodes[B].background.is_quiet = not has_clients
     return world
 
 
@@ -20,6 +21,13 @@ def test_backlog_does_not_wait_for_ticks():
     world.tick(B)
     world.tick(B)
     assert world.disks[A] == [HINTED] and not world.held(B)
+
+
+def test_node_with_clients_sends_smaller_blocks_and_leaves_the_last_ones_to_later_ticks():
+    world, sizes = with_backlog(has_clients=True), []
+    world.on_sent = lambda message: sizes.append(len(getattr(message, "states", ())))
+    world.tick(B)
+    assert 0 < max(sizes) < KEYS_PER_DELIVERY < len(world.held(B)) < len(HINTED) / 2
 
 
 def test_backlog_obeys_the_rate_limit_but_never_stops():

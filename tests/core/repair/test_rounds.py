@@ -293,13 +293,15 @@ def test_node_whose_rounds_are_always_overdue_compares_all_partitions_after_an_o
     assert sorted(compared[:4]) == [0, 1, 2, 3] and sorted(compared[4:]) == [0, 1]
 
 
-@pytest.mark.parametrize(("is_quiet", "ticks"), [(True, 1), (False, 20)])
-def test_comparisons_after_an_outage_take_two_seconds_only_at_a_node_with_clients(is_quiet, ticks):
+@pytest.mark.parametrize(
+    ("is_quiet", "idle", "ticks"), [(True, 1, 1), (False, 1, 26), (False, 0.5, 46)]
+)
+def test_comparisons_after_an_outage_are_spread_only_at_a_node_with_clients(is_quiet, idle, ticks):
     schedule, now_ms = RepairSchedule(A, Ring(40, 3, MEMBERS, (C, B, A) * 40), REPAIR_S), 0
     schedule.on_tick(now_ms, frozenset({B}))
     while schedule.behind and now_ms < 10_000:
         now_ms += 100
-        schedule.on_tick(now_ms, NOBODY, is_quiet)
+        schedule.on_tick(now_ms, NOBODY, is_quiet, idle)
         while (task := schedule.next()) is not None:
             schedule.on_end(task, now_ms, True)
     assert now_ms == 100 * ticks
