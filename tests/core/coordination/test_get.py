@@ -401,3 +401,12 @@ def test_get_discards_the_replies_of_replaced_nodes_that_did_not_count() -> None
     assert get.on_removed(frozenset({A, D})) == ask(A)
     get.on_fetched(B, NOTHING)
     assert get.on_deadline() == [Done(GetOutcome([None], True, (Failure(0, Code.UNKNOWN, 2, 1),)))]
+
+
+def test_get_waits_for_no_suspected_owner_once_stand_ins_have_answered():
+    get = Get(Fetch([b"k"], [7]), Route((A, B, C), (D,)), 2)
+    get.start()
+    for owner in A, B, C:
+        get.on_suspected(owner)
+    get.on_fetched(D, Fetched([None], complete=False))
+    assert get.answered
