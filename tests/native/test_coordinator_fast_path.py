@@ -325,7 +325,8 @@ class Expiries(list[int]):
 
 
 def outcome(cluster: Cluster) -> tuple[Any, ...]:
-    answers = sorted(cluster.answers, key=lambda one: one[0])
+    # Encoded, because the paths may differ in their use of lists and tuples.
+    answers = sorted((at, one.KIND, pack(to_fields(one))) for at, one in cluster.answers)
     # A mint's deadline depends on the other requests in progress, which each path only estimates.
     sent = zip(cluster.said, cluster.expiries, strict=True)
     others = [ms for (_, said), ms in sent if said[HEADER_BYTES + 1] != Mint.KIND]

@@ -342,9 +342,9 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         drop_s = inf
         if self._replayed is not None and self._replayed.drop_s:
             drop_s = self._replayed.drop_s
-        elif put.may_drop(sent.send.node):
+        elif put.may_drop_if_overdue(sent.send.node):
             drop_s = late_s + lateness.overdue_s
-            if is_small and speculation.has_budget:
+            if is_small and speculation.has_budget and put.may_drop(sent.send.node):
                 drop_s = min(drop_s, late_s + load_s(max(self._unanswered, keys)))  # an estimate
         # Rule one-event: a put without a context replaces whatever its node holds. If that node
         # could still begin it after the hedge's answer, it would replace later writes.
@@ -433,7 +433,13 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             self._on_answer(operation, sent, OWNERS_CHANGED)
 
     def _on_silent(self, operation: Operation, calls: Sequence[NodeCall]) -> None:
-        for node in sorted({sent.send.node for sent in calls}):
+        nodes = {sent.send.node for sent in calls}
+        for call, sent in operation.calls.items():
+            if sent.send.node in nodes and not operation.is_obsolete(sent.send):
+                # Rule one-event, as for a hedge: first the node must be certain to drop the mint.
+                if self.speculation.await_drop(call, self._now):
+                    nodes.remove(sent.send.node)
+        for node in sorted(nodes):
             self._perform(operation, operation.state_machine.on_suspected(node))
 
     def _on_overdue(self, operation: Operation, sent: NodeCall) -> None:

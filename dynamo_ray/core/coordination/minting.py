@@ -38,12 +38,18 @@ class MintAttempts:
     def may_drop(self, node: bytes) -> bool:
         return node not in self._dropped and self.has_next_owner
 
+    def may_drop_if_overdue(self, node: bytes) -> bool:
+        """Return whether another healthy node, owner or stand-in, would mint in place of `node`."""
+        following = self._peek()
+        has_next = following is not None and following not in self._route.suspected
+        return has_next and node not in self._dropped
+
     def on_dropped(self, node: bytes) -> bool:
         """Record that `node` has dropped the put as late. Return whether to ask it once more.
 
         The node is answering again, and a version from another one would enlarge the key's clock.
         """
-        is_repeated = self.may_drop(node) and self.in_progress == (node,)
+        is_repeated = self.may_drop_if_overdue(node) and self.in_progress == (node,)
         self._dropped |= {node}
         return is_repeated
 

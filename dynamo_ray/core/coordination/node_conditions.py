@@ -48,12 +48,14 @@ class NodeConditions:
             self.behind = lasting.intersection(one.node for one in ring.members)
 
     def bypassed(self, ring: Ring, suspected: frozenset[NodeId]) -> frozenset[NodeId]:
-        """Return the `suspected` nodes, and the stalled ones that no key needs for a quorum."""
+        """Return the `suspected` nodes, and the stalled ones that requests can do without."""
         if not self._stalled:
             return suspected
         # If a shared disk stalls all owners for a moment, requests should wait and not fail.
         away, needed = suspected | self._stalled, set[NodeId]()
-        for owners in ring.route_owners:
-            if len(set(owners) - away) < self._quorum:
+        has_stand_ins = sum(one.node not in away for one in ring.members) >= self._quorum
+        for owners in map(set, ring.route_owners):
+            left, is_lone = len(owners - away), len(owners & self._stalled - suspected) == 1
+            if left < self._quorum and not (left and is_lone and has_stand_ins):
                 needed.update(owners)
         return suspected | (self._stalled - needed).intersection(one.node for one in ring.members)

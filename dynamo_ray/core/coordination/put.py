@@ -633,3 +633,6 @@ class Put:
     def may_drop(self, node: bytes) -> bool:
         """Return whether `node` should drop the mint if it cannot begin it before it is late."""
         return self._minting.may_drop(node)
+
+    def may_drop_if_overdue(self, node: bytes) -> bool:
+        return self._minting.may_drop_if_overdue(node)

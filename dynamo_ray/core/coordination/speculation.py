@@ -47,13 +47,14 @@ class Speculation:
 
     overdue  the nodes that were overdue at the last tick, after `overdue_factor` times the wait
     _open    the small calls, whose answers show what is usual. `_timers` says when they are late
-    _writes  the open writes of any size
+    _writes  the open writes of any size. Those in `_dropping` are at suspected nodes
     """
 
     def __init__(self, overdue_factor: int = 1) -> None:
         self._overdue_factor = overdue_factor
         self._behind: frozenset[bytes] = frozenset()
         self.overdue: list[bytes] = []
+        self._dropping: set[int] = set()
         self._writes: dict[int, _Call] = {}
         self.lateness = Lateness[bytes]()
         self.budget = HedgeBudget(BURST)
@@ -117,6 +118,7 @@ class Speculation:
     def on_end(self, call: int) -> None:
         self._open.pop(call, None)
         self._writes.pop(call, None)
+        self._dropping.discard(call)
 
     def on_heard(
         self, node: bytes, at: float, round_trip_s: float | None, incarnation: bytes
@@ -140,14 +142,21 @@ class Speculation:
         for node in self.overdue:
             self.lateness.on_late(node, now)
 
+    def await_drop(self, call: int, now: float) -> bool:
+        """Return whether it is too soon to hedge a write. If so, it is overdue once it is not."""
+        if is_early := call in self._writes and now < self._writes[call].hedge_from:
+            self._dropping.add(call)
+        return is_early
+
     def overdue_calls(self, now: float) -> list[int]:
-        """Return the writes that are late at the overdue nodes."""
+        """Return the writes that are late at the overdue nodes, or done with `await_drop`."""
         late_s = {node: self.lateness.late_s(node) for node in self.overdue}
-        writes = self._writes.items() if late_s else ()
+        writes = self._writes.items() if late_s or self._dropping else ()
         return [
             call
             for call, sent in writes
-            if sent.wait_s(now) > late_s.get(sent.node, inf) and now >= sent.hedge_from
+            if now >= sent.hedge_from
+            and (call in self._dropping or sent.wait_s(now) > late_s.get(sent.node, inf))
         ]
 
     def _avoid_congested(self, now: float) -> None:

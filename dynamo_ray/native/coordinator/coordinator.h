@@ -278,7 +278,7 @@ uint32_t nearest_owner(const Coordinator *coord, const Route *route);
  * infinity if they cannot be hedged. */
 double time_write(Coordinator *coord, Group *group);
 
-/* Return the seconds after which a group's mint is overdue, or infinity without a second owner. */
+/* Return the seconds after which a group's mint is overdue, or infinity without a second node. */
 double mint_overdue_s(const Coordinator *coord, const Group *group);
 
 /* Record the latency of the reply from the node at this index of a group's route. */

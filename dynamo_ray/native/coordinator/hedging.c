@@ -60,7 +60,7 @@ double time_write(Coordinator *coord, Group *group) {
 }
 
 double mint_overdue_s(const Coordinator *coord, const Group *group) {
-    return group->route->owners > 1 ? late_s(coord, group, 0) + coord->overdue_after_s : INFINITY;
+    return group->route->copies > 1 ? late_s(coord, group, 0) + coord->overdue_after_s : INFINITY;
 }
 
 /* Return the age of a message, less the time that is allowed for its size. */

@@ -224,7 +224,7 @@ def test_put_skips_owners_that_became_suspected_since_it_began() -> None:
         at = coordinator()
         ask(at, put_of(keys=[b"k"]))
         at.on_suspected(before, before, 0.05, WALL)
-        (mint,) = at.on_suspected(before | now, frozenset(now), 0.1, WALL)
+        (mint,) = at.on_suspected(before | now, frozenset(now), 0.2, WALL)
         assert mint.node == third
 
 
@@ -260,7 +260,7 @@ def test_put_moves_to_the_next_owner_if_the_first_is_suspected() -> None:
     at = coordinator()
     (mint,) = ask(at, put_of(keys=[b"k"]))
     gone = frozenset({OWNERS[0]})
-    (again,) = at.on_suspected(gone, gone, 0.1, WALL)
+    (again,) = at.on_suspected(gone, gone, 0.2, WALL)
     assert again.node == OWNERS[1] and again.message.put_ids == mint.message.put_ids
     assert at.on_suspected(gone, frozenset(), 0.2, WALL) == []
     (other,) = ask(at, put_of(keys=[b"k"]))
@@ -284,7 +284,7 @@ def test_owner_that_drops_a_put_before_it_is_hedged_is_asked_again_with_all_rema
     (second,) = reply(at, again, Refused(Code.EXPIRED))
     assert second.node == OWNERS[1] and second.timeout_s < 0.5
     (third,) = reply(at, second, Refused(Code.NOT_READY))
-    assert third.timeout_s == pytest.approx(0.9), "the last owner gets the remaining time"
+    assert 0.3 < third.timeout_s < 0.6, "the last owner drops it only once a stand-in would mint"
 
 
 def test_slow_write_is_hedged_at_the_next_owner_which_puts_prefer_after_a_second_one() -> None:
@@ -613,7 +613,7 @@ def test_put_in_progress_has_unknown_outcome_if_quorum_becomes_unreachable() -> 
     (mint,) = ask(at, put_of(keys=[TWIN, b"k"], strict=True))
     at.on_ring(GIVEN, 0.1, WALL)
     gone = frozenset(OWNERS[:2])
-    (done,) = to_client(at.on_suspected(gone, gone, 0.1, WALL))
+    (done,) = to_client(at.on_suspected(gone, gone, 0.2, WALL))
     assert [failure.code for failure in done.failures] == [Code.UNKNOWN] * 2
     assert at.on_failure(mint.call, True, 0.2, WALL) == []
 
@@ -722,7 +722,7 @@ def test_late_refusal_by_a_suspected_owner_does_not_cause_the_put_to_be_resent()
     at = coordinator()
     (first,) = ask(at, put_of(keys=[b"k"]))
     gone = frozenset({OWNERS[0]})
-    (second,) = at.on_suspected(gone, gone, 0.1, WALL)
+    (second,) = at.on_suspected(gone, gone, 0.2, WALL)
     at.on_suspected(frozenset(), frozenset(), 0.1, WALL)
     assert second.node == OWNERS[1]
     assert reply(at, first, OTHER) == [ExchangeViews(OWNERS[0])]
@@ -910,7 +910,7 @@ def test_put_rerouted_by_a_ring_change_fails_over_if_its_new_target_is_suspected
     reply(at, mint, OTHER)
     exchanged(at, OWNERS[0])
     new = frozenset({SPARES[0]})
-    (call,) = at.on_suspected(new, new, 0.2, WALL)
+    (call,) = at.on_suspected(new, new, 0.4, WALL)
     assert call.node == OWNERS[1] and isinstance(call.message, Mint)
 
 
