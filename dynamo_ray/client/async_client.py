@@ -207,6 +207,9 @@ class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
         keeps the old expiry unless `ttl_s` is given. If the write times out, it is retried. With a
         synchronous client, `change` runs in the calling thread and may use the client.
 
+        Unless the client is strict, a key that no reachable node has counts as missing. If its
+        owners were only away, their value and the new one become siblings.
+
         Within one process, updates of the same key run one at a time. If one takes more than 5 s,
         it continues, but the next one starts without waiting for it.
 

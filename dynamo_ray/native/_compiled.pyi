@@ -357,7 +357,8 @@ class Sender:
     has_socket: bool
     is_open: bool
     is_pipelined: bool
-    takes_degraded: bool
+    takes_degraded_gets: bool
+    takes_degraded_puts: bool
     is_used: bool
     in_order: bool
     waiting: int

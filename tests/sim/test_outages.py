@@ -132,12 +132,12 @@ def test_writes_wait_for_a_disk_that_stalls_all_nodes_for_a_moment():
 
 def test_stuck_node_that_quorums_need_piles_up_no_writes():
     with started(nodes=5, partitions=1, durability="synced", timeout_max_s=2.0) as run:
-        app, ((_, stuck, dead), _) = App(run), owners_and_others(run)
+        app, ((_, stuck, other), _) = App(run), owners_and_others(run)
         stuck.computer.stall("fsyncs")
         app.run(lambda client: client.exact.put("first", b"v"))
         run.world.run(3)
         app.run(lambda client: client.exact.put_many(rows(20)))
-        dead.stop()
+        other.computer.stall("fsyncs")
         assert app.put("first", b"v").degraded
         run.world.run(3)
         app.put_many(rows(100))
@@ -276,3 +276,45 @@ def test_client_of_release_0_8_gets_no_field_that_it_cannot_decode(monkeypatch):
         owners_and_others(run)[0][0].stop()
         run.world.run(0.5)
         assert new.put("k", b"v", w=3).degraded and not old.put("k", b"v", w=3).degraded
+
+
+@BOTH_PATHS
+@pytest.mark.parametrize("count, begins_s, ends_s", [(1, 0, 1.2), (100, 0.55, 0.85)])
+def test_mint_that_a_split_has_held_up_replaces_no_later_write(path, count, begins_s, ends_s):
+    with started(nodes=5, partitions=1, **PATHS[path]) as run:
+        first, second = App(run, "first"), App(run, "second")
+        for link in ("first", "c2"), ("second", "c1"):
+            run.cluster.network.cut(*link)
+        run.world.run(4)
+        small = {"first", "c1", *(one.name for one in owners_and_others(run)[1])}
+        healed_at = run.world.now + ends_s
+        run.cluster.network.extra_delay_s = lambda source, target, size: max(
+            0, (healed_at - run.world.now) * ((source in small) != (target in small))
+        )
+        run.world.run(begins_s)
+        first.put_many(rows(count, b"first"))
+        second.put("row:0", b"second", strict=True)
+        run.world.run(3)
+        assert b"second" in second.get("row:0", r=3, strict=True).values
+
+
+def test_calls_go_around_a_stalled_disk_while_another_owner_is_down():
+    with started(nodes=5, partitions=1, durability="synced") as run:
+        app, ((_, stalled, dead), _) = App(run), owners_and_others(run)
+        dead.stop()
+        stalled.computer.stall("fsyncs")
+        app.put("k", b"v")
+        run.world.run(1.5)
+        assert app.update("k", lambda value: value + b"+").degraded and app.took_s < 0.05
+
+
+@BOTH_PATHS
+def test_degraded_reads_are_seldom_repeated_while_no_coordinator_does_better(path):
+    with started(nodes=5, partitions=1, **PATHS[path]) as run:
+        app = App(run)
+        app.put("k", b"v", w=3)
+        for owner in owners_and_others(run)[0][:2]:
+            owner.stop()
+        assert all(app.get("k").degraded for _ in range(50))
+        run.world.run(0.2)
+        assert sum(one.server.requests for one in run.cluster.coordinators) < 55

@@ -162,11 +162,9 @@ class _Recorder:
 
     leave_after_s = overdue_s
 
-    def others(self, traced: _TracedChannel) -> list[Channel]:
-        return list(map(self._traced_channel, self.session.channels.others(traced.channel)))
-
-    def try_leave(self, traced: _TracedChannel) -> bool:
-        return self.session.channels.try_leave(traced.channel)
+    def on_lacking_owners(self, traced: _TracedChannel, is_retry: bool) -> list[Channel]:
+        others = self.session.channels.on_lacking_owners(traced.channel, is_retry)
+        return list(map(self._traced_channel, others))
 
     def on_latency(self, traced: _TracedChannel, request: Any, took_s: float) -> None:
         """Ignore a traced request's latency, because its reply waits for the end of the trace."""

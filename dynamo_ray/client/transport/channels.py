@@ -239,7 +239,7 @@ class Channels:
         now = runtime.monotonic()
         return late in self._names and self._hedging.try_hedge(late, healthy, now, keys)
 
-    def others(self, channel: Channel) -> list[Channel]:
+    def _others(self, channel: Channel) -> list[Channel]:
         """Return the other healthy channels, first those least likely to share a cut with it."""
         self._update_avoided()
         healthy = (one for one in self._names if one.connected and one not in self._unhealthy)
@@ -254,9 +254,21 @@ class Channels:
         """Whether `try_leave` would be in vain, because no coordinator has done better of late."""
         return self._hedging.stays(runtime.monotonic())
 
+    @property
+    def takes_degraded_reads(self) -> bool:
+        return self._hedging.takes_degraded_reads(runtime.monotonic())
+
+    def on_lacking_owners(self, channel: Channel, is_retry: bool) -> list[Channel]:
+        """Note a degraded or unavailable key. Return the channels that are worth asking for it."""
+        self.try_leave(channel)
+        others = self._others(channel)
+        if is_retry or not others:
+            self._hedging.on_none_better(runtime.monotonic())
+        return [] if self.takes_degraded_reads else others
+
     def try_leave(self, channel: Channel) -> bool:
         """Avoid a coordinator that seems cut off from nodes. Return False if none is better."""
-        if not self._hedging.try_leave(channel, self.others(channel), runtime.monotonic()):
+        if not self._hedging.try_leave(channel, self._others(channel), runtime.monotonic()):
             return False
         self._avoided |= {channel}
         return True

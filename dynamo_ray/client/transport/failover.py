@@ -319,8 +319,8 @@ class Request:
             if message.code == Code.EXPIRED:
                 channel.listen()  # re-measure the clock offset, which a blocked loop can skew
         elif lacks_owners(message):
-            self._pool.channels.try_leave(channel)
-            return self._attempts.on_reply(message, request, self._pool.channels.others(channel))
+            others = self._pool.channels.on_lacking_owners(channel, not self._attempts.is_first)
+            return self._attempts.on_reply(message, request, others)
         return self._attempts.on_reply(message, request)
 
     def on_failure(self, channel: Channel, failure: Failure) -> None:

@@ -152,7 +152,8 @@ class SingleRequests:
 
     def _set_timeouts(self, sender: Any, channel: Channel) -> None:
         sender.late_s = min(HEDGE_S, self._traffic.session.channels.ping_after_s(channel))
-        sender.takes_degraded = self._traffic.session.channels.stays
+        sender.takes_degraded_gets = self._traffic.session.channels.takes_degraded_reads
+        sender.takes_degraded_puts = self._traffic.session.channels.stays
         sender.default_s = usual_s = self._traffic.usual_s
         sender.extended_s = self._traffic.left_s(0.0, usual_s)
 

@@ -36,6 +36,7 @@ SHARE = 0.75  # of the time after which an answer is late; two such waits come b
 OVERDUE_SHARE = 1 / 3  # of the time-out; the rest is left for a second coordinator
 OVERDUE_FACTOR = 4  # times a late answer; below that, overload may explain the wait
 LEFT_S = 5.0  # how long a coordinator that seems cut off is avoided
+SETTLED_S = 0.5  # between two repeated reads while they bring nothing
 
 C = TypeVar("C")  # what identifies a coordinator
 
@@ -67,6 +68,7 @@ class Hedging(Generic[C]):
     def __init__(self) -> None:
         self._left_at: dict[C, float] = {}
         self._stays_until = -inf  # no coordinator is left before then, because none did better
+        self._settled_until = -inf  # likewise, no degraded read is repeated
         self._answers = Lateness[C]()
         self._quickest: dict[C, tuple[float, int]] = {}  # in seconds, and of how many answers
         self._has_answers = False
@@ -112,6 +114,14 @@ class Hedging(Generic[C]):
 
     def stays(self, now: float) -> bool:
         return now < self._stays_until
+
+    def on_none_better(self, now: float) -> None:
+        """Note that the same keys lack owners at a second coordinator, or that there is none."""
+        if self.stays(now):
+            self._settled_until = now + SETTLED_S
+
+    def takes_degraded_reads(self, now: float) -> bool:
+        return now < self._settled_until
 
     def try_leave(self, coordinator: C, others: Iterable[C], now: float) -> bool:
         """Avoid a coordinator that seems cut off, and return True, unless the `others` do too."""

@@ -256,20 +256,22 @@ static PyObject *decode_degraded(Reader *reader) {
 }
 
 static PyObject *decode_result(Reader reader, size_t fields, const SentRequest *request,
-                               bool takes_degraded) {
+                               const Sender *sender) {
     uint64_t kind = read_uint(&reader);
     if (request->kind == CLIENT_EXACT || request->kind == OPERATE)
         return fields == 8 && kind == EXACT_DONE ? decode_exact(&reader, request) : NULL;
     bool is_put = request->kind == CLIENT_PUT;
-    if (is_put && fields == 7 && kind == PUT_DONE && takes_degraded)
+    if (is_put && fields == 7 && kind == PUT_DONE && sender->takes_degraded_puts)
         return decode_degraded(&reader);
     if (fields != (is_put ? 4 : 6) || kind != (is_put ? PUT_DONE : GET_DONE)) return NULL;
     Slice first = read_single(&reader), mac = is_put ? first : read_single(&reader);
-    if (!is_put && read_bool(&reader)) return NULL; /* degraded: another coordinator is asked */
-    if (read_array(&reader) != 0) return NULL;      /* the operation has failed */
+    bool is_degraded = is_put ? false : read_bool(&reader);
+    if (is_degraded && !sender->takes_degraded_gets) return NULL;
+    if (read_array(&reader) != 0) return NULL; /* the operation has failed */
     if (reader.failed || reader.ptr != reader.end || mac.ptr == NULL) return NULL;
     if (is_put) return bytes_or_none(first);
-    return Py_BuildValue("NNO", bytes_or_none(first), bytes_or_none(mac), Py_False);
+    return Py_BuildValue("NNO", bytes_or_none(first), bytes_or_none(mac),
+                         is_degraded ? Py_True : Py_False);
 }
 
 PyObject *decode_reply(Sender *sender, Slice payload, size_t *at) {
@@ -277,8 +279,7 @@ PyObject *decode_reply(Sender *sender, Slice payload, size_t *at) {
     size_t fields = read_array(&reader);
     *at = index_of(sender, read_uint(&reader));
     if (*at == sender->waiting || reader.failed) return NULL;
-    PyObject *result =
-        decode_result(reader, fields, &sender->requests[*at], sender->takes_degraded);
+    PyObject *result = decode_result(reader, fields, &sender->requests[*at], sender);
     if (result == NULL) sender->needs_fallback = true;
     return result;
 }
@@ -462,7 +463,9 @@ static PyMemberDef sender_members[] = {
     {"contended_at", T_DOUBLE, offsetof(Sender, contended_at), READONLY,
      "When too many threads last wanted to write exact keys at the same time."},
     {"is_open", T_BOOL, offsetof(Sender, is_open), 0, "False if it must accept no operation."},
-    {"takes_degraded", T_BOOL, offsetof(Sender, takes_degraded), 0,
+    {"takes_degraded_gets", T_BOOL, offsetof(Sender, takes_degraded_gets), 0,
+     "True if a degraded get is not worth repeating at another coordinator."},
+    {"takes_degraded_puts", T_BOOL, offsetof(Sender, takes_degraded_puts), 0,
      "True if a degraded put is no reason to leave this coordinator."},
     {"is_pipelined", T_BOOL, offsetof(Sender, is_pipelined), 0,
      "True if it accepts operations while others are in flight."},

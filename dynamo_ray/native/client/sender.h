@@ -36,13 +36,13 @@ enum { MAX_CALLERS = 256 };
 typedef struct {
     PyObject_HEAD
     PyObject *connection, *loop, *clock;
-    PyObject *on_first, *on_fallback;  /* callbacks for the first use and for an unusual reply */
-    double default_s, extended_s;      /* the default time-out, and the one sent in its place */
-    double min_timeout_s;              /* operations with a shorter time-out take the slow path */
-    Py_ssize_t max_bytes;              /* so do operations with more bytes */
-    char is_open;                      /* false while operations must take the slow path */
-    char is_pipelined;                 /* true if several operations may be in flight */
-    char takes_degraded;               /* true if a degraded put needs no fallback */
+    PyObject *on_first, *on_fallback; /* callbacks for the first use and for an unusual reply */
+    double default_s, extended_s;     /* the default time-out, and the one sent in its place */
+    double min_timeout_s;             /* operations with a shorter time-out take the slow path */
+    Py_ssize_t max_bytes;             /* so do operations with more bytes */
+    char is_open;                     /* false while operations must take the slow path */
+    char is_pipelined;                /* true if several operations may be in flight */
+    char takes_degraded_gets, takes_degraded_puts; /* true if they need no fallback */
     char in_order;                     /* always false: replies may be processed in any order */
     char is_used;                      /* true once `on_first` has been called */
     char needs_fallback;               /* true if a reply has arrived but needs the slow path */
