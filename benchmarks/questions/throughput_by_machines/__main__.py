@@ -27,16 +27,16 @@ from benchmarks.questions.throughput_by_machines.throughput import (
     control,
     curve,
     dead,
-    full_hints,
     gains,
     grown,
+    hints,
     two,
     unzoned,
 )
 from benchmarks.questions.throughput_by_machines.trial import Trial
 from dynamo_ray import native
 
-AT_FULL_LOAD = control, two, curve, unzoned, grown, dead, full_hints
+AT_FULL_LOAD = control, two, curve, unzoned, grown, dead, hints
 SECTIONS = {
     one.__name__: one for one in (*AT_FULL_LOAD, silent, join, zones, moves, large, clients, real)
 }

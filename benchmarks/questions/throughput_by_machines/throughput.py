@@ -112,7 +112,7 @@ def dead(trial: Trial) -> None:
             print_row(machines, 1, *after.cells(), after.per_s / before.per_s)
 
 
-def full_hints(trial: Trial) -> None:
+def hints(trial: Trial) -> None:
     """Throughput while a machine or a zone is dead, before and after all hints are full"""
     print_head("machines", "dead", "hints", *COLUMNS, "of the throughput")
     for machines in trial.sizes(12):
