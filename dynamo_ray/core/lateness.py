@@ -18,6 +18,7 @@ MAX_LATE_S = 1.0
 CONGESTED_S = 0.3  # a round trip between continents; a longer one has probably been queued
 CONGESTED_PINGS, KEPT_PINGS = 2, 10
 OVERDUE_S = 0.3  # beyond the time after which an answer is late; a busy machine rarely adds as much
+DROP_SHARE = 1 / 3  # of a time-out; a longer wait for a mint's drop would leave another too little
 KEPT_WAITS = 20  # ticks
 FACTOR = 2  # an answer is late at this multiple of the usual peak
 # A member's peak is its slowest answer in the last WINDOW_S. The window reaches further back if it
@@ -41,6 +42,11 @@ M = TypeVar("M")
 def load_s(keys: int) -> float:
     """Return the delay that `keys` in progress may cause before the estimate can follow."""
     return max(0, keys - FEW_KEYS) * LOAD_S_PER_KEY
+
+
+def drop_after_s(overdue_s: float, timeout_s: float) -> float:
+    """Return how long after a mint is late its node drops it, at the latest."""
+    return min(overdue_s, max(OVERDUE_S, DROP_SHARE * timeout_s))
 
 
 class _Step(NamedTuple):

@@ -92,6 +92,8 @@ def formats_header() -> str:
         "BUCKETS": merkle.BUCKETS,
         "KEY_COST": KEY_COST,
         "MAX_HEDGED_KEYS": lateness.MAX_KEYS,
+        "OVERDUE_S": lateness.OVERDUE_S,
+        "DROP_SHARE": lateness.DROP_SHARE,
         "FEW_KEYS": lateness.FEW_KEYS,
         "LOAD_S_PER_KEY": lateness.LOAD_S_PER_KEY,
         "LATE_S_PER_BYTE": lateness.LATE_S_PER_BYTE,

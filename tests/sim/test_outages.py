@@ -318,3 +318,16 @@ def test_degraded_reads_are_seldom_repeated_while_no_coordinator_does_better(pat
         assert all(app.get("k").degraded for _ in range(50))
         run.world.run(0.2)
         assert sum(one.server.requests for one in run.cluster.coordinators) < 55
+
+
+@BOTH_PATHS
+def test_batch_goes_around_a_hung_node_just_after_all_nodes_were_slow(path):
+    with started(durability="synced", coordinators=1, **PATHS[path]) as run:
+        app = App(run)
+        for node in run.cluster.nodes:
+            node.computer.stall("fsyncs")
+            run.world.after(1, None, node.computer.stall, "")
+        app.put_many(rows(100))
+        run.world.run(0.5)
+        owners_and_others(run)[0][0].process.pause()
+        App(run, "second").put_many(rows(100))

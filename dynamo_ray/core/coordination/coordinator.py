@@ -33,7 +33,7 @@ from dynamo_ray.core.coordination.requests import GetRequest, Group, PutRequest,
 from dynamo_ray.core.coordination.row_results import RowResults
 from dynamo_ray.core.coordination.speculation import SilenceOf
 from dynamo_ray.core.coordination.staleness import StaleReads
-from dynamo_ray.core.lateness import MAX_KEYS, load_s
+from dynamo_ray.core.lateness import MAX_KEYS, drop_after_s, load_s
 from dynamo_ray.core.membership.missed_copies import MissedCopies
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import Done, GetOutcome, OperationEffect, PutOutcome, Send
@@ -343,7 +343,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         if self._replayed is not None and self._replayed.drop_s:
             drop_s = self._replayed.drop_s
         elif put.may_drop_if_overdue(sent.send.node):
-            drop_s = late_s + lateness.overdue_s
+            drop_s = late_s + drop_after_s(lateness.overdue_s, operation.deadline - self._now)
             if is_small and speculation.has_budget and put.may_drop(sent.send.node):
                 drop_s = min(drop_s, late_s + load_s(max(self._unanswered, keys)))  # an estimate
         # Rule one-event: a put without a context replaces whatever its node holds. If that node

@@ -60,7 +60,9 @@ double time_write(Coordinator *coord, Group *group) {
 }
 
 double mint_overdue_s(const Coordinator *coord, const Group *group) {
-    return group->route->copies > 1 ? late_s(coord, group, 0) + coord->overdue_after_s : INFINITY;
+    if (group->route->copies == 1) return INFINITY;
+    double most_s = fmax(OVERDUE_S, DROP_SHARE * (group->req->deadline - coord->now));
+    return late_s(coord, group, 0) + fmin(coord->overdue_after_s, most_s); /* `drop_after_s` */
 }
 
 /* Return the age of a message, less the time that is allowed for its size. */
