@@ -27,6 +27,7 @@ from dynamo_ray.sim.virtual.times import MILLISECOND, SECOND
 from dynamo_ray.sim.virtual.world import BOOTED_S, EPOCH_S, KilledError, Process, World
 
 RESTART_S = 0.2
+VERSION_BYTES_MAX = 200  # of a simulated value, with its part of the clock
 # The most free bytes on a nearly full disk: enough for a few appends or part of a snapshot.
 FREE_BYTES_MAX = 8192
 TIME_SERVICE_S = 3.0  # how long the system clock stays behind after a freeze
@@ -470,6 +471,7 @@ class Hosts:
             machines=plan.machines,
             can_lose_machine=plan.can_lose_machine,
             r=plan.r,
+            siblings=min(plan.siblings, plan.sibling_bytes // VERSION_BYTES_MAX),
         )
         self.on_event: Callable[[str, str], None] | None = None
         self.first_view = View()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import chain
 
-from dynamo_ray.sim.outside.calls import OK, Call, Calls, Change, Put
+from dynamo_ray.sim.outside.calls import OK, Call, Calls, Change, Put, by_key
 from dynamo_ray.sim.outside.limits import Limits
 
 
@@ -21,8 +21,10 @@ def calls_answered(calls: Calls, limits: Limits) -> Iterator[str]:
 def writes_accepted(calls: Calls, limits: Limits) -> Iterator[str]:
     """README: "Writes are accepted while W nodes of the cluster can be reached." So none fails
     without a fault, and none with default options because of one other machine."""
-    for write in list[Put | Change]((*calls.puts, *calls.changes)):
-        if write.outcome != OK and not limits.may_refuse(write):
+    writes: list[Put | Change] = [*calls.puts, *calls.changes]
+    of_key = by_key(writes)
+    for write in writes:
+        if write.outcome != OK and not limits.may_refuse(write, of_key[write.key]):
             yield from _unexcused(write, limits)
 
 

@@ -5,12 +5,14 @@ Every excuse of the checkers is here, and quotes docs/using/limits.md or the pag
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import chain
 
 from dynamo_ray.sim.outside.calls import FOREVER, OK, SECOND, Call, Change, Get, Put
 
 HEDGE_US = 10_000  # guide.md: a call "is also sent to another after ... at least 10 ms"
+MISDATED = "the value may expire early"
 EVERY_MEMBER = "every member"
 
 
@@ -66,6 +68,8 @@ class Limits:
     can_lose_machine: bool = True
     """False if the quorums, the coordinators or the time-out leave no way around a machine."""
     r: int = 2
+    siblings: int = 256
+    """How many versions of a key fit into the limits on their number and their size."""
     nodes: frozenset[str] = frozenset()
     """The members that are known to be storage nodes."""
     _during: dict[tuple[int, int], list[Span]] = field(default_factory=dict, init=False, repr=False)
@@ -95,13 +99,15 @@ class Limits:
             return True
         return not self.nodes.intersection(*({x.member, x.peer} for x in self._faults_during(call)))
 
-    def may_refuse(self, write: Put | Change) -> bool:
-        """Return whether a write may fail although enough nodes answer.
+    def may_refuse(self, write: Put | Change, of_key: Sequence[Call]) -> bool:
+        """Return whether a write may fail although enough nodes answer, given its key's writes.
 
         With wrong clocks, "puts that a freeze shortens raise an error". guide.md limits siblings.
         """
-        has_too_many = write.error.startswith("TooManySiblingsError")
-        return has_too_many or (write.ttl_us > 0 and self.tolerance_us > SECOND)
+        if write.error.startswith("TooManySiblingsError"):
+            others = sum(one is not write and one.began <= write.ended for one in of_key)
+            return 2 * self.n * others >= self.siblings  # each owner may mint a put and its second
+        return MISDATED in write.error and write.ttl_us > 0 and self.tolerance_us > SECOND
 
     def may_be_resent(self, call: Call) -> bool:
         """Return whether a fault may have delayed a write until it was hedged, or cut it off."""

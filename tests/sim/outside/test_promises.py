@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import pytest
 
+from dynamo_ray.core.client.misdated_puts import MISDATED
 from dynamo_ray.sim.outside.calls import FAILED, OK, SECOND, UNKNOWN, Calls, Change, Get, Lock, Put
 from dynamo_ray.sim.outside.limits import EVERY_MEMBER, Limits, Loss, Span
 from dynamo_ray.sim.outside.promises import judge
@@ -79,6 +80,8 @@ SKEWED = Limits(tolerance_us=SECOND)
 NO_FAULT = Limits()
 SLOPPY_A, SLOPPY_DELETE = put(1, "a", strict=False), delete(3, strict=False)
 REFUSED = put(1, "a", strict=False, outcome=FAILED)
+TOO_MANY = put(1, "a", CONCURRENT, outcome=FAILED, error="TooManySiblingsError()")
+WRONG_CLOCKS = Limits(tolerance_us=5 * SECOND)
 BY_OWNERS = dict(strict=False, degraded=False)
 MOVING = Limits(changes=[Span("the ring", 0)])
 
@@ -100,10 +103,8 @@ RIGHT = {
     "the client's machine is faulty": (REFUSED, faulty("n1", machines={"client": "n1"})),
     "the only coordinator is faulty": (REFUSED, faulty("c1", can_lose_machine=False)),
     "a put asks for all copies": (put(1, "a", strict=False, w=3, outcome=FAILED), faulty("n1")),
-    "a key has too many siblings": (
-        put(1, "a", outcome=FAILED, error="TooManySiblingsError()"),
-        NO_FAULT,
-    ),
+    "a key has too many siblings": (put(0, "b"), TOO_MANY, Limits(siblings=1)),
+    "a put is misdated": (put(1, "a", ttl=5, outcome=UNKNOWN, error=MISDATED), WRONG_CLOCKS),
     "a put is read": (A, get(2, "a"), last_get("a")),
     "a read during a put shows either": (A, put(2, "b", took=1), get(2.1, "b"), get(2.2, "a")),
     "a put overwrites": (A, put(2, "b"), get(3, "b")),
@@ -239,6 +240,8 @@ WRONG = {
     },
     "calls_answered": {"the last read fails": (get(1, outcome=FAILED, is_final=True),)},
     "writes_accepted": {
+        "two siblings are too many": (put(0, "b"), TOO_MANY, NO_FAULT),
+        "clocks are wrong": (put(1, "a", ttl=5, outcome=FAILED), WRONG_CLOCKS),
         "a strict put fails without a fault": (put(1, "a", outcome=UNKNOWN), NO_FAULT),
         "an addition fails without a fault": (add(1, "a", outcome=FAILED), NO_FAULT),
         "one node is faulty": (REFUSED, faulty("n1")),
