@@ -92,7 +92,11 @@ class FaultPeriods:
         if cluster.network.last_arrival > cluster.world.now + BACKLOG_US / SECOND:
             return False  # a delayed packet blocks its connection
         hosts = [host for host in cluster.members.values() if not host.ended]
-        names = {host.name for host in hosts} if place in (EVERYWHERE, RING) else set(place)
+        names = {host.name for host in hosts}
+        if place[1] or place[0] in names:
+            names = set(place)
+        elif place[0] in cluster.members and RING in self._faulty:
+            return False  # a replaced node is missing until its successor has the data
         if not place[1] and not all(_is_ready(host) for host in hosts if host.name in names):
             return False
         servers = [(host.name, host.server) for host in hosts if host.is_serving]

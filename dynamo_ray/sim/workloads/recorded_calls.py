@@ -8,7 +8,6 @@ from typing import Any
 
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.errors import BatchError, DynamoError, OperationTimeoutError
-from dynamo_ray.resolvers import Sibling
 from dynamo_ray.sim.outside.calls import FAILED, OK, SECOND, UNKNOWN, Calls, Get, Put
 
 
@@ -76,7 +75,7 @@ class RecordedCalls:
         value = None if is_delete else self._new_value()
         put = Put(who, key, now, w=self._w, strict=False, value=value, context=context)
 
-        def resolve(siblings: Sequence[Sibling[bytes]]) -> bytes:
+        def resolve(siblings: Sequence[Any]) -> Any:
             get.values = frozenset(one.value for one in siblings)
             return siblings[0].value
 
