@@ -42,7 +42,9 @@ class FaultPeriods:
 
     def _tick(self) -> None:
         self.look()
-        self._cluster.world.after(self._cluster.plan.tick_s, None, self._tick)
+        world = self._cluster.world
+        # Nothing changes while all machines sleep, which may be for a month.
+        world.after(max(self._cluster.plan.tick_s, world.idle_s), None, self._tick)
 
     def look(self) -> None:
         """Begin and end periods according to what has changed since the last look."""

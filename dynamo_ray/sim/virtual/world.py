@@ -76,6 +76,7 @@ class World:
         self._ready: deque[ScheduledCall] = deque()
         self._timers: list[tuple[float, int, ScheduledCall]] = []
         self._count = 0
+        self._run_ends = 0.0  # when the innermost `run` returns at the latest
         self._streams: dict[str, Random] = {}
         self._tasks: list[tuple[Process, asyncio.Task[Any]]] = []
         self.threads = Threads(self)
@@ -117,9 +118,16 @@ class World:
     ) -> ScheduledCall:
         return self.schedule(self.now + delay_s, ScheduledCall(process, callback, args))
 
+    @property
+    def idle_s(self) -> float:
+        """The time until the next callback, or until `run` returns if that is sooner."""
+        next_timer = self._timers[0][0] if self._timers else self._run_ends
+        return 0.0 if self._ready else max(0.0, min(next_timer, self._run_ends) - self.now)
+
     def run(self, for_s: float, until: Callable[[], bool] | None = None) -> bool:
         """Run the simulation for `for_s` virtual seconds, or until `until()` returns True."""
         end, before = self.now + for_s, self.current
+        outer_end, self._run_ends = self._run_ends, end
         try:
             while True:
                 while self._ready:
@@ -135,6 +143,7 @@ class World:
                         self.now = when
                     self._run(entry)
         finally:
+            self._run_ends = outer_end
             self.enter(before)  # do not leave a simulated event loop set as the running loop
 
     def _run(self, entry: ScheduledCall) -> None:
