@@ -178,7 +178,16 @@ class Limits:
         is_at_owners = self._is_strict(write) or self._is_handed_off(write, later)
         if not is_at_owners or self._replaced_during(later) >= quorum:
             return False
-        return self._copies(write, later.ended) + quorum > self.n
+        return self._copies(write, later.ended) + quorum > self.n + self._extra_owners(later)
+
+    def _extra_owners(self, call: Call) -> int:
+        """Count the successors beyond the first that replaced nodes may have had during a call.
+
+        membership.md: "If two commands replace one node at once, both successors answer for it".
+        """
+        names = [one.member for one in self.replaced if one.began <= call.ended]
+        extra = len(names) - len(set(names))
+        return extra if extra and any(one.overlaps(call) for one in self.changes) else 0
 
     def _copies(self, write: Call, at: int) -> int:
         """Return how many copies of an acknowledged write can be relied on at a later time.
