@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 
 import pytest
 
+from dynamo_ray.core.coordination.speculation import Speculation
 from dynamo_ray.core.repair.rounds import RepairSchedule
 from dynamo_ray.core.versions.version import MalformedStateError
 from dynamo_ray.sim.faults.schedule import Fault
@@ -42,6 +43,8 @@ class Guard:
     """Instead of `caught_by`: a text that some violation must contain."""
     repairs_late: bool = False
     """Whether anti-entropy begins only after the workload, as if it had much to catch up on."""
+    asks_stale_nodes: bool = False
+    """Whether nodes that are behind keep their turn, as if nobody had noticed their absence."""
 
     def __str__(self) -> str:
         return f"rule {self.rule}: {self.name}" if self.rule else self.name
@@ -78,6 +81,8 @@ class Guard:
         with Patch.context() as patch:
             if self.repairs_late:
                 patch.setattr(RepairSchedule, "next", lambda schedule: None)
+            if self.asks_stale_nodes:
+                patch.setattr(Speculation, "on_behind", lambda *_: None)
             run.work()
 
     def _is_caught(self, seed: int) -> bool:

@@ -165,6 +165,7 @@ GUARDS = (
         first_owner_misses_writes,
         ("no_breach", "nothing_revived"),
         repairs_late=True,
+        asks_stale_nodes=True,
     ),
     Guard(
         "backup-grace",

@@ -256,6 +256,7 @@ GUARDS = (
         first_owner_crashes_three_times,
         ("reads_see_writes",),
         repairs_late=True,
+        asks_stale_nodes=True,
     ),
     Guard(
         "overwrites",
@@ -264,6 +265,7 @@ GUARDS = (
         replace(THREE, nodes=3, partitions=1, clients=1, sessions=16, slow_return=True),
         None,
         ("puts_overwrite",),
+        asks_stale_nodes=True,
     ),
     Guard(
         "fresh-ids",
