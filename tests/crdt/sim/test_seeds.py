@@ -10,7 +10,7 @@ from dynamo_ray.crdt.sim.checks import check_shared
 from dynamo_ray.crdt.sim.history import SharedCounts
 from dynamo_ray.sim.checkers.history import FAILED, OK
 from dynamo_ray.sim.faults.schedule import Fault
-from dynamo_ray.sim.plan import Plan
+from dynamo_ray.sim.plan import Plan, _with_any_settings
 from dynamo_ray.sim.run import Run, run_seed, run_shared_seed
 
 pytestmark = pytest.mark.extended
@@ -28,12 +28,18 @@ def test_random_fault_schedules_violate_no_crdt_invariant(seeds):
     assert total.changes / 3 < total.acknowledged < total.changes
 
 
-def test_node_may_apply_a_retried_put_again_after_losing_it_in_a_power_loss():
+@pytest.fixture
+def any_settings(monkeypatch):
+    """Draw plans without the shipped settings, stalls or splits in halves, as these seeds need."""
+    monkeypatch.setattr("dynamo_ray.crdt.sim.plan.draw_plan", _with_any_settings)
+
+
+def test_node_may_apply_a_retried_put_again_after_losing_it_in_a_power_loss(any_settings):
     result = run_shared_seed(189, burst_share=0.0, slow_return=False)
     assert result.ok, result.report()
 
 
-def test_last_copy_of_a_crdt_survives_losing_the_target_node_of_a_partition_transfer():
+def test_last_copy_of_a_crdt_survives_losing_the_target_node_of_a_partition_transfer(any_settings):
     result = run_shared_seed(516, burst_share=0.0, late_links=0)
     assert result.ok, result.report()
 

@@ -41,7 +41,7 @@ class Outage:
 
     def __init__(self, cluster: DrillCluster, folder: Path, held: HeldCalls) -> None:
         self._cluster, self._folder, self._held = cluster, folder, held
-        self.limits = Limits(tolerance_us=50_000)
+        self.limits = Limits(tolerance_us=50_000, nodes=frozenset({"n1", "n2", "n3", "n4"}))
         self.phases: list[Span] = []
 
     def run(self) -> None:
