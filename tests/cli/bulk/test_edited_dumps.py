@@ -12,7 +12,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from cli.bulk.csv_dump import OLD_HEADER
-from cli.bulk.dump import _sink_for
+from cli.bulk.dump import _Result, _sink_for
 from cli.bulk.dump_rows import DumpError
 from cli.bulk.items import Columns, SizeLimits
 from cli.bulk.part_files import open_source
@@ -38,7 +38,8 @@ def dumped(tmp_path):
             "wall_ms": [5] * len(keys),
         }
         more = {"version": [1] * len(keys)} if exact else ordinary
-        with _sink_for(file := tmp_path / f"dump.{form}", exact) as sink:
+        file = tmp_path / f"dump.{form}"
+        with _sink_for(file, exact, _Result(str(file))) as sink:
             sink.write({"key": keys, "value": values, **more, "expiry_ms": expiries})
             sink.close()
         return file.read_bytes().splitlines(keepends=True)
