@@ -244,6 +244,21 @@ def test_reader_leaves_a_coordinator_that_is_cut_off(path):
 
 
 @BOTH_PATHS
+@pytest.mark.parametrize("cut_off", ["c1", "c2"])
+def test_quorum_that_no_coordinator_reaches_does_not_degrade_other_reads(path, cut_off):
+    with started(**PATHS[path]) as run:
+        app = App(run)
+        app.put("k", b"v", w=3)
+        split(run, "n1", cut_off)
+        run.world.run(3)
+        for _ in range(10):
+            with pytest.raises(UnavailableError):
+                app.get("k", r=3, strict=True)
+            assert not any(app.get("k").degraded for _ in range(3))
+            run.world.run(0.07)
+
+
+@BOTH_PATHS
 def test_writer_leaves_a_coordinator_whose_puts_are_degraded(path):
     with started(nodes=5, partitions=1, **PATHS[path]) as run:
         app, degraded = App(run), 0

@@ -162,8 +162,14 @@ class _Recorder:
 
     leave_after_s = overdue_s
 
-    def on_lacking_owners(self, traced: _TracedChannel, is_retry: bool) -> list[Channel]:
-        others = self.session.channels.on_lacking_owners(traced.channel, is_retry)
+    @property
+    def settings(self) -> Any:
+        return self.session.settings
+
+    def on_lacking_owners(
+        self, traced: _TracedChannel, is_retry: bool, is_usual: bool
+    ) -> list[Channel]:
+        others = self.session.channels.on_lacking_owners(traced.channel, is_retry, is_usual)
         return list(map(self._traced_channel, others))
 
     def on_latency(self, traced: _TracedChannel, request: Any, took_s: float) -> None:

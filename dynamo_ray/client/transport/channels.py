@@ -258,8 +258,10 @@ class Channels:
     def takes_degraded_reads(self) -> bool:
         return self._hedging.takes_degraded_reads(runtime.monotonic())
 
-    def on_lacking_owners(self, channel: Channel, is_retry: bool) -> list[Channel]:
+    def on_lacking_owners(self, channel: Channel, is_retry: bool, is_usual: bool) -> list[Channel]:
         """Note a degraded or unavailable key. Return the channels that are worth asking for it."""
+        if not is_usual:  # a larger quorum can fail at a coordinator that is good for other calls
+            return self._others(channel)
         self.try_leave(channel)
         others = self._others(channel)
         if is_retry or not others:

@@ -13,10 +13,11 @@ from dynamo_ray.client.transport.batching import IsAwaited
 from dynamo_ray.client.transport.channels import Channel, Channels, IsAlive, LocalCoordinator
 from dynamo_ray.client.transport.expiry_timer import STALL_S
 from dynamo_ray.core.client.attempts import NOT_STARTED, Answered, Attempt, Attempts, Effects
-from dynamo_ray.core.client.hedging import small_size
+from dynamo_ray.core.client.hedging import has_usual_quorum, small_size
 from dynamo_ray.core.client.replies import is_final, lacks_owners, select_rows, widened
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields, unknown_kind
 from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.core.settings import Settings
 from dynamo_ray.wire.errors import Failure
 
 GRACE_S = 0.25
@@ -47,6 +48,9 @@ class Pool(Protocol):
 
     @property
     def channels(self) -> Channels: ...
+
+    @property
+    def settings(self) -> Settings: ...
 
     def ordered(self, keys: Sequence[bytes] = ()) -> list[Channel]: ...
 
@@ -319,7 +323,9 @@ class Request:
             if message.code == Code.EXPIRED:
                 channel.listen()  # re-measure the clock offset, which a blocked loop can skew
         elif lacks_owners(message):
-            others = self._pool.channels.on_lacking_owners(channel, not self._attempts.is_first)
+            is_retry = not self._attempts.is_first
+            is_usual = has_usual_quorum(self._original, self._pool.settings)
+            others = self._pool.channels.on_lacking_owners(channel, is_retry, is_usual)
             return self._attempts.on_reply(message, request, others)
         return self._attempts.on_reply(message, request)
 

@@ -29,6 +29,7 @@ from dynamo_ray.core.messages.exact import ClientExact, Kind
 from dynamo_ray.core.messages.messages import ClientGet, ClientPut
 from dynamo_ray.core.messages.sizes import adds_many_siblings, size_of
 from dynamo_ray.core.messages.unions import ClientRequest
+from dynamo_ray.core.settings import Settings
 
 BURST = 64  # keys
 MIN_ANSWERS = 20  # of fewer, even the quickest may have been delayed by load
@@ -62,6 +63,11 @@ def leave_after_s(request: ClientRequest, timeout_s: float) -> float:
     # Under overload the default time-out grows, to several times the slowest answer.
     has_keys = type(request) in (ClientGet, ClientPut, ClientExact)
     return max(MAX_LATE_S, timeout_s / 2) if has_keys and not has_conditions(request) else inf
+
+
+def has_usual_quorum(request: ClientGet | ClientPut, settings: Settings) -> bool:
+    """Return whether a request needs no more owners than one with default options."""
+    return request.options.quorum <= (settings.r if type(request) is ClientGet else settings.w)
 
 
 class Hedging(Generic[C]):

@@ -13,6 +13,7 @@ from dynamo_ray.client.transport.failover import Request
 from dynamo_ray.core.messages.encoding import to_fields
 from dynamo_ray.core.messages.messages import ClientPut, Code, PutDone, Refused
 from dynamo_ray.core.messages.messages import Failure as KeyFailure
+from dynamo_ray.core.settings import Settings
 from dynamo_ray.wire.errors import Failure
 from tests.client.test_many import run_scenario
 from tests.support.loopback import rest
@@ -51,7 +52,7 @@ class Coordinators:
 
     def __init__(self, *some: Any) -> None:
         self.channels = Channels({f"c{at}": one for at, one in enumerate(some)}, None, 0)
-        self.ordered = self.channels.ordered
+        self.ordered, self.settings = self.channels.ordered, Settings()
         self.begun = self.ended = lambda: None
         self.mark_failed = self.mark_silent = lambda *_: None
 
