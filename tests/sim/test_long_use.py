@@ -24,6 +24,8 @@ LIMITS = {
     "Trend._seen": 3 * (trend.DAY_S / trend.SAMPLE_INTERVAL_S + 1),
     "Lateness._peaks": 2 * lateness.COMPARED * 4 * (lateness.WINDOW_S / lateness.STEP_S + 1),
     "BulkProposer._prepared": 5 * proposer.MAX_PREPARED,
+    # The deadline of each connection's last call is removed lazily.
+    "PendingCalls._deadlines": 3 * len(NODES + COORDINATORS),
     # One view, from the first time that a client asks this member for it. Two would not fit.
     "ViewReplies._rows": 16 * len(NODES + COORDINATORS),
 }
