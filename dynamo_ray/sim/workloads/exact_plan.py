@@ -22,6 +22,7 @@ EARLIER_RELEASES = (
     Level.SURVIVORS,
     Level.MORE_EXACT,
     Level.EXACT,
+    Level.DIGESTS,
 )
 # The fraction of seeds with each of the faults that make a run more expensive.
 DAMAGE_SHARE, CHANGE_SHARE, UPGRADE_SHARE = 0.2, 0.1, 0.06
