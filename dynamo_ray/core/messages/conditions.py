@@ -3,6 +3,6 @@
 STALLED = 1
 """Its writes have been waiting for the log for a second or more."""
 BEHIND = 2
-"""It may have missed writes, and has yet to compare them with another owner."""
+"""The node may have missed writes, and has yet to compare them with another owner."""
 HINTS_FULL = 4
-"""It takes a hinted copy only if a put needs that for W."""
+"""The node takes a hinted copy only if a put needs that for W."""
