@@ -66,7 +66,7 @@ def log(text: str = "", style: str = "") -> None:
 def print_logs(logger_name: str) -> Iterator[None]:
     class Printer(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
-            log(record.getMessage(), "dim")
+            log(record.getMessage(), "dim" if record.levelno < logging.WARNING else "yellow")
 
     logger, handler = logging.getLogger(logger_name), Printer()
     before = logger.level, logger.propagate

@@ -45,6 +45,7 @@ _MOVES = {
     ("cli", "cli.cluster"): "clusters:list_clusters deleting:delete_cluster"
     " setting_values settings"
     " shape:start_options upgrade",
+    ("cli.cluster", "cli.cluster"): "start_spread:start",
     ("cli", "cli.demo"): "broadcast:demo_page fast_path_share:demo_steps"
     " simulate:sim story:demo_steps",
     ("cli", "cli.keys"): "contents:put exact locks:lock object_text prefixes:list_keys"

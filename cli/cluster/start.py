@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import asdict, replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING
 
 import typer
 
 import dynamo_ray
 from dynamo_ray.profiles.files import (
-    LOCAL_ADDRESS,
     Profile,
     cluster_in,
-    existing_ray,
     home,
     keeping_data_dir,
     load_profile,
@@ -27,23 +24,21 @@ from dynamo_ray.profiles.files import (
     save_profile,
 )
 from dynamo_ray.profiles.locks import starting
-from dynamo_ray.profiles.lookup import check_mounted, known_clusters
-from dynamo_ray.profiles.ray_addresses import is_same_ray
+from dynamo_ray.profiles.lookup import known_clusters
 
 from .. import render
 from ..add_ons import redis_port
 from ..attach import attached_to, check_ray, managed
+from ..confirm import confirmed
 from ..connect import chosen_by_name
 from ..exits import CommandError, Exit
 from ..interrupts import signals_ignored, signals_interrupt
 from ..options import JSON, Change, Target, argument, flag, known_names
 from .start_options import SiteOptions, StartOptions
-from .start_spread import confirmed_ray
 from .stop import release_ray
 
 if TYPE_CHECKING:
-    from dynamo_ray.cluster.choice import Choice
-    from dynamo_ray.cluster.start_arguments import StartArguments
+    from dynamo_ray.cluster.start_plan import Plan, Request
 
 DEFAULT_NAME = "default"
 
@@ -63,10 +58,19 @@ def start(
 
     If the data directory already exists, the cluster restarts with the same nodes and data.
     """
+    from dynamo_ray.cluster.lifecycle import each_warning_once
+    from dynamo_ray.cluster.start_plan import Request
+
     default_name = partial(_name_to_start, site.data_dir)
     choice = chosen_by_name(ctx.obj, name, data_dir=site.data_dir, default_name=default_name)
-    with nullcontext() if change.dry_run else starting(choice.name, choice.name, wait=exist_ok):
-        _start(choice, flags, site, exist_ok, as_json, change)
+    request = Request(choice, flags.arguments().plain(), site.host, exist_ok, change.dry_run)
+    with (
+        nullcontext() if change.dry_run else starting(choice.name, choice.name, wait=exist_ok),
+        each_warning_once(),
+        render.print_logs("dynamo_ray.start"),
+        render.print_logs("dynamo_ray.upgrade"),
+    ):
+        _start(request, site.ray_address, change, as_json)
 
 
 def _name_to_start(folder: Path | None) -> str:
@@ -89,235 +93,74 @@ def _name_to_start(folder: Path | None) -> str:
     return DEFAULT_NAME
 
 
-def _start(
-    choice: Choice,
-    flags: StartOptions,
-    site: SiteOptions,
-    exist_ok: bool,
-    as_json: bool,
-    change: Change,
-) -> None:
-    from dynamo_ray.cluster import preparing
-    from dynamo_ray.cluster.add_ons import PORTS
+def _start(request: Request, ray_address: str | None, change: Change, as_json: bool) -> None:
+    from dynamo_ray.cluster import lifecycle, start_plan
     from dynamo_ray.cluster.choice import token_variable
-    from dynamo_ray.cluster.finding import originals
 
-    name = choice.name
-    old, arguments = load_profile(name), flags.arguments()
-    running, site = _find_running(old, site) if old else (None, site)
-    if arguments.spread and (stored := preparing.to_spread(choice.data_dir(), name, arguments)):
-        preparing.check_token(choice, stored.folder)
-        address = confirmed_ray(stored, running, arguments.plain(), site, change)
-        if change.dry_run:
-            return _report_dry_run(name, stored.folder, address, as_json)
-        with token_variable(choice.token), render.print_logs("dynamo_ray.upgrade"):
-            _begin(name, flags, stored.folder, None, True, address)
-        return _report_started(name, as_json)
-    if running:
-        managed(Target(name, None, choice.token))
-        if site.data_dir and running.data_dir:
-            used = [Path(running.data_dir)]
-            originals.check_is_running_one(site.data_dir, running.cluster_id, used)
-            preparing.check_same_dir(name, site.data_dir, used)
-        if _adjust_running(name, running, arguments, site, exist_ok, change):
-            _report_started(name, as_json)
-        return None
-    folder = choice.data_dir()
-    check_mounted(name, folder)
-    preparing.check_token(choice, folder)
-    ray_address = existing_ray(site.ray_address)
-    if ray_address:
-        from dynamo_ray.cluster import launch
-
-        if launch.is_only_on_disks(name, arguments, folder, ray_address):
-            render.log(f"cluster {name}: its data and settings are in {folder} on Ray's machines")
-        else:
-            render.log(_plan(name, launch.planned(arguments, folder, ray_address), folder))
-    else:
-        render.log(_plan(name, arguments, folder))
-        preparing.check_not_running(folder, name)
-        preparing.check_writable(folder)
-        preparing.check_host(site.host or "127.0.0.1")
-        preparing.check_encryption(folder, arguments, site.host or "127.0.0.1")
-        for add_on in PORTS:
-            add_on.check_free(arguments, site.host or "127.0.0.1")
-        with render.print_logs("dynamo_ray.start"):  # now, while the profile is still the old one
-            originals.keep_apart(folder.absolute(), dry_run=change.dry_run)
-    for notice in preparing.notices(choice, folder):
-        render.log(notice, "yellow")
-    render.log(f"Ray: {f'the one at {ray_address}' if ray_address else 'a new one, here'}")
+    name, old = request.choice.name, load_profile(request.choice.name)
+    if request.arguments.adjusts or request.to_spread():
+        request = replace(request, exist_ok=True)
+    request = start_plan.located(request, old, ray_address)
+    with_token = token_variable(request.choice.token)  # only Ray may know the cluster
+    attach, address = with_token(partial(dynamo_ray.attach, name)), request.ray_address
+    if running := request.profile:
+        managed(Target(name, None, request.choice.token))
+        if not (ray_address or request.arguments.spread):
+            check_ray(running)
+        attach, address = partial(attached_to, name, running), running.ray_address
+    plan = start_plan.plan_start(request, cache(attach))
+    render.log(f"cluster {name}: {plan.summary}")
+    lifecycle.log_warnings(plan)
+    render.log(f"Ray: {f'the one at {address}' if address else 'a new one, here'}")
+    _confirm(plan, change)
     if change.dry_run:
-        return _report_dry_run(name, folder, ray_address, as_json)
-
-    begin = partial(_begin, name, flags, folder, site.host, exist_ok)
-    if ray_address:
-        with token_variable(choice.token):  # only Ray may know the cluster
-            begin(ray_address)
-        if exist_ok and load_profile(name) in (None, old):  # it ran already, unknown to this disk
-            from dynamo_ray.cluster import launch
-
-            launch.save_profile(name)
+        if running and not (plan.adjustments or plan.spreads):
+            return _report_started(name, as_json)
+        folder = Path(running.data_dir) if running else request.choice.data_dir()
+        return _report_dry_run(name, folder, address, as_json)
+    if plan.is_running and not plan.spreads:
+        lifecycle.adjust(plan)
+    elif address:
+        with_token(_begin)(request, request.choice.data_dir(), address)
     else:
         # Ray's tasks would inherit the token, and keep it after a change of the secret.
         with signals_interrupt(), keeping_data_dir(name), token_variable(None):
-            _start_with_ray(name, folder, begin, old or load_stopped(name))
+            _start_with_ray(request, old or load_stopped(name))
+    if request.exist_ok and request.ray_address and load_profile(name) in (None, old):
+        from dynamo_ray.cluster import launch
+
+        launch.save_profile(name)  # it ran already, unknown to this disk
     return _report_started(name, as_json)
 
 
-def _begin(
-    name: str, flags: StartOptions, folder: Path, host: str | None, exist_ok: bool, address: str
-) -> None:
-    arguments = flags.arguments()
-    with render.print_logs("dynamo_ray.start"):  # show the progress of the nodes' recovery
-        dynamo_ray.start(
-            name,
-            nodes=arguments.nodes,
-            zones=arguments.zones,
-            coordinators=flags.coordinators,
-            data_dir=folder,
-            host=host,
-            exist_ok=exist_ok,
-            ray_address=address,
-            node_memory=arguments.node_memory,
-            nodes_per_machine=cast(Any, arguments.nodes_per_machine),
-            ports=arguments.ports,
-            encrypt=arguments.encrypt,
-            redis_port=arguments.redis_port,
-            follow_machines=arguments.follow_machines,
-            max_machines=arguments.max_machines,
-            spot=arguments.spot,
-            spread=arguments.spread,
-            **arguments.settings,
-        )
+def _confirm(plan: Plan, change: Change) -> None:
+    """Print the planned changes, and ask once if they close connections or move data."""
+    steps = [one.text for one in plan.adjustments]
+    if plan.spreads:
+        steps.append(f"spread cluster {plan.request.choice.name} over these machines")
+    if plan.spreads or any(one.disconnects for one in plan.adjustments):
+        confirmed(change, "\n".join(steps))
+    elif steps:
+        render.log("\n".join(steps))
 
 
-def _adjust_running(
-    name: str,
-    old: Profile,
-    arguments: StartArguments,
-    site: SiteOptions,
-    exist_ok: bool,
-    change: Change,
-) -> bool:
-    """Handle `start` for a cluster that is already running: check the options, and apply changes.
+def _begin(request: Request, folder: Path, address: str) -> None:
+    """Call `start`, which plans again, now in Ray and with the data directory locked."""
+    from dynamo_ray.cluster.start_rules import RULES
 
-    Returns False if a change of --redis-port was only previewed (--dry-run), otherwise True.
-    """
-    from dynamo_ray.cluster.directory import read_stored
-
-    port = arguments.redis_port
-    if not exist_ok and not port and not arguments.changes_following:
-        raise CommandError(
-            Exit.REFUSED,
-            f"cluster {name!r} is running already, on Ray at {old.ray_address}; "
-            f"stop it first with `dynamo-ray stop {name}`",
-        )
-    _check_same_place(old, site)
-    if old.can_move and not (old.data_dir and cluster_in(old.data_dir)):
-        # CLUSTER.json is lost or on another machine, so the members are asked.
-        from dynamo_ray.cluster.lifecycle import check_running
-
-        check_running(attached_to(name, old), arguments.plain())
-    elif old.data_dir:
-        # Called only to reject options that conflict with the cluster's settings.
-        _plan(name, arguments, Path(old.data_dir))
-        there = read_stored(Path(old.data_dir))
-        if there is not None:
-            arguments.plain().check(there.config)
-            arguments.plain().check_running_ports(name, there.ports)
-        kept = (there.node_memory, there.encrypt) if there is not None else ("", "")
-        arguments.check_running(name, *kept)
-    if arguments.changes_following:
-        from dynamo_ray.cluster import following
-
-        config, options = attached_to(name, old).config, arguments.plain().following
-        if change.dry_run:
-            verb, new = "would be", following.current(config).with_options(*options)
-        else:
-            verb, new = "is now", following.change(name, *options)
-        limit = f"up to {new.limit} machines" if new.limit else "with no limit (--max-machines)"
-        spot = "without" if new.avoid_spot else "with"
-        how = f"on, {limit}, {spot} spot workers" if new.replace_after_s else "off"
-        render.log(f"cluster {name} is running already; following Ray's machines {verb} {how}")
-    if port:
-        render.log(f"cluster {name} is running already; only its Redis port is set")
-    return not port or redis_port.set_port(attached_to(name, old), port, change) is not None
+    arguments = request.arguments
+    options = {one: getattr(arguments, one) for one in RULES if hasattr(arguments, one)}
+    options |= {**arguments.settings, "coordinators": len(arguments.coordinators) or None}
+    options |= {"data_dir": folder, "host": request.host, "ray_address": address}
+    dynamo_ray.start(request.choice.name, exist_ok=request.exist_ok, **options)
 
 
-def _find_running(old: Profile, site: SiteOptions) -> tuple[Profile | None, SiteOptions]:
-    """Return the current profile if its cluster runs, and `site` with the Ray address to use."""
-    from dynamo_ray.cluster.finding import in_ray
-    from dynamo_ray.cluster.running import has_exited, has_ray
-
-    if old.ray.get("started_here"):
-        return old if has_ray(old) else None, site
-    found, ray_address = in_ray.search(old, site.ray_address)
-    if found:  # `auto` or a host name may stand for the saved address
-        return found, replace(site, ray_address=None) if ray_address == site.ray_address else site
-    if has_exited(old):
-        return None, site
-    if not old.can_move or in_ray.has_members(old):
-        return old, site
-    # Its data may be on other machines, which a new local Ray would not have.
-    ray_address = site.ray_address or existing_ray() or ray_address or old.ray_address
-    return None, replace(site, ray_address=ray_address)
-
-
-def _check_same_place(old: Profile, site: SiteOptions) -> None:
-    """Refuse a --host, --ray-address or RAY_ADDRESS that does not match the running cluster."""
-    from dynamo_ray.cluster import preparing
-
-    preparing.check_same_host(old.name, site.host, old.addresses)
-    wanted, actual = (site.ray_address or "").strip(), old.ray.get("address") or old.ray_address
-    if not wanted:
-        check_ray(old)
-    elif wanted == LOCAL_ADDRESS and old.ray.get("started_here"):
-        return
-    elif actual and not is_same_ray(wanted, actual):
-        raise preparing.runs_otherwise(old.name, "--ray-address", actual, wanted)
-
-
-def _plan(name: str, arguments: StartArguments, folder: Path) -> str:
-    from dynamo_ray.cluster.directory import encryption_in, read_stored, redis_port_in
-    from dynamo_ray.cluster.preparing import check_start
-    from dynamo_ray.core.membership.machines import one_machine_notice
-
-    arguments = arguments.plain()
-    config = check_start(folder, name, arguments)
-    is_new = config is None
-    if config is None:
-        config = arguments.config(name)
-    settings, count = config.settings, len(config.members)
-    quorums = f"N={settings.n} R={settings.r} W={settings.w}"
-    about = f"{quorums}, {settings.durability}"
-    if arguments.encrypted(encryption_in(folder)):
-        about += ", encrypted"
-    if port := arguments.redis(redis_port_in(folder)):
-        about += f", Redis port {port}"
-    on = Counter(member.machine for member in config.members if member.machine)
-    several = max(on.values(), default=1) > 1
-    named = [f"{machine} ({on[machine]})" if several else machine for machine in sorted(on)]
-    where = f" on {', '.join(named)}" if on else ""
-    if is_new:
-        nodes = f"{count} node{'s' * (count != 1)}"
-        plan = f"cluster {name}: {nodes}, {about}; new, its data in {folder}{where}"
-    else:  # the config has only the first nodes, which may have changed since
-        plan = f"cluster {name}: starts again, from its data in {folder} ({about})"
-    if is_new and settings.n == 1:
-        plan += (
-            "\neach key is on one node only, and this cannot change; for copies start a new "
-            "cluster with 3 nodes"
-        )
-    stored = read_stored(folder)
-    notice = "" if stored and stored.first_machine else one_machine_notice(settings.n, on)
-    return f"{plan}\n{notice}" if notice else plan
-
-
-def _start_with_ray(
-    name: str, folder: Path, begin: Callable[[str], None], old: Profile | None
-) -> None:
+def _start_with_ray(request: Request, old: Profile | None) -> None:
     from dynamo_ray.cluster import running
+    from dynamo_ray.cluster.finding import originals
 
+    name, folder = request.choice.name, request.choice.data_dir()
+    originals.keep_apart(folder.absolute())  # now, while the profile is still the old one
     if old and old.ray.get("started_here"):
         release_ray(name, old.ray)
     with _spinner("starting Ray"):
@@ -330,7 +173,7 @@ def _start_with_ray(
         note_start(Profile(name, cluster_id, [], "", data_dir, instance["address"], ray))
         running.use(instance)
         with _spinner("starting the cluster"):
-            begin(instance["address"])
+            _begin(request, folder, instance["address"])
         save_profile(replace(_saved_profile(name), ray=ray))
     except BaseException:
         with signals_ignored():

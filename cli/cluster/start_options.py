@@ -36,7 +36,7 @@ class StartOptions:
     r: int | None = option("Number of owners in a read quorum.", min=1, show_default="2")
     w: int | None = option("Number of copies in a write quorum.", min=1, show_default="2")
     coordinators: int | None = option(
-        "Number of coordinators.",
+        "Number of coordinators. Also works for a running cluster.",
         min=1,
         show_default="2, or one beside each node on several machines",
     )
@@ -103,7 +103,7 @@ class StartOptions:
     )
 
     def arguments(self) -> StartArguments:
-        from dynamo_ray.cluster.start_arguments import StartArguments
+        from dynamo_ray.cluster.start_arguments import StartArguments, coordinator_pool
 
         names = ("n", "r", "w", "partitions", "durability")
         values = {name: getattr(self, name) for name in names}
@@ -127,6 +127,7 @@ class StartOptions:
             follow_machines=_following_from(self.follow_machines),
             max_machines=self.max_machines,
             spot=self.spot,
+            coordinators=coordinator_pool(self.coordinators) if self.coordinators else (),
         )
 
 

@@ -59,7 +59,11 @@ def current(config: ClusterConfig) -> Following:
 
 
 def change(
-    cluster: str, replace_after_s: float | None, most: int | None = None, spot: bool | None = None
+    cluster: str,
+    replace_after_s: float | None,
+    most: int | None = None,
+    spot: bool | None = None,
+    dry_run: bool = False,
 ) -> Following:
     """Apply these options of `start` to a running cluster, and return its new setting."""
     info, nodes = actors.fleet.survey(cluster)
@@ -77,7 +81,8 @@ def change(
                 f"the coordinators of cluster {cluster!r} that answer cannot follow Ray's machines"
                 " in this way; run `dynamo-ray upgrade`, and try again"
             )
-    _save(info.config, nodes, setting)
+    if not dry_run:
+        _save(info.config, nodes, setting)
     return setting
 
 

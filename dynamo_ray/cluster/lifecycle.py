@@ -4,33 +4,33 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Sequence
-from contextlib import nullcontext
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
-from pathlib import Path
+from functools import cache, partial
 from typing import Any, Literal, Unpack
 
 from dynamo_ray import actors
 from dynamo_ray.actors import rate_limits
 from dynamo_ray.actors.ray_cluster import address_lookup, failed_starts, ray_selection
+from dynamo_ray.actors.ray_cluster.process_state import is_connected
 from dynamo_ray.actors.ray_cluster.signal_shield import uninterrupted
 from dynamo_ray.client.arguments import bool_of
 from dynamo_ray.cluster import directory, following, preparing
 from dynamo_ray.cluster.add_ons import PORTS
 from dynamo_ray.cluster.arguments import wrong_type_text
-from dynamo_ray.cluster.choice import Choice, choose
+from dynamo_ray.cluster.choice import choose
 from dynamo_ray.cluster.finding import on_disks, originals
 from dynamo_ray.cluster.handle import Cluster
-from dynamo_ray.cluster.running import clear_abandoned, data_dirs_in_ray
-from dynamo_ray.cluster.start_arguments import StartArguments, check_no_host, coordinator_pool
-from dynamo_ray.core.membership.spreading import too_few_machines
-from dynamo_ray.core.settings import Limits, SettingsError, Times, check_names
+from dynamo_ray.cluster.running import clear_abandoned
+from dynamo_ray.cluster.start_arguments import StartArguments, coordinator_pool
+from dynamo_ray.cluster.start_plan import Plan, Request, plan_members, plan_running, plan_start
+from dynamo_ray.cluster.start_rules import REFUSED, RULES, options_that_are
+from dynamo_ray.core.settings import Limits, Times, check_names
 from dynamo_ray.errors import ClusterExistsError, ClusterNotFoundError, WrongTypeError
 from dynamo_ray.profiles import files, locks, lookup
 from dynamo_ray.ray_compat.ray_options import AttachOptions, StartOptions
-from dynamo_ray.wire.tls.certificates import WILDCARD_HOSTS
 
-LOOPBACK = "127.0.0.1"
 _log = logging.getLogger("dynamo_ray.start")
 
 
@@ -95,7 +95,8 @@ def start(
 
     `coordinators` sets the number of coordinators. On several machines, the default is one beside
     each node. On a single machine, the default is two coordinators; if `nodes_per_machine` is set
-    there, it is one for every two nodes, but at least two.
+    there, it is one for every two nodes, but at least two. With `exist_ok`, a running cluster is
+    scaled to the given number.
 
     `encrypt` turns on TLS for all connections (docs/operating/encryption.md). It is "secret" for a
     key derived from the cluster's secret (Python 3.13 or later), "ray" for Ray's certificates, the
@@ -114,7 +115,8 @@ def start(
     machine is replaced (300 for True); without `max_machines`, it lets the cluster grow without
     limit. Spot workers get data only with `spot`. All three are kept and applied like `redis_port`.
 
-    Raises ClusterExistsError if the cluster is already running and `exist_ok` is false. Raises
+    Raises ClusterExistsError if the cluster is already running and `exist_ok` is false. With it,
+    each option is applied to that cluster or must match it (docs/reference/cli.md). Raises
     SettingsError, BadRequestError or DataDirectoryError for unusable arguments or directories.
     """
     ray_selection.check_options(start, ray_options)
@@ -123,7 +125,6 @@ def start(
     for what, given in (("host", host), ("ray_address", ray_address)):
         if given is not None and not isinstance(given, str):
             raise WrongTypeError(wrong_type_text(what, given, "an address as text"))
-    coordinator_names = () if coordinators is None else coordinator_pool(coordinators)
     numbers = {"n": n, "r": r, "w": w, "partitions": partitions, "durability": durability}
     settings = {what: value for what, value in numbers.items() if value is not None}
     arguments = StartArguments(
@@ -140,98 +141,101 @@ def start(
         follow_machines=follow_machines,
         max_machines=max_machines,
         spot=None if spot is None else bool_of("spot", spot),
+        coordinators=() if coordinators is None else coordinator_pool(coordinators),
     ).plain()
     check_names(Limits, "limits", arguments.settings["limits"])
     check_names(Times, "times", arguments.settings["times"])
-    folder = choice.data_dir()
-    with locks.starting(str(folder.absolute()), name, wait=exist_ok), files.keeping_data_dir(name):
-        if stored := preparing.to_spread(folder, name, arguments):
-            check_no_host(host, True)
-        cluster = _start(
-            choice, arguments, coordinator_names, folder, host, exist_ok, ray_address, ray_options
-        )
-    # This may take long, so it must not keep other programs waiting for the lock.
-    if stored:
-        from dynamo_ray.cluster import spreading  # loads Ray
+    folder, was_connected = str(choice.data_dir().absolute()), is_connected()
+    request = Request(choice, arguments, host, exist_ok)
+    with each_warning_once():
+        with locks.starting(folder, name, wait=exist_ok), files.keeping_data_dir(name):
+            cluster, plan = _start(request, ray_address, ray_options)
+        for option in options_that_are(REFUSED):
+            if ray_options.get(option) is not None and not (was_connected or cluster._owns_ray):
+                _log.warning("%s has no effect on a running Ray; %s", option, RULES[option][1])
+        # This may take long, so it must not keep other programs waiting for the lock.
+        if plan.spreads:
+            from dynamo_ray.cluster import spreading  # loads Ray
 
-        spreading.run(cluster, stored, arguments, coordinator_names)
+            spreading.run(cluster, plan.spreads, arguments, arguments.coordinators)
     return cluster
 
 
+@contextmanager
+def each_warning_once() -> Iterator[None]:
+    """Drop repeated warnings of `start`, whose steps repeat some checks of its plan."""
+    first: dict[str, logging.LogRecord] = {}
+
+    def is_new(one: logging.LogRecord) -> bool:
+        return one.levelno < logging.WARNING or first.setdefault(one.getMessage(), one) is one
+
+    _log.addFilter(is_new)
+    try:
+        yield
+    finally:
+        _log.removeFilter(is_new)
+
+
+def log_warnings(plan: Plan) -> None:
+    for warning in plan.warnings:
+        _log.warning("%s", warning)
+
+
+def adjust(plan: Plan) -> None:
+    """Carry out the plan for a running cluster, except for spreading it."""
+    log_warnings(plan)
+    for adjustment in plan.adjustments:
+        adjustment.apply()
+
+
 def _start(
-    choice: Choice,
-    arguments: StartArguments,
-    coordinators: Sequence[str],
-    folder: Path,
-    host: str | None,
-    exist_ok: bool,
-    ray_address: str | None,
-    ray_options: StartOptions,
-) -> Cluster:
-    name = choice.name
-    if ray_selection.needs_new_ray(ray_address):  # validate before starting a Ray cluster
-        lookup.check_mounted(name, folder)
-        preparing.check_start(folder, name, arguments)
-        preparing.check_host(host or LOOPBACK)
-        preparing.check_encryption(folder, arguments, host or LOOPBACK)
-        if ray_selection.is_chosen(ray_address):  # "local" rules out the Ray cluster it may run in
-            preparing.check_not_running(folder, name)
-        elif directory.is_running(folder):
-            if exist_ok:
-                address_lookup.follow_head(name)
-                ray_selection.attach_to_ray_of(name, None, ray_options)
-            return _running(choice, arguments, exist_ok, host)
-        if alone := preparing.to_spread(folder, name, arguments):
-            raise too_few_machines(alone.config.settings.n, 1)
-        preparing.check_token(choice, folder)
-        preparing.check_writable(folder)
-        for add_on in PORTS:
-            add_on.check_free(arguments, host or LOOPBACK)
-    clear_abandoned()
-    owns_ray = ray_selection.ensure(ray_address, ray_options)
+    request: Request, ray_address: str | None, options: Mapping[str, Any]
+) -> tuple[Cluster, Plan]:
+    """Join or start Ray, make the plan, and carry it out up to the spreading."""
+    name, owns_ray = request.choice.name, False
+    if not ray_selection.is_chosen(ray_address) and directory.is_running(request.choice.data_dir()):
+        request = replace(request, profile=files.load_profile(name))
+    running = cache(partial(attach, name, **(options if request.profile else {})))
+    if not request.profile:
+        if ray_selection.needs_new_ray(ray_address):  # validate before starting a Ray cluster
+            plan_start(request, running)
+        clear_abandoned()
+        owns_ray = ray_selection.ensure(ray_address, options)
+        from dynamo_ray.actors.ray_cluster import attaching
+
+        request = replace(request, ray_address=attaching.ray_address())
+    plan = plan_start(request, running)
+    if plan.is_running:
+        adjust(plan)
+        return running(), plan
+    return _start_members(plan, owns_ray), plan
+
+
+def _start_members(plan: Plan, owns_ray: bool) -> Cluster:
     from dynamo_ray.actors.ray_cluster import attaching
     from dynamo_ray.cluster import launch, spreading  # loads Ray
 
-    if actors.fleet.member_names(name, actors.fleet.NODE):
-        return _running(choice, arguments, exist_ok, host)
-    if host in WILDCARD_HOSTS:
-        _log.warning(
-            "members will advertise the address %s, which other machines cannot connect to; if"
-            " clients run on other machines, set host to an address that they can reach",
-            host,
-        )
-    lookup.check_mounted(name, folder)
-    if found := launch.find_on_disks(name, arguments, folder):
-        on_disks.restore(on_disks.wait_for_secret(name, found))
-    preparing.check_token(choice, folder)
-    for notice in preparing.notices(choice, folder):
-        _log.warning("%s", notice)
-    if (alone := preparing.to_spread(folder, name, arguments)) and not alone.spread:
-        spreading.prepare_start(alone, arguments)
-    arguments = launch.with_machines(arguments, folder, host)
-    machines = arguments.machines
-    if not machines:
-        preparing.check_start(folder, name, arguments)
-        preparing.check_not_running(folder, name)
-        preparing.check_writable(folder)
-        host = host or launch.default_host(arguments, folder)
-        for add_on in PORTS:
-            add_on.check_free(arguments, host or LOOPBACK, attaching.ray_address())
-    preparing.check_encryption(folder, arguments, "" if machines else host or LOOPBACK)
+    name, folder = plan.request.choice.name, plan.request.choice.data_dir()
+    if plan.rebuilt:
+        on_disks.restore(on_disks.wait_for_secret(name, plan.rebuilt))
+    if plan.spreads and not plan.spreads.spread:
+        spreading.prepare_start(plan.spreads, plan.request.arguments)
+    if plan.rebuilt or plan.spreads:  # only now does CLUSTER.json name the machines
+        plan = plan_members(plan.request)
+    log_warnings(plan)
+    request, arguments = plan.request, plan.request.arguments
+    machines, address = arguments.machines, request.ray_address
     launch.name_disks(name, arguments, folder)
     names = [machine.name for machine in machines] or [""]
     leaves_ports = originals.keep_apart(folder.absolute(), names, actors.placement.do_on)
     leaves_ports = leaves_ports and not machines
     stored = originals.started_here(preparing.create_or_read(folder, name, arguments))
-    if stored.spreading and not arguments.spread:
-        _log.warning("%s", preparing.unfinished_spread(name))
     if leaves_ports and not arguments.redis_port:
         stored = originals.without_redis_port(stored)
     machines = [one for one in machines if one.name in stored.machines or not one.is_new]
     for add_on in PORTS:
         stored = add_on.to_start_with(stored, arguments)
     stored = following.to_start_with(stored, arguments)
-    address = attaching.ray_address()
     profile = files.Profile(
         name,
         stored.config.cluster_id.hex(),
@@ -244,11 +248,14 @@ def _start(
     files.note_start(profile)
     try:
         with originals.leaving_ports(stored) if leaves_ports else nullcontext():
-            cluster = launch.start_members(stored, host or "", coordinators, machines)
+            cluster = launch.start_members(
+                stored, request.host or "", arguments.coordinators, machines
+            )
     except ClusterExistsError:  # another process started the cluster first
-        if not exist_ok:
+        if not request.exist_ok:
             raise
-        cluster = _running(choice, arguments, exist_ok, host)
+        cluster = attach(name)
+        adjust(plan_running(request, lambda: cluster))
     except BaseException as error:
         uninterrupted(launch.undo, stored)
         temp_dir = isinstance(error, Exception) and profile.ray.get("temp_dir")
@@ -258,49 +265,6 @@ def _start(
     files.save_profile(replace(profile, addresses=cluster.addresses, token=cluster.token))
     cluster._owns_ray = owns_ray
     return cluster
-
-
-def _running(
-    choice: Choice, arguments: StartArguments, exist_ok: bool, host: str | None
-) -> Cluster:
-    """Attach to an already running cluster if `exist_ok`, or else raise ClusterExistsError."""
-    name = choice.name
-    spreads = preparing.to_spread(choice.data_dir(), name, arguments)
-    if not exist_ok:
-        aim = "set its Redis port" if arguments.redis_port else "attach to it"
-        aim = "spread it" if spreads else aim
-        raise ClusterExistsError(
-            f"cluster {name!r} is running already; pass exist_ok=True to {aim}, or stop it first"
-        )
-    cluster = attach(name)
-    if (folder := choice.given_dir) is not None:
-        used = data_dirs_in_ray(name)
-        originals.check_is_running_one(folder, cluster.config.cluster_id.hex(), used)
-        preparing.check_same_dir(name, folder, used)
-    preparing.check_same_host(name, host, cluster.addresses)
-    if spreads and spreads.config.cluster_id != cluster.config.cluster_id:
-        raise ClusterExistsError(
-            f"another cluster named {name!r} runs in this Ray cluster; stop it, or use another Ray"
-        )
-    check_running(cluster, replace(arguments, spread=False) if spreads else arguments)
-    if arguments.redis_port:
-        cluster.set_redis_port(arguments.redis_port)
-    if arguments.changes_following and not spreads:
-        following.change(name, *arguments.following)
-    return cluster
-
-
-def check_running(cluster: Cluster, arguments: StartArguments) -> None:
-    """Raise SettingsError if the arguments of `start` conflict with a running cluster."""
-    arguments.check(cluster.config)
-    arguments.check_running(cluster.name, cluster.node_memory, cluster.encrypt)
-    if arguments.spread and not actors.fleet.locate(cluster.name).has_machines:
-        raise SettingsError(
-            f"cluster {cluster.name!r} runs on one machine, and its data directory was not found"
-            " here; to spread it, run the command on that machine, with --data-dir"
-        )
-    if arguments.ports:
-        arguments.check_running_ports(cluster.name, actors.fleet.locate(cluster.name).ports)
 
 
 def attach(

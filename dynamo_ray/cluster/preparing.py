@@ -14,7 +14,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 
 from dynamo_ray.actors.disk_names import RESTORE_SPREAD
-from dynamo_ray.actors.ports import bind_error, port_range
+from dynamo_ray.actors.ports import bind_error
 from dynamo_ray.cluster.choice import Choice, described, parse_address
 from dynamo_ray.cluster.directory import (
     StoredCluster,
@@ -29,14 +29,24 @@ from dynamo_ray.cluster.directory import (
     write_stored,
 )
 from dynamo_ray.cluster.start_arguments import OFF, StartArguments, secret_with_redis
+from dynamo_ray.cluster.start_rules import mismatch
 from dynamo_ray.core.membership.cluster_config import ClusterConfig, data_id
 from dynamo_ray.core.membership.machines import MACHINE, Machine
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.setting_changes import differences
 from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.errors import BadRequestError, ClusterExistsError, DataDirectoryError
-from dynamo_ray.profiles.files import CONFIG_FILE, NO_SPACE, advice_for, last_record, load_profile
+from dynamo_ray.profiles.files import (
+    CONFIG_FILE,
+    LOCAL_ADDRESS,
+    NO_SPACE,
+    Profile,
+    advice_for,
+    last_record,
+    load_profile,
+)
 from dynamo_ray.profiles.lookup import unused_default
+from dynamo_ray.profiles.ray_addresses import is_same_ray
 from dynamo_ray.storage.errors import StorageError
 from dynamo_ray.storage.ownership import check_ownership
 from dynamo_ray.wire.errors import CertificateError
@@ -55,12 +65,7 @@ def check_start(folder: Path, name: str, arguments: StartArguments) -> ClusterCo
     encrypt, port = (stored.encrypt, stored.redis_port) if stored else ("", None)
     if arguments.encrypted(encrypt) == SECRET and arguments.redis(port):
         raise secret_with_redis(f"use --encrypt DIR, or --redis-port {OFF}")
-    ports = arguments.member_ports(stored.ports if stored else "")
-    if (arguments.ports or arguments.redis_port) and arguments.redis(port) in port_range(ports):
-        raise SettingsError(
-            f"the Redis port {arguments.redis(port)} is in the members' port range {ports}, so a"
-            " member could take it; choose a Redis port outside the range"
-        )
+    arguments.check_redis_port(port, stored.ports if stored else "")
     if stored is None:
         if folder.exists() and not folder.is_dir():
             raise DataDirectoryError(f"{folder} is not a directory; choose another data directory")
@@ -120,14 +125,14 @@ def notices(choice: Choice, folder: Path) -> Iterator[str]:
 def check_same_dir(name: str, given: Path, used: Sequence[Path]) -> None:
     """Raise ClusterExistsError if a running cluster's data is in `used`, and not in `given`."""
     if used and os.path.realpath(given) not in map(os.path.realpath, used):
-        raise runs_otherwise(name, "--data-dir", used[0], given.absolute())
+        raise ClusterExistsError(mismatch(name, "data_dir", used[0], given.absolute()))
 
 
 def check_same_host(name: str, given: str | None, addresses: Sequence[str]) -> None:
     """Raise ClusterExistsError if a running cluster has `addresses`, and none at `given`."""
     hosts = [parse_address(one)[0] for one in addresses]
     if given and hosts and given not in hosts and _ip_of(given) not in map(_ip_of, {*hosts}):
-        raise runs_otherwise(name, "--host", hosts[0], given)
+        raise ClusterExistsError(mismatch(name, "host", hosts[0], given))
 
 
 def _ip_of(host: str) -> str:
@@ -136,11 +141,12 @@ def _ip_of(host: str) -> str:
     return host
 
 
-def runs_otherwise(name: str, option: str, actual: object, given: object) -> ClusterExistsError:
-    return ClusterExistsError(
-        f"cluster {name!r} is already running with {option} {actual}, not {given}; omit {option},"
-        " or choose another cluster name"
-    )
+def check_same_ray(profile: Profile, given: str | None) -> None:
+    """Raise ClusterExistsError if the cluster of `profile` runs in another Ray than `given`."""
+    wanted, actual = (given or "").strip(), profile.ray.get("address") or profile.ray_address
+    is_local = wanted == LOCAL_ADDRESS and profile.ray.get("started_here")
+    if wanted and actual and not is_local and not is_same_ray(wanted, actual):
+        raise ClusterExistsError(mismatch(profile.name, "ray_address", actual, wanted))
 
 
 def check_writable(folder: Path) -> None:

@@ -18,6 +18,7 @@ from dynamo_ray.cluster.arguments import (
     whole_number,
     wrong_type_text,
 )
+from dynamo_ray.cluster.start_rules import APPLIED, mismatch, options_that_are
 from dynamo_ray.core.following.setting import REPLACE_AFTER_S
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.machines import (
@@ -75,6 +76,18 @@ class StartArguments:
     max_machines: int | None = None
     spot: bool | None = None
     keeps_size: bool = False  # `spread` was given, even if labels have made it needless
+    coordinators: Sequence[str] = ()  # their names, if a number was given
+
+    @property
+    def is_empty(self) -> bool:
+        nothing = StartArguments({}, None, (), ()).plain()
+        return replace(self, settings=flat(self.settings)) == nothing
+
+    @property
+    def adjusts(self) -> bool:
+        """Whether an option other than `spread` is given that changes a running cluster."""
+        options = {*options_that_are(APPLIED)} - {"spread"}
+        return any(getattr(self, one) not in (None, ()) for one in options)
 
     @property
     def following(self) -> tuple[float | None, int | None, bool | None]:
@@ -198,20 +211,28 @@ class StartArguments:
         if (self.follow_machines or self.max_machines) and not (has_machines or self.spread):
             raise SettingsError(CANNOT_FOLLOW)
 
-    def check(self, config: ClusterConfig) -> None:
-        """Raise SettingsError if an argument differs from the config of a running cluster."""
-        self._check_fixed(config)
+    def check(self, config: ClusterConfig, nodes: Sequence[Member] = ()) -> list[str]:
+        """Raise SettingsError if an argument differs from a running cluster with these `nodes`.
+
+        Returns a warning for each argument that describes only the cluster's first nodes.
+        """
+        check_max_machines(self.max_machines, config.settings.n)
+        ordered = sorted(nodes, key=lambda one: (len(one.name), one.name))  # n9 before n10
+        first, warnings = self._differing(config, config.members), []
+        for what, values in self._differing(config, ordered or config.members).items():
+            warnings.append(mismatch(config.name, what, *values))
+            if what in first:
+                raise SettingsError(warnings[-1])
         changes = differences(config.settings, changed(config.settings, self.settings))
         for name in sorted(changes.keys() & flat(self.settings).keys()):
-            actual, given = changes[name]
-            raise SettingsError(
-                f"cluster {config.name!r} runs with {name}={actual}, not {given}; omit the option,"
-                f" or change it without downtime: `dynamo-ray settings {name}={given}`"
-            )
+            raise SettingsError(mismatch(config.name, name, *changes[name]))
+        return warnings
 
     def applied_to(self, config: ClusterConfig) -> ClusterConfig:
         """Return `config` updated with these arguments. Forbidden changes raise SettingsError."""
-        self._check_fixed(config)
+        check_max_machines(self.max_machines, config.settings.n)
+        for what, values in self._differing(config, config.members).items():
+            raise SettingsError(mismatch(config.name, what, *values, verb="was created"))
         settings = changed(config.settings, self.settings)
         # The arguments may come from a script that is older than the last change.
         if weaker := "; ".join(weakenings(config.settings, settings)):
@@ -221,17 +242,15 @@ class StartArguments:
             )
         return config.with_settings(settings)
 
-    def _check_fixed(self, config: ClusterConfig) -> None:
-        check_max_machines(self.max_machines, config.settings.n)
-        for what, given, actual in self._pairs(config):
-            if given != actual:
-                raise SettingsError(
-                    f"cluster {config.name!r} was created with {what}={actual}, not {given}, and"
-                    " this cannot be changed; omit the option, or create another cluster"
-                )
+    def _differing(
+        self, config: ClusterConfig, members: Sequence[Member]
+    ) -> dict[str, tuple[Any, Any]]:
+        pairs = self._pairs(config, members)
+        return {what: (actual, given) for what, given, actual in pairs if given != actual}
 
-    def _pairs(self, config: ClusterConfig) -> Iterator[tuple[str, Any, Any]]:
-        members = config.members
+    def _pairs(
+        self, config: ClusterConfig, members: Sequence[Member]
+    ) -> Iterator[tuple[str, Any, Any]]:
         if self.nodes is not None:
             yield "nodes", self.nodes, len(members)
         per_machine = str(self.nodes_per_machine or "")
@@ -257,31 +276,24 @@ class StartArguments:
         """Return the members' port range, or "" for any port. The default is the old range."""
         return "" if self.ports == OFF else self.ports or before
 
-    def check_running_ports(self, name: str, ports: str) -> None:
-        """Raise SettingsError if the running cluster's range, `ports`, is not the one given."""
-        if self.member_ports(ports) != ports:
+    def check_redis_port(self, port: int | None, ports: str) -> None:
+        """Refuse a Redis port in the members' range. `port` and `ports` are the old values."""
+        port, ports = self.redis(port), self.member_ports(ports)
+        if (self.ports or self.redis_port) and port in port_range(ports):
             raise SettingsError(
-                f"cluster {name!r} runs with ports={ports or OFF}, not {self.ports}; stop it, and"
-                " start it with the new value"
+                f"the Redis port {port} is in the members' port range {ports}, so a"
+                " member could take it; choose a Redis port outside the range"
             )
 
-    def check_running(self, name: str, node_memory: str, encrypt: str = "") -> None:
-        """Raise SettingsError if these arguments of `start` conflict with the running cluster.
-
-        `node_memory` and `encrypt` are the settings with which the cluster `name` is running.
-        """
-        if self.encrypted(encrypt) != encrypt:
-            raise SettingsError(
-                f"cluster {name!r} runs with encrypt={encrypt or OFF}, not {self.encrypt}; stop it"
-                " and start it with the new value, or switch without downtime: `dynamo-ray upgrade"
-                f" --encrypt {self.encrypt}`"
-            )
-        if self.node_memory not in ("", node_memory):
-            raise SettingsError(
-                f"cluster {name!r} runs with node_memory={node_memory or 'its default'}, not"
-                f" {self.node_memory}; stop it, and start it with the new value, or change it"
-                f" without downtime: `dynamo-ray settings node_memory={self.node_memory}`"
-            )
+    def check_running(self, name: str, memory: str, encrypt: str = "", ports: str = "") -> None:
+        """Raise SettingsError if an argument differs from these values of a running cluster."""
+        for what, actual, wanted, unset in (
+            ("encrypt", encrypt, self.encrypted(encrypt), OFF),
+            ("node_memory", memory, self.node_memory or memory, "its default"),
+            ("ports", ports, self.member_ports(ports), OFF),
+        ):
+            if wanted != actual:
+                raise SettingsError(mismatch(name, what, actual or unset, getattr(self, what)))
 
     def _zones(self, count: int) -> list[str]:
         try:

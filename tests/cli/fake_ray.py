@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import logging
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 import dynamo_ray
-from dynamo_ray.actors.ray_cluster import local_ray
+from dynamo_ray.actors.ray_cluster import local_ray, ray_selection
 from dynamo_ray.cluster import launch, running
 from dynamo_ray.cluster.preparing import create_or_read
 from dynamo_ray.cluster.start_arguments import StartArguments
@@ -89,8 +90,13 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> FakeRay:
     ray = FakeRay()
     monkeypatch.setattr(running, "launch", ray.launch)
     monkeypatch.setattr(running, "use", lambda ray_info: None)
-    monkeypatch.setattr(launch, "machines", lambda *_, **__: ray.machines)
-    monkeypatch.setattr(launch, "is_only_on_disks", lambda *_: False)
+    monkeypatch.setattr(ray_selection, "ensure", lambda *_: False)
+    monkeypatch.setattr(launch.fleet, "member_names", lambda *_: [])
+    monkeypatch.setattr(
+        launch, "with_machines", lambda one, *_: replace(one, machines=ray.machines)
+    )
+    monkeypatch.setattr(launch, "find_on_disks", lambda *_: None)
+    monkeypatch.setattr(launch, "default_host", lambda *_: None)
     monkeypatch.setattr(running, "leave", lambda ray_info: None)
     monkeypatch.setattr(running, "neighbours", lambda name: ray.neighbours)
     monkeypatch.setattr(running, "end", lambda ray_info: ray.ended.append(ray_info["temp_dir"]))

@@ -211,8 +211,8 @@ def test_tilde_means_the_home_folder_unless_data_lies_under_that_name(run, home,
 
 def test_running_cluster_must_have_the_given_directory_and_host(carts, run, home, monkeypatch):
     monkeypatch.setattr(fleet, "member_names", lambda *_: ["n1"])
-    monkeypatch.setattr(lifecycle, "data_dirs_in_ray", lambda _: [home / "used"])
+    monkeypatch.setattr("dynamo_ray.cluster.running.data_dirs_in_ray", lambda _: [home / "used"])
     dynamo_ray.start("carts", exist_ok=True, data_dir="~/used", host="localhost")
     for option in ({"data_dir": "~/other"}, {"host": "127.0.0.2"}):
-        with pytest.raises(dynamo_ray.ClusterExistsError, match="already running with"):
+        with pytest.raises(dynamo_ray.ClusterExistsError, match="runs with"):
             dynamo_ray.start("carts", exist_ok=True, **option)

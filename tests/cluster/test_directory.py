@@ -154,7 +154,7 @@ def test_start_refuses_to_change_the_encryption_of_a_running_cluster() -> None:
 def test_start_refuses_to_change_the_memory_limit_of_a_running_cluster() -> None:
     StartArguments({}, None, (), ()).check_running("x", "2GB")
     StartArguments({}, None, (), (), node_memory="2GB").check_running("x", "2GB")
-    with pytest.raises(SettingsError, match="runs with node_memory=its default, not 2GB; stop it"):
+    with pytest.raises(SettingsError, match="runs with node_memory=its default, not 2GB; omit"):
         StartArguments({}, None, (), (), node_memory="2GB").check_running("x", "")
 
 
@@ -330,7 +330,7 @@ def test_nodes_per_machine_must_match_existing_node_count() -> None:
     config = arguments(nodes=5).config("x")
     assert "nodes_per_machine" not in config.to_dict()
     each(5).check(config)
-    with pytest.raises(SettingsError, match="was created with nodes_per_machine=5, not cores"):
+    with pytest.raises(SettingsError, match="runs with nodes_per_machine=5, not cores"):
         each("cores").check(config)
 
 

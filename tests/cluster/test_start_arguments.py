@@ -18,6 +18,7 @@ from dynamo_ray.actors.ray_cluster import attaching, ray_selection
 from dynamo_ray.cluster import handle, lifecycle
 from dynamo_ray.cluster import launch as launch_module
 from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.cluster.start_plan import Plan, Request
 from dynamo_ray.core.membership.cluster_config import config_from
 from dynamo_ray.profiles.files import load_stopped
 
@@ -66,9 +67,14 @@ def started_with(
 ) -> tuple[StartArguments, Sequence[str]]:
     """Call a mocked `start`; return the parsed arguments and the coordinator names."""
     handed: list[Any] = []
-    monkeypatch.setattr(lifecycle, "_start", lambda *args: handed.extend(args))
+
+    def start(request: Request, *_: object) -> tuple[None, Plan]:
+        handed.append(request.arguments)
+        return None, Plan(request, "")
+
+    monkeypatch.setattr(lifecycle, "_start", start)
     dynamo_ray.start("carts", **given)
-    return handed[1], handed[2]
+    return handed[0], handed[0].coordinators
 
 
 def test_start_accepts_numpy_and_pandas_values(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,6 +9,7 @@ import stat
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -165,9 +166,12 @@ def test_starting_a_cluster_from_python_is_refused_if_the_data_disk_is_not_mount
     monkeypatch.setattr(
         launch, "_machines", lambda *_, **__: pytest.fail("a new cluster was created")
     )
-    monkeypatch.setattr(cluster, "_running", lambda *_: "running")
+    handle = Mock(addresses=[])
+    monkeypatch.setattr(cluster, "attach", lambda *_: handle)
+    monkeypatch.setattr(launch.attaching, "ray_address", lambda: "127.0.0.1:1")
+    monkeypatch.setattr("dynamo_ray.cluster.running.data_dirs_in_ray", lambda _: [])
     if is_chosen:
-        assert dynamo_ray.start("carts", data_dir=disk / "carts", exist_ok=True) == "running"
+        assert dynamo_ray.start("carts", data_dir=disk / "carts", exist_ok=True) is handle
         running.clear()
     with pytest.raises(DataDirectoryError, match=f"no disk is mounted at {disk}"):
         dynamo_ray.start("carts", data_dir=disk / "carts", exist_ok=True)

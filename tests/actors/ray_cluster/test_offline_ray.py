@@ -11,13 +11,12 @@ import subprocess
 import sys
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
-from dynamo_ray_cli.cluster import _check_same_place
 
 from dynamo_ray.actors.ray_cluster import local_ray
 from dynamo_ray.actors.ray_cluster.offline_ray import RAY_COMMAND
+from dynamo_ray.cluster.preparing import check_same_ray
 from dynamo_ray.errors import ClusterExistsError
 from dynamo_ray.profiles.files import Profile, save_profile
 from tests.system.upgrade.releases import COMMAND, sources
@@ -253,11 +252,10 @@ def test_start_command_with_ray_address_local_launches_ray_in_the_background(
 
 
 def test_start_refuses_to_use_a_local_ray_if_the_cluster_already_runs_on_an_external_one() -> None:
-    site = SimpleNamespace(host=None, ray_address="local")
     profile = Profile("a", "", [], "", ray_address="127.0.0.1:1")
-    _check_same_place(replace(profile, ray={"started_here": True}), site)
+    check_same_ray(replace(profile, ray={"started_here": True}), "local")
     with pytest.raises(ClusterExistsError, match="not local"):
-        _check_same_place(profile, site)
+        check_same_ray(profile, "local")
 
 
 def test_ray_address_local_starts_a_ray_instance_owned_by_the_calling_program(

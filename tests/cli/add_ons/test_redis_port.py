@@ -34,7 +34,6 @@ class Settable:
 def handle(monkeypatch: pytest.MonkeyPatch) -> Settable:
     one = Settable()
     monkeypatch.setattr(attach, "attached_to", lambda name, profile: one)
-    monkeypatch.setattr("cli.cluster.start.attached_to", attach.attached_to)
     return one
 
 
@@ -99,10 +98,3 @@ def test_start_checks_the_port_before_it_launches_ray(
     monkeypatch.setattr("dynamo_ray.redis.admin.port_changes.bind_error", lambda *_: None)
     assert f"Redis port {port}" in dr("start", "carts", "--redis-port", str(port)).err
     assert fake.started[0][1]["redis_port"] == port
-
-
-@pytest.mark.usefixtures("fake", "alive")
-def test_start_command_sets_redis_port_of_a_running_cluster(dr: Command, handle: Settable) -> None:
-    assert dr("start", "carts").code == 0 and dr("start", "carts").code == 8
-    assert dr("start", "carts", "--redis-port", "7000").code == 0 and handle.port == 7000
-    assert dr("start", "carts", "--exist-ok").code == 0 and handle.port == 7000

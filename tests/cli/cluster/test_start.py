@@ -45,16 +45,14 @@ def test_start_records_the_ray_instance_it_launched_in_the_cluster_profile(
     assert str(Path("clusters") / "carts.json") in done.err
 
 
-def test_start_passes_node_memory_limit(dr: Command, fake: FakeRay, alive: None) -> None:
+def test_start_passes_node_memory_limit(dr: Command, fake: FakeRay) -> None:
     dr("start", "carts", "--node-memory", "2GB")
     dr("start", "cups")
     assert [options["node_memory"] for _, options in fake.started] == ["2GB", ""]
-    done = dr("start", "cups", "--exist-ok", "--node-memory", "3GB")
-    assert done.code == 2 and "runs with node_memory=its default, not 3GB; stop it" in done.err
 
 
 def test_start_validates_and_passes_encryption_option(
-    dr: Command, fake: FakeRay, alive: None, tmp_path: Path
+    dr: Command, fake: FakeRay, tmp_path: Path
 ) -> None:
     done = dr("start", "carts", "--encrypt", "yes")
     assert done.code == 2 and 'give "secret", "ray", "off", or the path of a folder' in done.err
@@ -63,8 +61,6 @@ def test_start_validates_and_passes_encryption_option(
     assert fake.started == []
     dr("start", "carts", "--encrypt", "off")
     assert [options["encrypt"] for _, options in fake.started] == ["off"]
-    done = dr("start", "carts", "--exist-ok", "--encrypt", "ray")
-    assert done.code == 2 and "runs with encrypt=off, not ray; stop it" in done.err
 
 
 @pytest.mark.parametrize(
@@ -111,14 +107,14 @@ def test_a_dry_run_starts_nothing(dr: Command, fake: FakeRay) -> None:
 def test_dry_run_of_start_refuses_a_data_directory_with_another_cluster_name_or_node_count(
     dr: Command, fake: FakeRay, carts: Threaded, tmp_path: Path
 ) -> None:
-    given = {**carts.cluster.config.to_dict(), "secrets": []}
+    given = {**carts.cluster.config.to_dict(), "secrets": ["ab" * 32]}
     (tmp_path / "CLUSTER.json").write_text(json.dumps(given))
     assert dr("start", "other", "--data-dir", str(tmp_path), "--dry-run").code == 8
     (tmp_path / "CLUSTER.json").write_text(json.dumps({**given, "name": "other"}))
     done = dr("start", "other", "--nodes", "9", "--data-dir", str(tmp_path), "--dry-run")
     assert done.code == 2 and "nodes=5, not 9" in done.err
     done = dr("start", "other", "--data-dir", str(tmp_path), "--dry-run")
-    assert "N=3" in done.err and "again" in done.err
+    assert done.code == 0 and "N=3" in done.err and "again" in done.err
 
 
 def test_start_is_refused_while_data_disk_is_not_mounted(
