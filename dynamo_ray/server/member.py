@@ -105,6 +105,7 @@ class Member:
         self.started_at = runtime.wall_s()
         self.longest_stall_s = 0.0
         self.on_unknown_process: Callable[[], object] = ignore
+        self.actor_advice: Callable[[], list[str]] = list  # set by the actor
         """Called when a node of an earlier release is refused because the view lacks its record."""
 
         self._secrets = MemberSecrets(
@@ -373,6 +374,13 @@ class Member:
     def summary(self) -> dict[str, Any]:
         """Return this server's status without per-node details, which grow with the cluster."""
         return self._status.summary()
+
+    def silences(self) -> dict[bytes, float]:
+        """Return for how many seconds each suspected node has been silent. Thread-safe."""
+        now = runtime.monotonic()
+        return {
+            node: self.detector.silence_s(node, now) for node in sorted(self.detector.suspected)
+        }
 
     def clock_report(self) -> dict[str, Any]:
         """Return the small part of the status that other members request every few seconds."""

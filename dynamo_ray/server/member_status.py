@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from typing import Any, Protocol
 
 from dynamo_ray import native
@@ -32,6 +33,7 @@ class Observed(Protocol):
     listener: Listener | None
     longest_stall_s: float
     started_at: float
+    actor_advice: Callable[[], list[str]]
 
     @property
     def record(self) -> MemberRecord | None: ...
@@ -44,6 +46,8 @@ class Observed(Protocol):
 
     def metrics(self) -> dict[str, Rows]: ...
 
+    def silences(self) -> dict[bytes, float]: ...
+
 
 class MemberStatus:
     """Describes a member. Nodes and coordinators add fields of their own."""
@@ -55,18 +59,21 @@ class MemberStatus:
     def summary(self) -> dict[str, Any]:
         member = self._member
         now = runtime.monotonic()
-        silence_s = member.detector.silence_s
-        suspected = sorted(member.detector.suspected)
         return {
             **self.address(),
             "version": VERSION,
-            "suspected": {self.name(node): round(silence_s(node, now), 3) for node in suspected},
+            "suspected": {self.name(node): round(s, 3) for node, s in member.silences().items()},
             "longest_hold_ms": round(member.longest_stall_s * 1000, 1),
             "stall_ms": self._stalls.ms(now),
             "uptime_s": round(runtime.wall_s() - member.started_at, 1),
             "clock_offset_s": member.time.error_s,
             "epoch": member.ring.epoch.hex(),
-            "advice": [*advice(), *native.advice(), *self._certificate_advice()],
+            "advice": [
+                *advice(),
+                *native.advice(),
+                *self._certificate_advice(),
+                *member.actor_advice(),
+            ],
             "metrics": member.metrics(),
             "tls": {} if member.listener is None else member.listener.lock.status(),
         }

@@ -1,7 +1,7 @@
-"""A simulated Ray: machines that come and go, and coordinators that add and remove nodes.
+"""A simulated Ray: machines that come and go, and the keepers that look after the members.
 
-This replaces the Ray calls of actors/following.py; the real state machine still makes the
-decisions. Coordinator c1 runs on machine m1, c2 on m2, and so on.
+This replaces the Ray calls of actors/keeper/loop.py; the real state machines still make the
+decisions. Coordinator c1 belongs on machine m1, c2 on m2, and so on.
 """
 
 from __future__ import annotations
@@ -20,21 +20,25 @@ from dynamo_ray.core.following.follower import (
     StopNode,
 )
 from dynamo_ray.core.following.journal import Journal
+from dynamo_ray.core.keeper import observation, repairs
+from dynamo_ray.core.keeper.keeper import Action, Keeper, RequestMachines
+from dynamo_ray.core.keeper.observation import KEEPER_ACTOR, Survey
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import View
+from dynamo_ray.sim.actors import SimActors
 from dynamo_ray.sim.cluster import SimCluster
 from dynamo_ray.sim.hosts import Host, NodeHost
 
 POLL_S, LEADER_TIMEOUT_S, REPLACE_AFTER_S = 0.2, 1.0, 2.0
 DISK_WAIT_S, NOTICE_S = 0.3, 0.5
 GIVE_UP_S = 2 * NOTICE_S  # how long Ray lists a machine that is cut off
+WAITS = repairs.Waits(confirm_s=0.3, silent_s=1.2)
 
 
 class SimRay:
     """Simulates Ray machines that come and go, and the membership changes that follow.
 
-    One coordinator at a time is in charge of adding and removing storage nodes. `stall_share` is
-    the probability that it stalls before a step of such a change.
+    `stall_share` is the probability that a keeper stalls before a step.
     """
 
     def __init__(self, cluster: SimCluster, stall_share: float = 0.0) -> None:
@@ -54,6 +58,14 @@ class SimRay:
         self._stopped: set[str] = set()
         self._rng = cluster.world.stream("ray")
         self._acting: set[str] = set()
+        self.requested = 0
+        """The number of machines for which the autoscaler was last asked."""
+        self.table = SimActors(self.reaches)
+        self._on: dict[str, str] = {}  # the machine of each member's latest process
+        self._running: dict[str, str] = {}  # the id of the actor that each member's host runs
+        self._share_addresses: list[Callable[[], None]] = []
+        for machine in self.machines:
+            self.table.join(machine)
 
     @property
     def is_acting(self) -> bool:
@@ -65,14 +77,12 @@ class SimRay:
     def add(self, zone: str) -> None:
         name = f"m{len(self.machines) + 1}"
         self.machines[name] = Machine(name, zone, "")
+        self.table.join(name)
 
     def power_off(self, machine: str) -> None:
         self.off.add(machine)
         self.draining.discard(machine)
-        for host in self._hosts_on([machine]):
-            self.cluster.powered_off.add(host.name)
-            if host.up:
-                host.stop()
+        self._update_processes()
 
     def shut_down(self, machine: str) -> None:
         if self.reaches(machine):
@@ -85,9 +95,44 @@ class SimRay:
     def power_on(self, machine: str) -> None:
         self.shutdowns.pop(machine, None)
         self.off.discard(machine)
-        for host in self._hosts_on([machine]):
-            self.cluster.powered_off.discard(host.name)
-            host.start_again()
+        self._update_processes()
+
+    def kill(self, *members: str) -> None:
+        for member in members:
+            self.table.kill(member)
+        self._update_processes()
+
+    def restart_ray(self, *machines: str, is_noticed: bool) -> None:
+        """Restart Ray on these machines. Unless that is noticed, their old nodes stay listed."""
+        for machine in machines:
+            old = self.table.current[machine]
+            self.table.join(machine)
+            if is_noticed:
+                self.table.declare_dead(old)
+        self._update_processes()
+
+    def change_addresses(self) -> None:
+        """Let no member reach another machine, until a keeper shares the addresses."""
+        self._share_addresses += [self.split([one], from_head=False) for one in self.machines]
+
+    def _update_processes(self) -> None:
+        """Start and stop the hosts whose actors or machines have changed."""
+        self.table.schedule()
+        for name, before in self._running.items():
+            host, actor = self.cluster.members[name], self.table.actors.get(name)
+            if (machine := self.table.machine_of(name)) and machine != self._on[name]:
+                self._on[name] = machine
+                self._update_cuts()
+            now = actor.id if actor and machine and not actor.has_left else ""
+            now = before if name in self._stopped else now  # StopNode decides when it ends
+            self._running[name] = now = "" if self._on[name] in self.off else now
+            if now != before:
+                self.cluster.powered_off.add(name)
+                if host.up:
+                    host.stop()
+                if now:
+                    self.cluster.powered_off.discard(name)
+                    host.start_again()
 
     def split(self, machines: Collection[str], from_head: bool = True) -> Callable[[], None]:
         """Cut `machines` off from other machines, but not from clients. Return an undo function."""
@@ -102,6 +147,7 @@ class SimRay:
 
     def heal(self) -> None:
         self._splits, self.has_head, self.stall_share = [], True, 0.0
+        self._share_addresses = []
         self._update_cuts()
 
     def _update_cuts(self) -> None:
@@ -114,51 +160,136 @@ class SimRay:
             self.cluster.network.heal(*pair)
 
     def _are_apart(self, a: Host, b: Host) -> bool:
-        return any((_machine(a) in side) != (_machine(b) in side) for side, _ in self._splits)
-
-    def _hosts_on(self, machines: Collection[str]) -> list[Host]:
-        return [host for host in self.cluster.members.values() if _machine(host) in machines]
+        return any(
+            (self._on[a.name] in side) != (self._on[b.name] in side) for side, _ in self._splits
+        )
 
     def reaches(self, machine: str) -> bool:
         is_cut = any(from_head and machine in side for side, from_head in self._splits)
         return self.has_head and machine not in self.off and not is_cut
 
-    # ---- coordinators
+    # ---- keepers
 
     def follow(self) -> None:
-        for host in self.cluster.coordinators:
-            self._advance(host, host.runs, self._loop(host))
+        self.table.roaming |= {host.name for host in self.cluster.coordinators}
+        for host in (*self.cluster.coordinators, *self.cluster.nodes):
+            self._enter(host)
+        self._advance(KEEPER_ACTOR, None, iter(()))
 
-    def _advance(self, host: Host, run: int, loop: Iterator[float]) -> None:
-        if run != host.runs:  # a new process remembers nothing
-            loop = self._loop(host)
+    def _enter(self, host: Host) -> None:
+        self._on[host.name] = _home(host)
+        self.table.enter(host.name, _home(host))
+        self._running[host.name] = self.table.actors[host.name].id
+        self.cluster.world.after(0, None, self._advance, host.name, None, iter(()))
+
+    def _advance(self, me: str, process: object, loop: Iterator[float]) -> None:
+        host, actor = self.cluster.members.get(me), self.table.actors.get(me)
+        if host is None:
+            self._update_processes()  # for the actors that wait until Ray reaches their machine
+        if (now := (actor and actor.id, host and host.runs)) != process:
+            loop = self._loop(me, host)  # a new process remembers nothing
+            self._acting.discard(me)
         # Calls to Ray block while its head cannot be reached.
-        pause_s = next(loop) if host.is_serving and self.reaches(_machine(host)) else POLL_S
-        self.cluster.world.after(pause_s, None, self._advance, host, host.runs, loop)
+        can_call = (machine := self.table.machine_of(me)) and self.reaches(machine)
+        pause_s = next(loop) if can_call and (host is None or host.is_serving) else POLL_S
+        self.cluster.world.after(pause_s, None, self._advance, me, now, loop)
 
-    def _loop(self, host: Host) -> Iterator[float]:
-        """Run a coordinator's loop that adds and removes nodes. Yield each pause in seconds."""
-        follower, world = Follower(host.name, LEADER_TIMEOUT_S), self.cluster.world
+    def _loop(self, me: str, host: Host | None) -> Iterator[float]:
+        """Run the keeper of a member, or of the keeper actor. Yield each pause in seconds."""
+        world, table = self.cluster.world, self.table
+        keeper = Keeper(me or "keeper", world.now, WAITS, LEADER_TIMEOUT_S)
+        follower = keeper.follower
         while True:
-            self._acting.discard(host.name)
+            self._acting.discard(me)
             yield POLL_S
-            follower.on_journal(self.journal, world.now)
-            if not follower.leads and follower.may_take_over(world.now, self.cluster.members):
-                self.write(follower, follower.renewed())
-            if not follower.leads:
-                continue
-            seen = self.observe(host)
-            journal, effects = follower.decide(seen, world.now, host.wall_ms / 1000)
-            self._check_shutdowns(seen)
-            yield self._delay(bool(effects))
-            if journal is None or not self.write(follower, journal):
-                continue
-            for effect in effects:
-                self._acting.add(host.name)
+            if claim := keeper.claim(self.journal, world.now, self._serving()):
+                self.write(follower, claim)
+            is_following = host in self.cluster.coordinators and bool(self.replace_after_s)
+            ring = self.observe(host) if host and is_following and follower.leads else None
+            survey = self._survey(host) if follower.leads else None
+            deaths, has_actor = [*table.deaths.values()], KEEPER_ACTOR in table.actors
+            seen = observation.Observation(deaths, has_actor, survey, is_following, ring)
+            wall_s = host.wall_ms / 1000 if host else 0
+            actions, journal, changes = keeper.decide(seen, world.now, wall_s)
+            if ring:
+                self._check_shutdowns(ring)
+                yield self._delay(bool(changes))
+            is_saved = journal is not None and self.write(follower, journal)
+            for action in actions:
+                self._acting.add(me)
                 yield self._delay(True)
-                self._perform(host, effect, seen.placement.view)
-                if not self.write(follower, follower.renewed()):
+                yield from self._repair(me, action)
+                self._update_processes()
+            for change in changes if is_saved else ():
+                if not (host and ring and self.write(follower, follower.renewed())):
                     break
+                self._acting.add(me)
+                yield self._delay(True)
+                self._perform(host, change, ring.placement.view)
+
+    def _serving(self) -> list[str]:
+        left = {name for name, one in self.table.actors.items() if one.has_left}
+        return [host.name for host in self.cluster.coordinators if host.name not in left]
+
+    def _survey(self, host: Host | None) -> Survey:
+        nodes = [one.member for one in self.cluster.nodes if one.name in self.table.roster]
+        silent_s = host.call_inside(host.server.silences) if host else {}
+        suspected = [one for one in nodes if one.node in silent_s]
+        homes = {one.name: _home(one) for one in self.cluster.coordinators}
+        return Survey(
+            self.table.observed(),
+            {one.name: one.machine for one in nodes},
+            {name: self._on[name] for name in self._serving()},
+            [*homes],
+            homes,
+            {m: frozenset([one]) for m, one in self.table.current.items() if self.reaches(m)},
+            {one.machine: silent_s[one.node] for one in suspected},
+            [one.name for one in suspected],
+            is_spread=True,
+        )
+
+    def _repair(self, me: str, action: Action) -> Iterator[float]:
+        table = self.table
+        match action:
+            case repairs.Restart(death) if death.member in table.roster:
+                table.create(death.member, table.roster[death.member])
+            case repairs.Move():
+                yield from self._move(action)
+            case repairs.ResizePool():
+                for host in (c for c in self.cluster.coordinators if c.name not in self._serving()):
+                    table.remove(host.name)
+                    table.enter(host.name, _home(host))
+            case repairs.ShareAddresses():
+                while self._share_addresses:
+                    self._share_addresses.pop()()
+            case repairs.StartKeeperActor(replaces):
+                here = table.actors[me].ray_node
+                if KEEPER_ACTOR in table.actors and replaces == table.actors[KEEPER_ACTOR].id:
+                    table.remove(KEEPER_ACTOR)
+                table.create(KEEPER_ACTOR, here)
+            case RequestMachines(count):
+                self.requested = count
+
+    def _move(self, move: repairs.Move) -> Iterator[float]:
+        table, name = self.table, move.member
+        if (actor := table.actors.get(name)) is None or move.actor != actor.id:
+            return
+        if table.machine_of(name) == move.machine and actor.wanted == actor.ray_node:
+            self.cluster.members[name].violation("keeper", f"{name} was killed on its own machine")
+        if move.is_serving:
+            actor.has_left = True
+            self._update_processes()
+            yield self._delay(True)
+        if table.actors.get(name) is actor:
+            table.roster[name] = table.current[move.machine]
+            table.kill(name)
+
+    def misplaced(self) -> list[str]:
+        """Return the members that do not serve on their own machines, although they could."""
+        hosts = [self.cluster.members[name] for name in self.table.roster]
+        used = {_home(one) for one in hosts if isinstance(one, NodeHost)}
+        hosts = [one for one in hosts if _home(one) in used and self.reaches(_home(one))]
+        return [h.name for h in hosts if not self._running[h.name] or self._on[h.name] != _home(h)]
 
     def _check_shutdowns(self, seen: Observation) -> None:
         for node in filter(seen.is_shut_down, seen.owners):
@@ -207,9 +338,11 @@ class SimRay:
         match effect:
             case StartNode(new) if new.name not in cluster.members and self.reaches(new.machine):
                 cluster.add_node(new, view)
+                self._enter(cluster.node(new.name))
                 self._update_cuts()
             case StopNode(name):
                 self._stopped.add(name)
+                self.table.remove(name)
                 node = cluster.node(name)
                 # A node that is cut off from Ray keeps serving until it learns of its end.
                 if not node.ended and (not node.up or self.reaches(node.member.machine)):
@@ -235,5 +368,5 @@ class SimRay:
                 host.oust()
 
 
-def _machine(host: Host) -> str:
+def _home(host: Host) -> str:
     return host.member.machine if isinstance(host, NodeHost) else f"m{host.name[1:]}"

@@ -12,6 +12,7 @@ LAYERS: dict[str, set[str]] = {
     "core.versions": {"core"},
     "core.membership": {"core"},
     "core.following": {"core", "core.membership"},
+    "core.keeper": {"core", "core.membership", "core.following"},
     "core.messages": {"core", "core.versions", "core.membership"},
 }
 LAYERS["core.replica"] = LAYERS["core.exact"] = {"core.messages"} | LAYERS["core.messages"]

@@ -47,6 +47,8 @@ class Observation:
     shutdowns: Mapping[str, Shutdown] = field(default_factory=dict)
     limit: int = 0
     """The number of machines beyond which none gets a node, or 0 for no limit."""
+    kept: int = 0
+    """The number of machines that the cluster keeps, or 0 if it takes what Ray has."""
     avoid_spot: bool = False
     disk_wait_s: float = DISK_WAIT_S
     """How long the disk of a machine that was shut down has to turn up, if a spare is there."""

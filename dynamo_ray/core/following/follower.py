@@ -91,6 +91,7 @@ class Follower:
     def __init__(self, me: str, leader_timeout_s: float = LEADER_TIMEOUT_S) -> None:
         self.journal = Journal()
         self.changed_at = 0.0
+        self.lacking = 0  # the number of machines that the last round missed
         self._me, self._leader_timeout_s = me, leader_timeout_s
         self._gone_since: dict[NodeId, float] = {}
         self._starting_since: dict[NodeId, float] = {}
@@ -104,6 +105,10 @@ class Follower:
             self._gone_since = {}  # a machine may have been back while this one was not looking
         if journal.version != self.journal.version:
             self.journal, self.changed_at = journal, now
+
+    def on_not_following(self) -> None:
+        """Forget what only an unbroken watch of the machines can know."""
+        self._gone_since, self.lacking = {}, 0
 
     def may_take_over(self, now: float, coordinators: Collection[str]) -> bool:
         """Return whether the autoscaling leader has left or timed out, and so may be replaced."""
@@ -143,6 +148,7 @@ class Follower:
         self._gone_since = {one.node: self._gone_since.get(one.node, now) for one in gone}
         self._starting_since = {m.node: self._starting_since.get(m.node, now) for m in starting}
         if not self.needs_statuses(seen):
+            self.lacking = size.lacking(seen, self.journal)
             waiting = tuple(_unused(seen, self.journal))[:MAX_SENTENCES]
             return replace(self.renewed(), waiting=waiting), []
         lost = {node for node, at in self._gone_since.items() if now - at >= seen.replace_after_s}
@@ -152,6 +158,7 @@ class Follower:
         seen = replace(seen, draining=taken.union(seen.draining))
         this = _Round(self.renewed(), seen, lost, late, wall_s)
         this.decide(problems)
+        self.lacking = this.lacking
         if seen.is_minority and this.journal == self.renewed():
             return None, []  # this coordinator may be the one that is cut off, so let another lead
         return this.journal, this.effects
@@ -194,6 +201,7 @@ class _Round:
     _late: Collection[NodeId]
     _wall_s: float
     effects: list[FollowerEffect] = field(default_factory=list)
+    lacking: int = 0
     _waiting: list[str] = field(default_factory=list)
 
     def decide(self, problems: Sequence[str]) -> None:
@@ -274,6 +282,7 @@ class _Round:
             else:
                 new = self._add(machine, max(weights, key=weights.__getitem__, default=1.0))
                 self._update(spares=(*self.journal.spares, new.node))
+        self.lacking = 0 if why else size.lacking(seen, self.journal, {*lost, *seen.draining})
         if leaving and seen.avoid_spot and not self._has_spare():
             used = {one.machine for one in seen.members.values()}
             if any(one.is_spot and one.name not in used for one in seen.machines.values()):

@@ -92,6 +92,18 @@ def _within_limit(
         yield best
 
 
+def lacking(seen: Observation, journal: Journal, leaving: Collection[str] = ()) -> int:
+    """Return how many more machines it takes to replace the `leaving` ones, or to keep the size."""
+    nodes = [
+        one for one in [*seen.members.values(), *journal.starting] if one.machine not in leaving
+    ]
+    staying = {one.machine for one in nodes}
+    spares = {one.machine for one in nodes if one.node in journal.spares}
+    replaced = {one.machine for one in seen.owners if one.machine in leaving}
+    count = max(len(replaced) - len(spares), seen.kept - len(staying))
+    return max(0, min(count, seen.limit - len(staying)) if seen.limit else count)
+
+
 def surplus(seen: Observation, journal: Journal) -> list[Member]:
     """Return the spares, and the nodes being emptied, for whose machines the limit has no room."""
     if not seen.limit:

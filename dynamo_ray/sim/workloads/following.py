@@ -33,6 +33,7 @@ EVENTS: tuple[str, ...] = (
     "head",
 )
 EVENTS += ("shut", "shut", "shut", "mistake")
+KILLS = ("", "kill", "kill all", "restart Ray", "restart Ray unnoticed", "restart all of Ray")
 
 
 class FollowingRun(Run):
@@ -52,6 +53,19 @@ class FollowingRun(Run):
         self.ray.limit = rng.choice((0, self.plan.nodes, self.plan.nodes, self.plan.nodes + 1))
         for _ in range(rng.randint(1, 3)):
             self.after(rng.random() * SPAN_S, partial(self._inject, rng.choice(EVENTS)))
+        if kind := rng.choice(KILLS):
+            self.after(rng.random() * SPAN_S, partial(self._kill, kind))
+
+    def _kill(self, kind: str) -> None:
+        ray, rng = self.ray, self._rng
+        machine, member = rng.choice([*ray.machines]), rng.choice([*ray.table.roster])
+        names = [*ray.machines] if "all" in kind else [ray.table.machine_of(member) or machine]
+        for name in names:
+            self.nemesis.injected.append((self.cluster.now_us, Fault(kind, name)))
+        if kind.startswith("kill"):
+            ray.kill(*(ray.table.actors if "all" in kind else [member]))
+        else:
+            ray.restart_ray(*names, is_noticed="unnoticed" not in kind)
 
     def after(self, delay_s: float, action: Callable[[], object]) -> None:
         """Call `action` after a delay, unless the recovery phase has begun by then."""
@@ -113,6 +127,8 @@ class FollowingRun(Run):
         ray = self.ray
         if ray.journal.has_work or ray.is_acting:
             yield f"changes are unfinished: {ray.journal}"
+        if misplaced := ray.misplaced():
+            yield f"{misplaced} do not serve on their machines"
         placement = placed(self.cluster.config, self.cluster.view())
         used = sorted(one.machine for one in placement.ring.members)
         wanted = sorted(one for one in ray.machines if ray.reaches(one) and one not in ray.draining)

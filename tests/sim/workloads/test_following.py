@@ -284,7 +284,8 @@ def hidden_from_nodes(run: FollowingRun) -> None:
 
 
 def hidden_from_ray_and_coordinators(run: FollowingRun) -> None:
-    run.ray.off.add("m4")
+    reaches = run.ray.reaches
+    run.ray.reaches = lambda machine: machine != "m4" and reaches(machine)
     answering = run.ray._answering
     run.ray._answering = lambda host: [n for n in answering(host) if n.name != "n4"]  # type: ignore[method-assign]
 
