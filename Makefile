@@ -13,7 +13,7 @@ spread := -n auto --maxprocesses 4 --dist worksteal
 extended := -m 'extended and not (ray or slow)'
 simulations := tests/sim tests/core/exact $(wildcard tests/*/sim) tests/native/test_serving_mutants.py
 # Tests with Ray run one at a time, because their time-outs are sensitive to load.
-on_ray := RAY_worker_niceness=0 $(run) pytest -m 'ray and not slow'
+on_ray := $(run) pytest -m 'ray and not slow'
 first_on_ray := tests/test_docs.py::test_readme_snippets_run_as_printed_and_start_ray_themselves
 c_files := dynamo_ray/native/*.[ch] dynamo_ray/native/*/*.[ch]
 seeds ?= 20000
@@ -68,7 +68,7 @@ fault-test: setup
 	@$(on_ray) tests/system/chaos tests/system/upgrade/test_upgrading.py
 
 slow-test: setup
-	@RAY_worker_niceness=0 $(run) pytest -m 'slow and ($(only))' --timeout 900 $(options)
+	@$(run) pytest -m 'slow and ($(only))' --timeout 900 $(options)
 
 check: lint
 	@$(run) pytest $(spread) -m 'not (extended or slow)' tests/architecture tests/core tests/sim

@@ -80,16 +80,11 @@ setup_commands:
 #                                      Workers have short times for both, so that they drop the
 #                                      connection to a lost head within 30 s, and look up its name
 #                                      again. Only the head's own connections decide who is dead.
-#   RAY_timeout_ms_…, …heartbeat_ms    Makes Ray detect and restart a killed actor sooner.
-#   RAY_memory_monitor_refresh_ms=0    Stops Ray from killing members when any program uses up the
-#                                      machine's memory. Members limit their own memory.
-#   RAY_worker_niceness=0              Gives members the same CPU priority as other programs.
 #   RAY_GRACEFUL_SHUTDOWN_DRAIN_…      With `--block` (systemd, Kubernetes), the time after SIGTERM
 #                                      in which a node can hand its data to another machine.
 #   RAY_AUTH_MODE=token                Requires the token for joining the Ray cluster.
 #   RAY_enable_autoscaler_v2=0         The newer autoscaler counts a head of type `local` as a
 #                                      worker, and therefore does not start the last machine.
-#   RAY_event_stats_print_interval_ms  Logs Ray's statistics daily, instead of every minute.
 #   RAY_USAGE_STATS_REPORT_URL=        Stops the head from reporting that usage statistics are off.
 # Keep the other gRPC keepalive settings at their defaults. Use dedicated machines, because
 # `ray stop` stops all Ray processes on a machine.
@@ -109,11 +104,6 @@ head_start_ray_commands:
     RAY_gcs_rpc_server_connect_timeout_s=60
     RAY_health_check_timeout_ms=600000
     RAY_grpc_client_keepalive_timeout_ms=3600000
-    RAY_timeout_ms_task_wait_for_death_info=100
-    RAY_core_worker_internal_heartbeat_ms=100
-    RAY_event_stats_print_interval_ms=86400000
-    RAY_memory_monitor_refresh_ms=0
-    RAY_worker_niceness=0
     RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S=0
     ray start --head --port=6379 --num-cpus=0 --metrics-export-port=8080
     --autoscaling-config=~/ray_bootstrap_config.yaml --disable-usage-stats
@@ -133,11 +123,6 @@ worker_start_ray_commands:
     RAY_health_check_timeout_ms=600000
     RAY_grpc_client_keepalive_time_ms=10000
     RAY_grpc_client_keepalive_timeout_ms=20000
-    RAY_timeout_ms_task_wait_for_death_info=100
-    RAY_core_worker_internal_heartbeat_ms=100
-    RAY_event_stats_print_interval_ms=86400000
-    RAY_memory_monitor_refresh_ms=0
-    RAY_worker_niceness=0
     RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S=60
     ray start --address=$RAY_HEAD_IP:6379 --metrics-export-port=8080 --disable-usage-stats
     --labels="dynamo-ray/machine=$(cat /var/lib/dynamo_ray/machine),dynamo-ray/zone=$(cat /var/lib/dynamo_ray/zone),ray.io/market-type=on-demand"

@@ -30,7 +30,8 @@ _MOVES = {
     ("actors", ""): "access:actors",
     ("actors.ray_cluster", "actors"): "copy_updates",
     ("actors", "actors"): "doors:ray_channels fitting:tls_preflight installed:release_check"
-    " lasting:actor_stub moving:relocation renewing:rolling_restart",
+    " lasting:actor_stub renewing:rolling_restart",
+    ("actors", "actors.keeper"): "homing:loop moving:loop relocation:loop",
     ("actors", "actors.ray_cluster"): "attaching choosing:ray_selection driver_notice"
     " inquiry:address_lookup job_environment local_ray log_filter offline_ray presence"
     " ray_selection uninterrupted:signal_shield unprinted:log_filter",
@@ -147,7 +148,7 @@ _MOVES = {
 # imported by an old path.
 _RENAMED = {"Call": "PreparedCall", "Charter": "ClusterConfig", "Door": "ListenerConfig"}
 _RENAMED |= {"SpareCapacity": "IdleTime", "SpareVotes": "RetainedVotes"}
-_RENAMED |= {"Spares": "Candidates", "SpareOrder": "CandidateOrder"}
+_RENAMED |= {"Spares": "Candidates", "SpareOrder": "CandidateOrder", "Lasting": "Stub"}
 
 
 def _path(package: str, name: str) -> str:

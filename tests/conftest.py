@@ -160,7 +160,9 @@ def ray_here(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     os.environ.pop("RAY_ADDRESS", None)
     os.environ.pop("DYNAMO_RAY_TOKEN", None)
     os.environ["DYNAMO_RAY_HOME"] = str(tmp_path_factory.mktemp("home"))
-    local_ray.start_here()
+    with pytest.MonkeyPatch.context() as patch:  # users' own Ray has the default settings
+        patch.setattr(local_ray, "RAY_SETTINGS", {"RAY_USAGE_STATS_ENABLED": "0"})
+        local_ray.start_here()
     import ray
 
     temp_dir = ray._private.worker.global_worker.node.get_temp_dir_path()

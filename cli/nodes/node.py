@@ -129,7 +129,7 @@ def replace(
 
 
 async def kill(target: Target, change: Change, node: str = NODE, as_json: bool = JSON) -> None:
-    """Send SIGKILL to a storage node on this machine, to test recovery. Ray restarts the node."""
+    """Send SIGKILL to a storage node on this machine, to test recovery. The node restarts."""
     from dynamo_ray.cluster import running
 
     check_not_empty(target)

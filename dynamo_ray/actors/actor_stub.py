@@ -1,8 +1,8 @@
-"""Wrapper classes that keep members' actors restartable even if this package fails to import.
+"""Wrapper classes that let actors start, and say what is wrong, if this package fails to import.
 
-Ray never restarts an actor whose class fails to load or whose constructor raises. Both can happen
-if a member restarts while `pip install` is replacing the package. So the wrappers are pickled by
-value, which lets them load without the package, and their constructor never raises.
+That can happen while `pip install` is replacing the package, and Ray would never restart a keeper
+actor whose class fails to load or whose constructor raises. So the wrappers are pickled by value,
+which lets them load without the package, and their constructor never raises.
 """
 
 from __future__ import annotations
@@ -25,12 +25,15 @@ MEMBERS = "dynamo_ray.actors.members"
 COMMON_METHODS = ("describe", "introduce", "learn", "handle", "reading", "pid", "stop")
 
 
-class Lasting:  # the upgrade of every release recognises such actors by this class name
+# Earlier releases expect Ray to restart an actor with a class named `Lasting`; avoid that name.
+class Stub:
+    _module = MEMBERS
+
     def __init__(self, *args: Any) -> None:
         self.member: Any = None
         self.problem = ""
         try:
-            members = importlib.import_module(MEMBERS)
+            members = importlib.import_module(self._module)
             self.member = getattr(members, type(self).__name__)(*args)
         except BaseException as error:
             traceback.print_exc()
@@ -39,13 +42,13 @@ class Lasting:  # the upgrade of every release recognises such actors by this cl
 
 
 def _exit_later() -> None:
-    """Exit with an error after a pause, so that Ray restarts the actor."""
+    """Exit with an error after a pause, so that the actor is restarted."""
     time.sleep(PAUSE_S)
     os._exit(1)
 
 
 def _forwarder(name: str) -> Callable[..., Any]:
-    def call(self: Lasting, *args: Any) -> Any:
+    def call(self: Stub, *args: Any) -> Any:
         if self.member is not None:
             return getattr(self.member, name)(*args)
         pid = os.getpid()
@@ -55,7 +58,7 @@ def _forwarder(name: str) -> Callable[..., Any]:
         if name not in known:
             raise RuntimeError(
                 f"this {type(self).__name__} cannot handle {name}() because it failed to start"
-                f" ({self.problem}); Ray restarts it within {PAUSE_S:g} s, so try again later"
+                f" ({self.problem}); it restarts within {PAUSE_S:g} s, so try again later"
             )
         return known[name]
 
@@ -63,10 +66,10 @@ def _forwarder(name: str) -> Callable[..., Any]:
     return call
 
 
-def restartable(name: str, *own_methods: str) -> type:
-    """Wrap the actor class `name` so that Ray can restart the actor even if its startup fails."""
+def restartable(name: str, *own_methods: str, module: str = MEMBERS) -> type:
+    """Wrap the actor class `name` so that the actor can be restarted even if its startup fails."""
     methods = {one: _forwarder(one) for one in (*COMMON_METHODS, *own_methods)}
-    return type(name, (Lasting,), {**methods, "__module__": __name__})
+    return type(name, (Stub,), {**methods, "_module": module, "__module__": __name__})
 
 
 cloudpickle.register_pickle_by_value(sys.modules[__name__])  # type: ignore[no-untyped-call]

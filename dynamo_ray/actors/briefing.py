@@ -13,6 +13,7 @@ from typing import Any
 from zlib import crc32
 
 import msgpack
+import ray
 from ray import cloudpickle
 
 FIELDS = (
@@ -46,8 +47,18 @@ def brief(actor: Any, known: list[bytes]) -> dict[str, Any]:
     return answer
 
 
-def state(actor: Any) -> str:
-    return str(actor.describe()["state"])
+def hold(actor: Any, seconds: float) -> tuple[str, str]:
+    """Wait, then return the id of the actor's Ray node, and why its member does not serve."""
+    time.sleep(seconds)
+    problem = getattr(actor, "problem", "")
+    if hosted := getattr(getattr(actor, "member", None), "hosted", None):
+        problem = hosted.problem or (hosted.server is None and hosted.describe(0.2).get("problem"))
+    return ray.get_runtime_context().get_node_id(), problem or ""
+
+
+def reread_settings(actor: Any) -> None:
+    """End the member's pauses between polls. Those of earlier releases are short anyway."""
+    getattr(sys.modules.get("dynamo_ray.process.polling"), "announce_change", lambda: None)()
 
 
 def learn_before(actor: Any, view_rows: list[Any], deadline: float) -> None:

@@ -1,6 +1,6 @@
 """Keeps the secrets that were changed since a cluster's start in Ray's key-value store.
 
-Ray restarts an actor with its original secrets, so a member reads the current ones from there. Ray
+A member restarts with its original secrets, so it reads the current ones from there. Ray
 keeps the actors' arguments in the same place, so nobody gains access by this.
 """
 
@@ -10,12 +10,11 @@ import logging
 import threading
 from collections.abc import Callable
 
-from dynamo_ray.process.polling import follow_changes
+from dynamo_ray.process.polling import follow_changes, pauses
 from dynamo_ray.ray_compat import ray_internals
 from dynamo_ray.wire.keys import SECRET_BYTES
 
 NAMESPACE = b"dynamo_ray/secrets"
-POLL_S = 1.0
 _log = logging.getLogger("dynamo_ray.server")
 
 
@@ -42,5 +41,5 @@ def follow(
         lambda: read(cluster_id),
         lambda secrets: secrets and apply(secrets),
         lambda error: _log.warning("could not check for a new secret, will retry: %r", error),
-        lambda: stopping.wait(POLL_S),
+        pauses(stopping),
     )

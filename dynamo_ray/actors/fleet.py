@@ -1,15 +1,16 @@
 """Creating, finding and stopping the Ray actors of a cluster.
 
-All actors are detached, share one namespace, and are named `CLUSTER/ROLE/MEMBER`. They reserve no
-CPU in Ray, so that a whole cluster fits on a laptop. Ray restarts a dead actor without limit. It
-never retries an actor call, but a call that was reported as failed may still run later. Every wait
-for Ray in this module has a timeout.
+All members are detached actors, share one namespace, and are named `CLUSTER/ROLE/MEMBER`. A member
+that dies gets a new actor from a keeper, as long as it is on the roster. Ray never retries an actor
+call, but a call that was reported as failed may still run later. Every wait for Ray in this module
+has a timeout.
 """
 
 from __future__ import annotations
 
 import contextlib
 import logging
+import os
 import random
 import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -20,12 +21,15 @@ from typing import Any
 
 import ray
 
-from dynamo_ray.actors import briefing, placement, pool_setting
+from dynamo_ray.actors import briefing, placement, pool_setting, scheduling
 from dynamo_ray.actors.actor_stub import restartable
+from dynamo_ray.actors.keeper import roster
 from dynamo_ray.actors.ray_cluster import attaching, log_filter
-from dynamo_ray.actors.ray_cluster.job_environment import create_actor
+from dynamo_ray.actors.ray_cluster.job_environment import members_environment
 from dynamo_ray.actors.release_check import installed
 from dynamo_ray.actors.replies import replies
+from dynamo_ray.actors.scheduling import NAMESPACE, Environment, Where
+from dynamo_ray.core.keeper.observation import KEEPER_ACTOR
 from dynamo_ray.core.membership.cluster_config import ClusterConfig, config_from
 from dynamo_ray.core.membership.health import grouped_advice
 from dynamo_ray.core.membership.levels import published_level
@@ -41,10 +45,10 @@ from dynamo_ray.errors import (
     DynamoError,
     UnavailableError,
 )
+from dynamo_ray.ray_compat import ray_internals
 from dynamo_ray.server.node.recovery_progress import describe_recovery
 from dynamo_ray.wire.keys import client_token
 
-NAMESPACE = "dynamo_ray"
 NODE, COORDINATOR = "node", "coordinator"
 STARTING_STATES = ("starting", "recovering")
 READ_ONLY = "read-only"  # a node on a full disk, which still serves its data
@@ -61,6 +65,7 @@ CLASSES = {
     NODE: restartable("NodeActor", "weigh", "snapshot"),
     COORDINATOR: restartable("CoordinatorActor", "leave"),
 }
+KEEPER_CLASS = restartable("KeeperActor", module="dynamo_ray.actors.keeper.loop")
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +79,8 @@ class ClusterInfo:
     encrypt: str = ""
     spread_dir: str = ""  # the data directory, if the machines are named by their disks
     ports: str = ""  # the range in which members listen, or "" for any port
+    # The `runtime_env` of new members, or None to derive it from the caller's.
+    environment: Environment | None = field(default=None, repr=False)
 
     def founding(self) -> dict[str, Any]:
         return {
@@ -105,6 +112,14 @@ class ClusterInfo:
         return [f"{record.host}:{record.port}" for record in records]
 
 
+def info_from(founding: Mapping[str, Any]) -> ClusterInfo:
+    """Build a ClusterInfo from what a member of any release was created with, or reports."""
+    config, view = config_from(founding["charter"]), view_from(founding["view"])
+    config = replace(config, deployment_id=founding.get("deployment_id", b""))
+    rest = (founding.get(name, "") for name in ("node_memory", "encrypt", "spread_dir", "ports"))
+    return ClusterInfo(config, view, founding["secrets"], *rest)
+
+
 def known_machines(info: ClusterInfo) -> list[Machine]:
     """Return the machines that are set up to host storage nodes and that currently respond."""
     if not info.has_machines:
@@ -131,9 +146,7 @@ def create_node(
     directory for data loss. Raises ClusterExistsError if the actor already exists.
     """
     where, founding = placement.pinned(member.machine), {**info.founding(), "first_start": is_new}
-    return create(
-        info.config.name, NODE, member.name, where, founding, row_of(member), data_dir, host
-    )
+    return create(info, NODE, member.name, where, founding, row_of(member), data_dir, host)
 
 
 def create_coordinator(
@@ -148,7 +161,7 @@ def create_coordinator(
     turn = int(name[1:]) - 1 if name[1:].isdecimal() else 0
     where = placement.preferred(names.index(home) if home in names else turn, machines)
     where = where if info.has_machines else placement.pinned("")
-    return create(info.config.name, COORDINATOR, name, where, info.founding(), name, host)
+    return create(info, COORDINATOR, name, where, info.founding(), name, host)
 
 
 def recreate(place: ClusterInfo, role: str, name: str, folder: Path, host: str = "") -> None:
@@ -167,39 +180,77 @@ def recreate(place: ClusterInfo, role: str, name: str, folder: Path, host: str =
 
 
 def remove(cluster: str, role: str, names: Collection[str]) -> None:
-    for name in names:
-        with contextlib.suppress(ClusterNotFoundError):  # it is gone already
-            ray.kill(find(cluster, role, name), no_restart=True)
+    """Kill these members for good, and wait until their names are free."""
+    roster.remove(cluster, names)
     deadline = time.monotonic() + GONE_S
-    while {*names} & {*member_names(cluster, role)} and time.monotonic() < deadline:
+    while (left := {*names} & {*actor_names(cluster)}) and time.monotonic() < deadline:
+        for name in left:
+            with contextlib.suppress(ClusterNotFoundError):  # it is gone already
+                ray.kill(find(cluster, role, name), no_restart=True)
         time.sleep(GONE_POLL_S)
 
 
-def create(cluster: str, role: str, name: str, where: dict[str, Any], *args: Any) -> Any:
+def create(info: ClusterInfo, role: str, name: str, where: Where, *args: Any) -> Any:
     """Create a member's actor and return its handle, without waiting for it to start.
 
-    `where` holds Ray's placement options. Raises ClusterExistsError if the name is taken.
+    Raises ClusterExistsError if the name is taken.
     """
-    options = {
-        "name": f"{cluster}/{role}/{name}",
-        "namespace": NAMESPACE,
-        "lifetime": "detached",
-        "num_cpus": 0,
-        "max_restarts": -1,
-        "max_task_retries": 0,
-        "max_concurrency": 64,
-        "enable_task_events": False,
-        **where,
-    }
-    try:
-        return create_actor(CLASSES[role], options, args)
-    except ValueError as error:
-        if "already" not in str(error):
-            raise
+    entry = roster.Entry(info.config.name, role, name, os.urandom(8).hex())
+    environment = members_environment() if info.environment is None else info.environment
+    if (handle := _start(entry, roster.Life(entry.key, where, environment), *args)) is None:
         raise ClusterExistsError(
-            f"{role} {name!r} of cluster {cluster!r} exists already, perhaps because another"
+            f"{role} {name!r} of cluster {entry.cluster!r} exists already, perhaps because another"
             " process has just started it; use `attach` to get the running cluster"
-        ) from error
+        )
+    roster.forget(f"{entry.actor_name}/", but=entry.key)
+    return handle
+
+
+def restart(ended: roster.Ended) -> None:
+    """Give a dead member a new actor, unless it has one by now, or has left the roster."""
+    entry = ended.entry
+    if (args := roster.arguments(entry)) and _start(entry, ended.life, *args) is not None:
+        for actor in entry.actors:
+            roster.forget(f"{entry.key}/{actor}")
+
+
+def _start(entry: roster.Entry, life: roster.Life, founding: Mapping[str, Any], *rest: Any) -> Any:
+    if life.is_restart:  # after a downgrade, the actor does not know that
+        founding = {**founding, "first_start": False}
+    args = {**founding, roster.LIFE: vars(life)}, *rest
+    options = scheduling.member(entry.actor_name, placement.or_waiting(life.where))
+    handle = scheduling.create_actor(CLASSES[entry.role], options, args, life.environment)
+    if handle is not None and not roster.record(life, ray_internals.actor_id(handle), args):
+        ray.kill(handle)
+    return handle
+
+
+def kill_to_restart(entries: Iterable[roster.Entry], handle: Any, where: Where | None) -> None:
+    """Kill a member's actor so that a keeper restarts it: at `where`, or else where it was."""
+    for entry in entries:
+        roster.note_move(entry, ray_internals.actor_id(handle), where)
+    ray.kill(handle)
+
+
+def end_own_actor() -> None:
+    ray.kill(ray.get_runtime_context().current_actor)
+
+
+def keeper_name(cluster: str) -> str:
+    return f"{cluster}/keeper"
+
+
+def create_keeper_actor(cluster: str, cluster_id: bytes) -> None:
+    """Create the keeper actor beside the calling member, unless it exists."""
+    options = scheduling.keeper_actor(keeper_name(cluster), placement.near_here())
+    scheduling.create_actor(
+        KEEPER_CLASS, options, [cluster, cluster_id], scheduling.own_environment()
+    )
+
+
+def _end_keeper_actor(cluster: str) -> None:
+    with contextlib.suppress(ValueError):
+        ray.kill(ray.get_actor(keeper_name(cluster), namespace=NAMESPACE))
 
 
 def find(cluster: str, role: str, name: str) -> Any:
@@ -218,14 +269,29 @@ def clusters() -> list[str]:
 
 
 def member_names(cluster: str, role: str) -> list[str]:
-    return sorted(name for *where, name in _members() if where == [cluster, role])
+    return sorted(name for *where, name in _members(cluster) if where == [cluster, role])
 
 
-def _members() -> list[list[str]]:
+def _members(cluster: str = "") -> list[list[str]]:
+    """Return [cluster, role, name] of the members that have an actor, or are about to get one."""
+    names = {*_actor_names()}
+    for entry in roster.entries(cluster):
+        if entry.actor_name not in names and roster.is_wanted(entry):
+            names.add(entry.actor_name)
+    return [name.split("/") for name in names if name.count("/") == 2]
+
+
+def _actor_names() -> list[str]:
     attaching.attach_ray()
     named = ray.util.list_named_actors(all_namespaces=True)
-    split = [one["name"].split("/") for one in named if one["namespace"] == NAMESPACE]
-    return [parts for parts in split if len(parts) == 3]
+    return [one["name"] for one in named if one["namespace"] == NAMESPACE]
+
+
+def actor_names(cluster: str) -> dict[str, str]:
+    """Return the names of a cluster's live and pending actors, by member."""
+    names = [name for name in _actor_names() if name.startswith(f"{cluster}/")]
+    found = {name.split("/")[2]: name for name in names if name.count("/") == 2}
+    return found | {KEEPER_ACTOR: keeper_name(cluster)} if keeper_name(cluster) in names else found
 
 
 def locate(cluster: str, first: Collection[str] = ()) -> ClusterInfo:
@@ -241,22 +307,20 @@ def locate(cluster: str, first: Collection[str] = ()) -> ClusterInfo:
     deadline = time.monotonic() + CALL_S
     while (members or calls) and (left_s := deadline - time.monotonic()) > 0:
         if members:
-            with contextlib.suppress(ClusterNotFoundError):  # the member has just left
-                calls.append(find(cluster, *members.pop(0)).introduce.remote())
+            role, name = members.pop(0)
+            try:
+                calls.append(find(cluster, role, name).introduce.remote())
+            except ClusterNotFoundError:  # it has just left, or is about to be restarted
+                if name in member_names(cluster, role):
+                    members.append((role, name))
+                    time.sleep(GONE_POLL_S)
         wait_s = min(left_s, HEDGE_S) if members else left_s
         done, calls = ray.wait(calls, timeout=wait_s) if calls else ([], [])
         for call in done:
             with contextlib.suppress(ray.exceptions.RayError):
-                data = ray.get(call)
-                config, view = config_from(data["charter"]), view_from(data["view"])
-                config = replace(config, deployment_id=data.get("deployment_id", b""))
-                memory, encrypt = data.get("node_memory", ""), data.get("encrypt", "")
-                spread_dir, ports = data.get("spread_dir", ""), data.get("ports", "")
-                info = ClusterInfo(
-                    config, view, data["secrets"], memory, encrypt, spread_dir, ports
-                )
+                info = info_from(ray.get(call))
                 # While a cluster spreads, only the members that have restarted know `spread_dir`.
-                if info.has_machines or not any(one.machine for one in view.nodes().values()):
+                if info.has_machines or not any(one.machine for one in info.view.nodes().values()):
                     return info
     if info:
         return info
@@ -299,21 +363,6 @@ def brief(actors: Mapping[str, Any], known: View, timeout_s: float) -> dict[str,
     return {name: answers.get(name, {"state": "down"}) for name in actors}
 
 
-def answering(cluster: str, role: str, names: Iterable[str]) -> set[str]:
-    """Return the subset of `names` whose actors answer a Ray call."""
-    calls = {}
-    for name in names:
-        with contextlib.suppress(ClusterNotFoundError):
-            calls[name] = find(cluster, role, name).pid.remote()
-    return {*_ask(calls, POLL_S)}
-
-
-def state_of(cluster: str, role: str, name: str) -> str:
-    """Return a member's state, or "down" if it does not answer. Raises ClusterNotFoundError."""
-    call = find(cluster, role, name).__ray_call__.remote(briefing.state)
-    return str(_ask({name: call}, POLL_S).get(name, "down"))
-
-
 def _ask(calls: dict[str, Any], timeout_s: float) -> dict[str, Any]:
     answers = replies(calls, timeout_s)
     for name in calls.keys() - answers.keys():
@@ -327,6 +376,12 @@ def merged(view: View, described: Iterable[Mapping[str, Any]]) -> View:
 
 def publish(cluster: str, view: View) -> None:
     send_view(list(members(cluster).values()), view)
+
+
+def announce_settings(cluster: str) -> None:
+    """Tell the members that a setting in Ray's key-value store has changed."""
+    actors = members(cluster).items()
+    _ask({name: one.__ray_call__.remote(briefing.reread_settings) for name, one in actors}, HEDGE_S)
 
 
 def publish_within(
@@ -391,7 +446,7 @@ def join(cluster: str, member: Member, data_dir: str, view: View) -> None:
     try:
         wait_until_up({member.name: handle})
     except BaseException:
-        stop([handle])  # first, so that it cannot join after the check
+        end(cluster, member.name)  # first, so that it cannot join after the check
         with contextlib.suppress(DynamoError):  # the first error says more
             if member.node in survey(cluster)[0].view.nodes():
                 remove(cluster, NODE, [member.name])
@@ -419,9 +474,22 @@ def set_weight(cluster: str, node: str, weight: float) -> None:
         )
 
 
-def end(cluster: str, node: str) -> None:
-    with contextlib.suppress(ClusterNotFoundError):
-        stop([find(cluster, NODE, node)])
+def end(cluster: str, *names: str) -> None:
+    """Stop these members for good, gracefully if they answer."""
+    roster.remove(cluster, names)
+    stop([handle for name, handle in members(cluster).items() if name in names])
+    roster.remove(cluster, names)  # one that was just starting may have entered itself
+    if not roster.entries(cluster):
+        _end_keeper_actor(cluster)
+
+
+def end_all(cluster: str) -> None:
+    """Stop all members, and the keeper actor."""
+    attaching.attach_ray()
+    for _ in range(2):  # the leader may just have added a member
+        roster.forget(f"{cluster}/")
+        stop(list(members(cluster).values()))
+    _end_keeper_actor(cluster)
 
 
 def row_of(member: Member) -> list[Any]:

@@ -1,6 +1,6 @@
 """Keeps the settings that were changed without a restart in Ray's key-value store.
 
-Ray restarts an actor with its original arguments, so a member that was down finds the change here.
+A member restarts with its original arguments, so one that was down finds the change here.
 Unlike the rate limits, such a change is a new revision of the config, which clients get too.
 """
 
@@ -13,11 +13,10 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from dynamo_ray.core.membership.cluster_config import ClusterConfig, config_from
-from dynamo_ray.process.polling import follow_changes
+from dynamo_ray.process.polling import follow_changes, pauses
 from dynamo_ray.ray_compat import ray_internals
 
 NAMESPACE = b"dynamo_ray/live_settings"
-POLL_S = 1.0
 _log = logging.getLogger("dynamo_ray.server")
 
 
@@ -55,5 +54,5 @@ def follow(
         lambda: read(cluster_id),
         apply,
         lambda error: _log.warning("could not update the settings, will retry: %r", error),
-        lambda: stopping.wait(POLL_S),
+        pauses(stopping),
     )

@@ -1,6 +1,6 @@
 """The two Ray actor classes, storage node and coordinator, each of which wraps one server.
 
-Requests arrive over TCP, or as Ray calls to `handle`. Ray restarts an actor with its original
+Requests arrive over TCP, or as Ray calls to `handle`. A member restarts with its original
 arguments. A restarted node reads its identity from its data directory and takes a new incarnation
 id. Version ids include it, so they are never reused (docs/internals/invariants.md: fresh-ids).
 """
@@ -34,16 +34,17 @@ from dynamo_ray.actors import (
     live_settings,
     member_logs,
     rate_limits,
+    scheduling,
 )
-from dynamo_ray.actors.following import FollowingLoop
-from dynamo_ray.actors.homing import monitor_homes
 from dynamo_ray.actors.hosting import REQUEST_S, HostedServer
-from dynamo_ray.actors.placement import own_machine
+from dynamo_ray.actors.keeper import roster
+from dynamo_ray.actors.keeper.loop import KeeperLoop
+from dynamo_ray.actors.keeper.memory_kills import MemoryKills
+from dynamo_ray.actors.placement import at_ray_node, own_machine
 from dynamo_ray.actors.pods.node import NodeInPod
 from dynamo_ray.actors.ports import bind_error, port_range
 from dynamo_ray.actors.ray_cluster import head, temporary_files
 from dynamo_ray.actors.rejoining import introduce_members, tell_head
-from dynamo_ray.actors.relocation import monitor_machines
 from dynamo_ray.actors.replies import replies
 from dynamo_ray.core.membership.cluster_config import config_from
 from dynamo_ray.core.membership.machines import Machine
@@ -84,12 +85,18 @@ def current_view(cluster: str, me: str = "") -> View | None:
 
     def ask(role: str) -> dict[tuple[str, str], Any]:
         names = [name for name in fleet.member_names(cluster, role) if name != me]
-        asked = random.sample(names, min(len(names), VIEWS))
-        return {(role, one): fleet.find(cluster, role, one).introduce.remote() for one in asked}
+        calls = dict.fromkeys((role, one) for one in random.sample(names, min(len(names), VIEWS)))
+        for member in calls:
+            with suppress(
+                ClusterNotFoundError
+            ):  # it is about to be restarted, and counts as silent
+                calls[member] = fleet.find(cluster, *member).introduce.remote()
+        return calls
 
     with suppress(ray.exceptions.RayError, ClusterNotFoundError, ValueError, KeyError):
         nodes = ask(fleet.NODE)
-        answers = replies(nodes | (ask(fleet.COORDINATOR) if me else {}), ANSWER_S)
+        calls = nodes | (ask(fleet.COORDINATOR) if me else {})
+        answers = replies({one: call for one, call in calls.items() if call is not None}, ANSWER_S)
         is_current = any(one.get("is_current", True) for one in answers.values())
         if is_current or nodes.keys() <= answers.keys():
             return fleet.merged(View(), answers.values())
@@ -97,10 +104,22 @@ def current_view(cluster: str, me: str = "") -> View | None:
 
 
 def _was_restarted() -> bool:
+    """Return whether Ray has restarted this actor, as it does those of earlier releases."""
     with warnings.catch_warnings():
         # Ray itself reads a property here that it has deprecated. Users need not see that.
         warnings.simplefilter("ignore", RayDeprecationWarning)
         return bool(ray.get_runtime_context().was_current_actor_reconstructed)
+
+
+def _life_of(founding: Founding) -> roster.Life:
+    """Return how this actor was started. Its entry is "" if it is not a member's actor."""
+    if roster.LIFE in founding:
+        return roster.life_from(founding[roster.LIFE])
+    if not (name := _actor_id() and ray.get_runtime_context().get_actor_name()):
+        return roster.Life()
+    # An earlier release has created it. Ray restarts it, but it takes a keeper to move it.
+    here = at_ray_node(ray.get_runtime_context().get_node_id())
+    return roster.Life(f"{name}/{_actor_id()}", here, scheduling.own_environment())
 
 
 def _in_background(loop: Callable[..., None], *args: Any) -> None:
@@ -139,7 +158,7 @@ def _warm_up_without_pandas() -> None:
 
 
 def _actor_id() -> str:
-    """Return the Ray actor id, which stays the same across restarts, or "" outside an actor."""
+    """Return the Ray actor id, or "" outside an actor."""
     return (ray.is_initialized() and ray.get_runtime_context().get_actor_id()) or ""
 
 
@@ -155,9 +174,15 @@ class MemberActor:
 
     _role = CLIENT
     _began_stale = False  # it restarted with no view but the one from its creation
+    _changes_nodes = False  # whether its keeper can add and replace nodes
     _asking_ray: asyncio.Task[None] | None = None
 
-    def __init__(self, founding: Founding, name: str) -> None:
+    def __init__(self, founding: Founding, name: str, *args: Any) -> None:
+        """Start the server in the background. `args` are the actor's arguments after `founding`."""
+        self._life = _life_of(founding)
+        founding = {**founding, roster.LIFE: vars(self._life)}
+        if self._life.entry and not roster.record(self._life, _actor_id(), [founding, *args]):
+            os._exit(0)  # a keeper has restarted a member that was stopped meanwhile
         lower_oom_score()
         keep_large_buffers()
         self.founding = founding
@@ -170,14 +195,22 @@ class MemberActor:
         self._stopping = threading.Event()
         if _actor_id():
             member_logs.register(self.config.name, name)
-        self._run = CrashHistory(self.config.name, name, _actor_id())
+        self._run = CrashHistory(self.config.name, name, self._life.entry or _actor_id())
+        self._memory = MemoryKills(self.config.name, name, self._life)
+        self._keeper = KeeperLoop(self.config.name, self.config.cluster_id, name, self._stopping)
         self._begin_at = time.monotonic() + self._run.pause_s
         self.hosted = HostedServer(self._begin)
+        if self._life.entry:
+            _in_background(self._keeper.run)
+            _in_background(self._memory.follow, self.hosted, self._stopping)
         if _actor_id() and threading.current_thread() is threading.main_thread():
             signal.signal(signal.SIGTERM, self._on_sigterm)
 
     async def _open(self) -> Member:
         raise NotImplementedError
+
+    def _is_restart(self) -> bool:
+        return self._life.is_restart or _was_restarted()
 
     async def _begin(self) -> Member:
         """Start the server, or raise CrashLoopError during the backoff after a crash loop."""
@@ -185,6 +218,7 @@ class MemberActor:
             raise CrashLoopError(self._run.describe())
         self._run.begin()
         try:
+            self._memory.check()
             if _actor_id():
                 changed = await asyncio.to_thread(current_secrets.read, self.config.cluster_id)
                 self.secrets = changed or self.secrets
@@ -207,6 +241,8 @@ class MemberActor:
             data_dir = self.data_dir if isinstance(self, NodeActor) else ""
             _in_background(temporary_files.protect, data_dir, self._stopping)
             server.on_unknown_process = partial(self._ask_ray_soon, server)
+            server.actor_advice = lambda: self._memory.advice() + self._keeper.notices
+            self._keeper.on_serving(server, fleet.info_from(self.founding), self._changes_nodes)
         return server
 
     def _ask_ray_soon(self, server: Member) -> None:
@@ -247,7 +283,7 @@ class MemberActor:
         return {"token_ids": ids, "old_users": self.hosted.call(server.old_secret_users)}
 
     def _on_sigterm(self, *_: Any) -> None:
-        """Stop the server, then exit with an error so that Ray restarts the actor."""
+        """Stop the server, then exit with an error so that the member is restarted."""
         try:
             self.stop(CLOSE_S)
         finally:
@@ -313,7 +349,7 @@ class NodeActor(MemberActor):
         self.recovering = RecoveryProgress(self.member.name)
         self.closer: LogSyncWatchdog | None = None
         self._pod = NodeInPod(self.member, Path(data_dir))
-        super().__init__(founding, self.member.name)
+        super().__init__(founding, self.member.name, member, data_dir, host)
         if _actor_id():
             _in_background(self._pod.run, self.hosted, self._stopping)
 
@@ -358,7 +394,7 @@ class NodeActor(MemberActor):
             disk_names.check(Path(spread_dir), self.member.machine)
         view, saved = self._view(), read_view(Path(self.data_dir))
         # The node's new record overrides its last one, so it must first know its last weight.
-        if _was_restarted() and saved is None:
+        if self._is_restart() and saved is None:
             if _actor_id() and not self.member.machine:  # earlier releases did not pin such a node
                 await asyncio.to_thread(head.check_node_is_there)
             known = await asyncio.to_thread(current_view, self.config.name, self.name)
@@ -378,11 +414,11 @@ class NodeActor(MemberActor):
             self.recovering,
             self.ports,
         )
-        if not server.had_peers and _actor_id() and _was_restarted():
+        if not server.had_peers and _actor_id() and self._is_restart():
             _in_background(introduce_members, self.config.name, self.name)
         before = (saved or view).nodes().get(self.member.node)
         has_moved = self.member.machine and (before is None or before.host != self.host)
-        if has_moved and _actor_id() and _was_restarted():
+        if has_moved and _actor_id() and self._is_restart():
             _in_background(tell_head, self.config, server.view)
         if _actor_id():
             in_loop: Callable[..., object] = asyncio.get_running_loop().call_soon_threadsafe
@@ -405,17 +441,17 @@ class NodeActor(MemberActor):
         return {**self.founding, "secrets": self.secrets}
 
     def _is_first_start(self) -> bool:
-        return bool(self.founding["first_start"]) and not _was_restarted()
+        return bool(self.founding["first_start"]) and not self._is_restart()
 
 
 class CoordinatorActor(MemberActor):
     def __init__(self, founding: Founding, name: str, host: str) -> None:
-        self._has_machine_label, self._is_monitoring = not host, False
         spread_dir = founding.get("spread_dir", "")
         self._machine = Machine("", "", host) if host else own_machine(spread_dir)
         self.host = self._machine.address
         self.leaving = False
-        super().__init__(founding, name)
+        self._changes_nodes = not host and bool(self._machine.name or spread_dir)
+        super().__init__(founding, name, name, host)
 
     def describe(self, wait_s: float = 0.0) -> dict[str, Any]:
         server = self.hosted.server
@@ -432,7 +468,7 @@ class CoordinatorActor(MemberActor):
 
     async def _open(self) -> Member:
         view = self._view()
-        if _was_restarted():
+        if self._is_restart():
             known = await asyncio.to_thread(current_view, self.config.name)
             self._began_stale = known is None
             view = merge_views(view, known or View())
@@ -441,15 +477,7 @@ class CoordinatorActor(MemberActor):
         server = await open_coordinator(
             self.config, self.secrets, self.name, self.host, view, port, zone, machine, self.ports
         )
-        if self._has_machine_label and not self._is_monitoring:
-            self._is_monitoring = True
-            names = self.config.name, self.name
-            _in_background(monitor_machines, *names, lambda: server.view)
-            if machine or self.founding.get("spread_dir"):
-                _in_background(monitor_homes, *names, self._stopping)
-                following = FollowingLoop(self.name, server, self._stopping)
-                server.extra_status = following.status
-                _in_background(following.run)
+        server.extra_status = self._keeper.status
         if _actor_id():
             # `hosted` is looked up late, because it may not be assigned yet.
             arguments = self.config.cluster_id, lambda *call: self.hosted.call(*call)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 import random
+import re
 import socket
 import time
 from collections import Counter
@@ -23,10 +24,11 @@ from pathlib import Path
 from typing import Any
 
 import ray
-from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from dynamo_ray.actors import disk_names
+from dynamo_ray.actors import disk_names, scheduling
 from dynamo_ray.actors.replies import replies
+from dynamo_ray.actors.scheduling import HEAD as HEAD
+from dynamo_ray.actors.scheduling import NEAR, NODE_ID, Where
 from dynamo_ray.core.membership.machines import (
     MACHINE,
     Disk,
@@ -40,13 +42,12 @@ from dynamo_ray.core.membership.machines import (
 )
 from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.errors import DataDirectoryError, DynamoError, UnavailableError
-from dynamo_ray.ray_compat.ray_internals import FALLBACK_STRATEGY, draining_nodes, has
+from dynamo_ray.ray_compat import ray_internals
+from dynamo_ray.ray_compat.ray_internals import FALLBACK_STRATEGY, ActorRecord, has
 from dynamo_ray.server.host import cores
 
 LOOPBACK = "127.0.0.1"
-NODE_ID = "ray.io/node-id"
-HEAD = "node:__internal_head__"
-HEAD_SHARE = 0.0001  # the least that Ray can reserve of a resource
+NOWHERE: Where = {"label_selector": {"dynamo-ray/waits-for": "disk"}}
 FALLBACKS = 8
 TASK_S = 20.0
 INSPECT_S = 60.0  # an ordinary Ray cluster may be so busy that a worker is slow to start
@@ -312,11 +313,52 @@ def _run_probes(ids: Sequence[str]) -> Mapping[str, int]:
     return dict.fromkeys(answered, 1) | replies(answered, TASK_S)  # 1 if the task failed
 
 
-def pinned(machine: str) -> dict[str, Any]:
-    if not machine:
-        return {"resources": {HEAD: HEAD_SHARE}}
-    # Without a resource request, a random Ray node schedules the actor, and that node may be dead.
-    return {"label_selector": _on([machine]), "memory": 1}
+def pinned(machine: str) -> Where:
+    return {"label_selector": _on([machine])} if machine else scheduling.ON_HEAD
+
+
+def near_here() -> Where:
+    """Return a place on the caller's Ray node, or on another once that one is dead."""
+    context = ray.get_runtime_context()
+    near = {NEAR: context.get_node_id()}
+    if MACHINE not in context.get_node_labels():
+        return near
+    return {**near, "label_selector": {MACHINE: f"in({','.join(sorted(labelled()))})"}}
+
+
+def ray_labels() -> dict[str, Mapping[str, str]]:
+    """Return the labels of each live Ray node."""
+    return {one["NodeID"]: {**one["Labels"], NODE_ID: one["NodeID"]} for one in _alive()}
+
+
+def ray_nodes_of(actor: ActorRecord, labels: Mapping[str, Mapping[str, str]]) -> frozenset[str]:
+    """Return the Ray node of an actor or, if it is pending, those of `labels` that it may get."""
+
+    def fits(own: Mapping[str, str]) -> bool:
+        return all(
+            (own.get(key) in re.split("[(),!]", rule)) != rule.startswith("!")
+            for key, rule in actor.selector
+        )
+
+    return frozenset([actor.ray_node] if actor.ray_node else (i for i in labels if fits(labels[i])))
+
+
+def candidates(where: Where) -> frozenset[str]:
+    """Return the live Ray nodes that fit the first choice of `where`."""
+    wanted = ActorRecord(selector=tuple(where.get("label_selector", {}).items()))
+    return ray_nodes_of(wanted, ray_labels())
+
+
+def or_waiting(where: Where) -> Where:
+    """Return `where` or, if it names only dead Ray nodes, a place at which an actor waits."""
+    # Ray would end the actor at once, and the keeper would try again and again.
+    is_tied = [*where] == ["label_selector"] and [*where["label_selector"]] == [NODE_ID]
+    return NOWHERE if is_tied and not candidates(where) else where
+
+
+def draining_nodes() -> frozenset[str]:
+    """Return the ids of the Ray nodes that are being drained, on which Ray starts no task."""
+    return frozenset(scheduling.in_ray(ray_internals.drain_deadlines))
 
 
 def _on(names: Collection[str]) -> dict[str, str]:
@@ -324,7 +366,7 @@ def _on(names: Collection[str]) -> dict[str, str]:
     disks = disks or [one for new in [*_planned.values()] for one in new if one.name in names]
     if disks:
         return {NODE_ID: f"in({','.join(one for disk in disks for one in disk.ray_nodes)})"}
-    # No Ray node has the label of an absent disk, so its actor waits for homing.py.
+    # No Ray node has the label of an absent disk, so its actor waits for the keeper.
     wanted = {MACHINE: f"in({','.join(sorted(names))})"}
     excluded = replaced()
     return wanted | ({NODE_ID: f"!in({','.join(excluded)})"} if excluded else {})
@@ -339,7 +381,7 @@ def replaced() -> list[str]:
     return sorted(one for one, name in unresponsive.items() if name in present)
 
 
-def preferred(turn: int, machines: Sequence[Machine]) -> dict[str, Any]:
+def preferred(turn: int, machines: Sequence[Machine]) -> Where:
     if not machines:
         return {}
     home = machines[turn % len(machines)]
@@ -350,9 +392,8 @@ def preferred(turn: int, machines: Sequence[Machine]) -> dict[str, Any]:
     else:  # once all these Ray nodes have restarted, a coordinator must still run somewhere
         others = [_on(random.sample(names, min(len(names), FALLBACKS))), {}]
     if not has(FALLBACK_STRATEGY):
-        # This prefers a Ray node, not a machine. After Ray restarts there, homing.py moves it back.
-        near = NodeAffinitySchedulingStrategy(home.ray_nodes[0], soft=True)
-        return {**where, "label_selector": others[-1], "scheduling_strategy": near}
+        # This prefers a Ray node, not a machine. After Ray restarts there, the keeper moves it.
+        return {"label_selector": others[-1], NEAR: home.ray_nodes[0]}
     return {**where, "fallback_strategy": [{"label_selector": one} for one in others]}
 
 
@@ -380,7 +421,7 @@ def do_on(machine: str, func: Callable[..., Any], *args: Any, is_slow: bool = Fa
         return func(*args)
     timeout_s = max(TASK_S, _inspect_s.get()) if is_slow else TASK_S
     try:
-        return ray.get(_task(pinned(machine), func).remote(*args), timeout=timeout_s)
+        return ray.get(scheduling.task(func, pinned(machine)).remote(*args), timeout=timeout_s)
     except ray.exceptions.RayTaskError as error:
         if isinstance(error.cause, DynamoError):
             raise error.cause from None
@@ -403,12 +444,8 @@ def do_on_each(act: Callable[..., Any], *args: Any) -> list[Any]:
 
 
 def _on_ray_node(node_id: str, act: Callable[..., Any]) -> Any:
-    return _task(at_ray_node(node_id), act)
+    return scheduling.task(act, at_ray_node(node_id))
 
 
-def at_ray_node(node_id: str) -> dict[str, Any]:
-    return {"label_selector": {NODE_ID: node_id}, "memory": 1}
-
-
-def _task(where: dict[str, Any], act: Callable[..., Any]) -> Any:
-    return ray.remote(act).options(num_cpus=0, max_retries=0, **where)
+def at_ray_node(node_id: str) -> Where:
+    return {"label_selector": {NODE_ID: node_id}}

@@ -6,10 +6,9 @@ All members learn of new coordinators before old ones stop.
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from itertools import islice
 from typing import Any
 
 from dynamo_ray.actors import fleet, pool_setting
@@ -17,7 +16,6 @@ from dynamo_ray.actors.fleet import COORDINATOR, ClusterInfo
 from dynamo_ray.actors.replies import replies
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.pool import (
-    LEAVING,
     Scaling,
     scaling_to,
     serving,
@@ -47,7 +45,7 @@ def begin(info: ClusterInfo, homes: Mapping[str, str], host: str) -> tuple[list[
             handles[name] = fleet.create_coordinator(info, name, named, host, home)
         statuses = fleet.wait_until_up(handles)
     except BaseException:
-        fleet.stop(list(handles.values()))
+        fleet.end(info.config.name, *handles)
         raise
     for name in homes:
         _log.info("%s is up at %s", name, statuses[name]["address"])
@@ -56,7 +54,8 @@ def begin(info: ClusterInfo, homes: Mapping[str, str], host: str) -> tuple[list[
 
 def plan(info: ClusterInfo, wanted: Sequence[str]) -> Scaling:
     described = fleet.brief(fleet.members(info.config.name, COORDINATOR), info.view, ANSWER_S)
-    return scaling_to(tuple(wanted), {name: one["state"] for name, one in described.items()})
+    states = dict.fromkeys(fleet.member_names(info.config.name, COORDINATOR), "down")
+    return scaling_to(tuple(wanted), states | {c: one["state"] for c, one in described.items()})
 
 
 def reconcile(cluster: str) -> ClusterInfo | None:
@@ -74,30 +73,6 @@ def reconcile(cluster: str) -> ClusterInfo | None:
         with suppress(ClusterExistsError):  # another process is doing the same
             return scale(info, change, "")
     return info
-
-
-def move(info: ClusterInfo, name: str, home: str) -> None:
-    """Restart a coordinator on the machine `home`, if Ray can start an actor there."""
-    if any(one.name == home for one in fleet.known_machines(info)):
-        _log.warning("moving coordinator %s back to machine %s", name, home)
-        _stop_coordinators(info.config.name, [name])
-        begin(info, {name: home}, "")
-
-
-def answering_before(cluster: str, me: str, limit: int) -> list[str]:
-    """Return the first `limit` coordinators that run and whose names sort before `me`."""
-    earlier = [name for name in fleet.member_names(cluster, COORDINATOR) if name < me]
-    return list(islice(running(cluster, earlier), limit))
-
-
-def running(cluster: str, names: Iterable[str]) -> Iterator[str]:
-    """Yield those of the coordinators `names` that answer, and have neither left nor failed."""
-    # An actor also answers if its coordinator could not start, or if its move was interrupted.
-    # One that is too busy to tell its state still repairs, because that has its own threads.
-    for name in names:
-        answers = fleet.answering(cluster, COORDINATOR, [name])
-        if answers and fleet.state_of(cluster, COORDINATOR, name) not in (LEAVING, "failed"):
-            yield name
 
 
 def scale(place: ClusterInfo, change: Scaling, host: str) -> ClusterInfo:

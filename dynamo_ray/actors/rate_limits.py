@@ -1,6 +1,6 @@
 """Keeps the rate limits that were changed since a cluster's start in Ray's key-value store.
 
-Ray restarts an actor with its original settings, so a node reads the changes from there.
+A member restarts with its original settings, so a node reads the changes from there.
 """
 
 from __future__ import annotations
@@ -12,11 +12,10 @@ from dataclasses import replace
 
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.setting_changes import RATE_LIMITS, with_values
-from dynamo_ray.process.polling import follow_changes
+from dynamo_ray.process.polling import follow_changes, pauses
 from dynamo_ray.ray_compat import ray_internals
 
 NAMESPACE = b"dynamo_ray/rate_limits"
-POLL_S = 1.0
 _log = logging.getLogger("dynamo_ray.server")
 
 
@@ -49,7 +48,7 @@ def follow(
         lambda: applied_to(config).settings.limits,
         lambda limits: apply(limits.repair_bytes, limits.transfer_bytes),
         lambda error: _log.warning("could not update the rate limits, will retry: %r", error),
-        lambda: stopping.wait(POLL_S),
+        pauses(stopping),
     )
 
 

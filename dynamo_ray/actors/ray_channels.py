@@ -12,8 +12,9 @@ from typing import Any
 import msgpack
 import ray
 
-from dynamo_ray.actors.fleet import COORDINATOR, find, member_names
+from dynamo_ray.actors.fleet import COORDINATOR, find, member_names, members
 from dynamo_ray.actors.replies import replies
+from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.membership.membership import MemberRecord
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.errors import ClusterNotFoundError
@@ -23,6 +24,7 @@ from dynamo_ray.wire.errors import Failure
 
 CALL_S = 10.0
 READ_S = 2.0
+FIND_S = 0.1
 
 
 class RayChannel(Channel):
@@ -51,7 +53,7 @@ class RayChannel(Channel):
             return 0
         self._last += 1
         request = msgpack.packb((self._last, kind, *fields))
-        self._spawn(self._call(request, on_reply, on_failure, timeout_s or CALL_S))
+        self._spawn(self._call(self._handle, request, on_reply, on_failure, timeout_s or CALL_S))
         return self._last
 
     def start(self) -> None:
@@ -59,10 +61,14 @@ class RayChannel(Channel):
             self._spawn(self._find_actor())
 
     async def _find_actor(self) -> None:
-        with contextlib.suppress(ClusterNotFoundError, ray.exceptions.RayError, TimeoutError):
-            handle = await in_daemon_thread(self._find)  # blocks while Ray's GCS is down
-            await self._read_clock(handle)
-            self._handle = handle
+        backoff = Backoff(FIND_S, READ_S)
+        while self._handle is None and ray.is_initialized():  # or the lookup would start a Ray
+            try:
+                handle = await in_daemon_thread(self._find)  # blocks while Ray's GCS is down
+                await self._read_clock(handle)
+                self._handle = handle
+            except (ClusterNotFoundError, ray.exceptions.RayError, TimeoutError):
+                await asyncio.sleep(backoff.next_s())
 
     async def _read_clock(self, handle: Any) -> None:
         reading = handle.reading.remote().future()
@@ -83,22 +89,30 @@ class RayChannel(Channel):
         self._reading_ms, self._reading_at = reading_ms, time.monotonic()
 
     async def _call(
-        self, request: bytes, on_reply: OnReply, on_failure: OnFailure, timeout_s: float
+        self,
+        handle: Any,
+        request: bytes,
+        on_reply: OnReply,
+        on_failure: OnFailure,
+        timeout_s: float,
     ) -> None:
         try:
             answer = await asyncio.wait_for(
-                asyncio.wrap_future(self._handle.handle.remote(request).future()), timeout_s
+                asyncio.wrap_future(handle.handle.remote(request).future()), timeout_s
             )
         except TimeoutError:
             on_failure(Failure.TIMED_OUT)
-        except ray.exceptions.RayError:
+        except ray.exceptions.RayError as error:
+            if isinstance(error, ray.exceptions.ActorDiedError) and self._handle is handle:
+                self._handle = None  # the coordinator returns as a new actor
+                self._spawn(self._find_actor())
             on_failure(Failure.LOST)
         else:
             _, kind, *fields = msgpack.unpackb(answer, raw=False)
             if kind == Refused.KIND and fields[:1] == [Code.EXPIRED]:
                 # The actor may have been restarted on a machine with a different monotonic time.
                 with contextlib.suppress(ray.exceptions.RayError, TimeoutError):
-                    await self._read_clock(self._handle)
+                    await self._read_clock(handle)
             on_reply(kind, fields)
 
     def set_address(self, address: tuple[str, int]) -> None:
@@ -119,9 +133,9 @@ def ray_channels(name: str) -> dict[str, Any]:
             " to; check the name, or start the cluster"
         )
     lookups = {one: partial(find, name, COORDINATOR, one) for one in names}
-    handles = {one: lookup() for one, lookup in lookups.items()}
-    channels = {one: RayChannel(handles[one], lookups[one]) for one in names}
-    clocks = {one: handle.reading.remote() for one, handle in handles.items()}
+    handles = members(name, COORDINATOR)
+    channels = {one: RayChannel(handles.get(one), lookups[one]) for one in names}
+    clocks = {one: handle.reading.remote() for one, handle in handles.items() if one in channels}
     for one, reading_ms in replies(clocks, READ_S).items():
         channels[one].take_reading(reading_ms)
     return channels

@@ -12,8 +12,7 @@ from time import sleep
 
 import ray
 
-from dynamo_ray.actors import fleet
-from dynamo_ray.actors.placement import HEAD
+from dynamo_ray.actors import fleet, scheduling
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
@@ -54,12 +53,8 @@ def tell_head(config: ClusterConfig, view: View) -> None:
     A program there that lacks Ray's token, such as a sidecar, has no other way to learn them.
     """
     found = config.name, config.cluster_id, addresses_in(view)
-
-    def save() -> None:  # a function of its own, because Ray changes the one that it is given
-        save_addresses(*found)
-
     try:
-        call = ray.remote(save).options(num_cpus=0, resources={HEAD: 0.001}).remote()
+        call = scheduling.task(save_addresses, scheduling.ON_HEAD).remote(*found)
         try:
             ray.get(call, timeout=HEAD_S)
         except TimeoutError:

@@ -36,16 +36,19 @@ def running(actor: Any, label: str) -> dict[str, Any]:
     Must run in that Ray actor's process. The machine name is read from the Ray node label `label`.
     """
     machine = ray.get_runtime_context().get_node_labels().get(label) or socket.gethostname()
-    class_names = {each.__name__ for each in type(actor).__mro__}
     version = str(getattr(sys.modules.get("dynamo_ray"), "__version__", ""))
     encrypt = os.environ.get("DYNAMO_RAY_ENCRYPT", "")
     return {
         "runs": version,
         "level": int(getattr(sys.modules.get(_LEVELS), "LATEST", 0)),
         "machine": machine,
-        "lasts": "Lasting" in class_names,
         "encrypt": encrypt,
     }
+
+
+def environment(actor: Any) -> dict[str, Any]:
+    """Return the member's `runtime_env`, which it keeps if it gets a new actor."""
+    return {name: one for name, one in ray.get_runtime_context().runtime_env.items() if one}
 
 
 def installed(actor: Any) -> dict[str, Any]:

@@ -1,10 +1,10 @@
 """The Ray side of a rolling upgrade: query the members, and restart them with the installed code.
 
-Usually a member is stopped and Ray restarts its actor. A new actor is created instead if:
+Usually a member is stopped and a keeper restarts it. It gets a new entry on the roster if:
 
 - the old actor no longer exists,
-- the settings, the secret or the encryption mode change, as Ray would reuse the old arguments, or
-- the actor comes from an early release, and would stay dead if its restart failed (actor_stub.py).
+- the settings, the secret or the encryption mode change, as these are the actor's arguments, or
+- an earlier release has created the actor, with other options for Ray.
 """
 
 from __future__ import annotations
@@ -18,9 +18,11 @@ from typing import Any
 
 import ray
 
-from dynamo_ray.actors import fleet, pool, rate_limits, release_check
-from dynamo_ray.actors.fleet import COORDINATOR, NAMESPACE, NODE, ClusterInfo
+from dynamo_ray.actors import fleet, pool, rate_limits, release_check, scheduling
+from dynamo_ray.actors.fleet import COORDINATOR, NODE, ClusterInfo
+from dynamo_ray.actors.keeper import roster
 from dynamo_ray.actors.replies import replies
+from dynamo_ray.actors.scheduling import NAMESPACE
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.machines import MACHINE
 from dynamo_ray.core.membership.pool import Scaling, serving
@@ -34,6 +36,9 @@ ANSWER_S = 5.0
 # Extra time for a live member to report its release, which is slow on a busy machine.
 BUSY_S = 15.0
 STOP_S = 20.0
+# Clients of earlier releases with transport="ray" look for a coordinator's new actor only if they
+# have seen it leave, and they look every 5 s.
+FORGET_S = 6.0
 # How long to wait for the upgrade lock, which Ray releases shortly after its holder is killed.
 ALONE_S = 5.0
 SILENT = "it did not answer"
@@ -47,7 +52,7 @@ class ObservedCluster:
     moving: int  # the number of slots being moved
     described: dict[str, dict[str, Any]]
     members: tuple[MemberState, ...]
-    lasting: frozenset[str]  # the members whose actors survive a failed import (actor_stub.py)
+    lasting: frozenset[str]  # the members that keepers restart, unlike those of earlier releases
     substitute: str = ""  # the state of the temporary coordinator, which is not in `members`
     configs: dict[str, ClusterConfig] = field(default_factory=dict)  # of members that report theirs
 
@@ -82,18 +87,20 @@ def observe(cluster: str) -> ObservedCluster:
     expected = {member.name: NODE for member in placement.ring.members}
     expected |= {record.name: COORDINATOR for record in serving(place.view)}
     for name in expected.keys() - roles.keys():
-        described[name] = {"state": GONE}
+        is_due = name in fleet.member_names(cluster, expected[name])  # a keeper restarts it
+        described[name] = {"state": "down" if is_due else GONE}
     substitute = described.pop(TEMP_COORDINATOR, {"state": ""})["state"]
     members, configs, rates = [], {}, rate_limits_of(place.config.settings)
     for name, role in (expected | roles).items():
         if name in described and (state := described[name]["state"]) != "removed":
             runs = {"runs": "", "machine": "", "encrypt": place.encrypt} | running.get(name, {})
-            runs.pop("lasts", None)
             if own := described[name].get("charter"):
                 settings = with_values(settings_from(own["settings"]), rates)
                 configs[name] = replace(place.config, settings=settings, revision=own["revision"])
             members.append(MemberState(name, role, state, installed="", **runs))
-    lasting = frozenset(name for name, one in running.items() if one["lasts"])
+    lasting = frozenset(
+        one.member for one in roster.entries(cluster) if not one.is_restarted_by_ray
+    )
     moving = len(placement.under_way)
     newest = max([place.config, *configs.values()], key=lambda one: one.revision)
     place, ordered = replace(place, config=newest), in_order(members)
@@ -176,19 +183,13 @@ def describe(cluster: str, member: MemberState) -> dict[str, Any]:
 @contextmanager
 def upgrade_lock(cluster: str) -> Iterator[None]:
     """Hold the cluster's upgrade lock. Raises UnavailableError if another upgrade holds it."""
-    options = {"name": f"{cluster}/upgrade", "namespace": NAMESPACE, "num_cpus": 0}
-    kind: Any = ray.remote(release_check.UpgradeLock)
-    deadline, lock = time.monotonic() + ALONE_S, None
-    while lock is None:
-        try:
-            lock = kind.options(**options).remote()
-        except ValueError as error:
-            if "already" not in str(error):
-                raise
-            if time.monotonic() > deadline:
-                why = "no member may be stopped now: another upgrade or restart is under way"
-                raise UnavailableError(1, 0, why) from error
-            time.sleep(fleet.GONE_POLL_S)
+    options, own = scheduling.helper({}, f"{cluster}/upgrade"), scheduling.own_environment()
+    deadline = time.monotonic() + ALONE_S
+    while (lock := scheduling.create_actor(release_check.UpgradeLock, options, (), own)) is None:
+        if time.monotonic() > deadline:
+            why = "no member may be stopped now: another upgrade or restart is under way"
+            raise UnavailableError(1, 0, why)
+        time.sleep(fleet.GONE_POLL_S)
     try:
         yield
     finally:
@@ -220,19 +221,29 @@ def _pool(observed: ObservedCluster) -> tuple[str, ...]:
 def restart(observed: ObservedCluster, member: MemberState, encrypt: str) -> None:
     """Stop a member and trigger its restart with the installed code, without waiting for it."""
     cluster = observed.place.config.name
+    place = replace(observed.place, encrypt=encrypt)
     if member.state != GONE:
         handle = fleet.find(cluster, member.role, member.name)
+        own = replies({0: _run_at(handle, release_check.environment)}, BUSY_S)
+        place = replace(place, environment=own.get(0))
         is_coordinator = member.role == COORDINATOR
         closing = handle.leave.remote(pool.LEAVE_S) if is_coordinator else handle.stop.remote()
         ray.wait([closing], timeout=STOP_S)
+        if is_coordinator and member.name not in observed.lasting:
+            time.sleep(FORGET_S)
         is_same = member.name in observed.lasting - observed.outdated and member.encrypt == encrypt
         if is_same and not observed.described[member.name].get("has_new_secret"):
-            ray.kill(handle, no_restart=False)
-            return
-        fleet.remove(cluster, member.role, [member.name])
-    place = replace(observed.place, encrypt=encrypt)
+            entries = (one for one in roster.entries(cluster) if one.member == member.name)
+            return fleet.kill_to_restart(entries, handle, None)
+    fleet.remove(cluster, member.role, [member.name])
     host = "" if place.has_machines else place.host
     fleet.recreate(place, member.role, member.name, folder_of(observed), host)
+
+
+def restart_keeper_actor(cluster: str) -> None:
+    """Have Ray restart the keeper actor, with the installed code."""
+    with suppress(ValueError):  # a member is about to create it
+        ray.kill(ray.get_actor(fleet.keeper_name(cluster), NAMESPACE), no_restart=False)
 
 
 def folder_of(observed: ObservedCluster) -> Path:

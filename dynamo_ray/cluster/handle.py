@@ -212,7 +212,7 @@ class Cluster(NodeChanges, ClusterAddOns):
         return plan
 
     def kill_node(self, name: str) -> int:
-        """Kill a storage node with SIGKILL, for failure drills; return its pid. Ray restarts it.
+        """Kill a storage node with SIGKILL, for failure drills; return its pid. It is restarted.
 
         Raises BadRequestError if the node does not run on this machine.
         """
@@ -238,9 +238,7 @@ class Cluster(NodeChanges, ClusterAddOns):
 
         if self._is_stopped:
             return
-        actors.fleet.stop(list(actors.fleet.members(self.name).values()))
-        if late := actors.fleet.members(self.name):  # a coordinator may just have recreated one
-            actors.fleet.stop(list(late.values()))
+        actors.fleet.end_all(self.name)
         # The profile may be that of a cluster with the same name in another Ray cluster.
         saved = next(files.load_all(self.name), None)
         if saved is None or saved.cluster_id in ("", self.config.cluster_id.hex()):

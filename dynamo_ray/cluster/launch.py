@@ -209,6 +209,7 @@ def start_members(
             nodes[m.name] = fleet.create_node(place, m, str(folder / m.name), host, stored.is_new)
             if m.name in absent:
                 _log.warning("%s will start when its machine %s joins Ray", m.name, m.machine)
+        pool_setting.set_automatic(config.cluster_id, False)  # until the pool is complete
         up = {name: handle for name, handle in nodes.items() if name not in absent}
         described = fleet.wait_until_up(up)
         _log.info("the nodes are up; starting %d coordinator%s", len(homes), "s" * (len(homes) > 1))
@@ -219,7 +220,6 @@ def start_members(
         for add_on in PORTS:
             add_on.publish(stored)
         following.publish(stored)
-        pool_setting.set_automatic(config.cluster_id, False)  # until the pool is complete
         coordinators, view = pool.begin(replace(place, view=view), homes, host)
         if not names and stored.machines:
             pool_setting.set_automatic(config.cluster_id, True)
@@ -234,8 +234,8 @@ def start_members(
         if not absent:
             _wait_until_healthy(config.name, NEW_HEALTHY_S if stored.is_new else HEALTHY_S)
     except BaseException:
-        # Otherwise Ray would restart the members of a cluster that is only half started.
-        uninterrupted(fleet.stop, [*nodes.values(), *coordinators])
+        # Otherwise the keeper would restart the members of a cluster that is only half started.
+        uninterrupted(fleet.end, config.name, *nodes, *(homes if coordinators else ()))
         raise
     place = replace(place, view=view)
     return Cluster(

@@ -259,7 +259,7 @@ def replace(
     _name_disk(site)
     actors.fleet.end(name, old)
     actors.fleet.join(name, member, site.folder, View(removals={gone: member.node}))
-    actors.fleet.end(name, old)  # actors/homing.py may have restarted it while it was in the ring
+    actors.fleet.end(name, old)  # the keeper may have recreated it while it was in the ring
     _adjust_pool(name)
 
     if forced and (needed := _absent_sources(name, member)):

@@ -46,6 +46,7 @@ from dynamo_ray.profiles.files import CONFIG_FILE
 if TYPE_CHECKING:
     from dynamo_ray.actors.rolling_restart import ObservedCluster
 
+ADOPT_POLL_S = 0.1
 ADOPT_S = 10.0
 _log = logging.getLogger("dynamo_ray.upgrade")
 
@@ -130,6 +131,7 @@ def _change_in_place(observed: ObservedCluster, config: ClusterConfig) -> None:
     _save(observed, keep_config, config)
     live = live_settings.read(config.cluster_id)
     live_settings.write(config.cluster_id, live._replace(config=config))
+    actors.fleet.announce_settings(config.name)
     up = [one for one in observed.members if one.state == "up"]
     deadline = time.monotonic() + ADOPT_S
     while up and time.monotonic() < deadline:  # one that fails meanwhile gets it on its return
@@ -137,7 +139,7 @@ def _change_in_place(observed: ObservedCluster, config: ClusterConfig) -> None:
         if status.get("charter", {}).get("revision") == config.revision:
             up.pop()
         else:
-            time.sleep(live_settings.POLL_S / 10)
+            time.sleep(ADOPT_POLL_S)
     time.sleep(upgrading.DETECT_S)  # until connected clients have fetched the new settings
 
 
@@ -154,6 +156,7 @@ def _change_memory(cluster: str, memory: str, dry_run: bool) -> dict[str, tuple[
             _save(observed, keep_node_memory, cluster_id, memory)
             live = live_settings.read(cluster_id)
             live_settings.write(cluster_id, live._replace(node_memory=memory))
+        actors.fleet.announce_settings(cluster)
     return {} if memory == before else {NODE_MEMORY: (before or "default", memory)}
 
 
@@ -175,6 +178,7 @@ def _change_rate_limits(
     if dry_run:
         return changes
     rate_limits.write(config.cluster_id, rates)
+    actors.fleet.announce_settings(cluster)
     folders = folders_of(cluster, actors.fleet.survey(cluster)[1])
     if why := save_anywhere(folders, keep_rate_limits, config.cluster_id, rates):
         raise DataDirectoryError(

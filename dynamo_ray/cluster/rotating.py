@@ -95,6 +95,7 @@ def _hand_out(config: ClusterConfig, secrets: list[bytes]) -> None:
             " repeat the command on the machine where the cluster was started"
         )
     current_secrets.write(config.cluster_id, secrets)
+    actors.fleet.announce_settings(config.name)
     _wait_for_members(config, secrets)
 
 

@@ -137,7 +137,7 @@ class _Rollout(upgrading.Rollout):
         records = [*place.view.nodes().values(), *serving(place.view)]
         named = {one.name for one in fleet.known_machines(place)} | {self._first.name}
         untied = {one.name for one in records if one.machine not in named}
-        # They need new actors, because Ray would restart the old ones with the old arguments.
+        # They need new entries on the roster, or they would restart with the old arguments.
         return replace(observed, place=place, lasting=observed.lasting - untied), untied
 
 

@@ -91,7 +91,7 @@ def plan(cluster: str, everybody: bool = False, encrypt: str | None = None) -> U
     check_installed(members)
     if encrypt:
         _check_encrypted(observed, encrypt)
-    waiting = _turns(members, encrypt, {one.name for one in members} if everybody else set())
+    waiting = _turns(members, encrypt, _forced(observed, everybody))
     expected = list(risks_of(observed, waiting))
     if encrypt and not all(one.encrypt for one in members):
         hosts = actors.rolling_restart.old_clients(observed)
@@ -102,6 +102,11 @@ def plan(cluster: str, everybody: bool = False, encrypt: str | None = None) -> U
     blockers = tuple(one.text for one in _blockers(observed))
     ends = (TEMP_COORDINATOR,) if observed.substitute else ()
     return Upgrade(VERSION, members, waiting, blockers, tuple(expected), encrypt, ends)
+
+
+def _forced(observed: ObservedCluster, everybody: bool) -> set[str]:
+    """Return the members that restart even if they run this release."""
+    return {one.name for one in observed.members if everybody or one.name not in observed.lasting}
 
 
 def _blockers(observed: ObservedCluster) -> list[Problem]:
@@ -172,8 +177,8 @@ def execute(
     TimeoutError if a member does not come back or the cluster does not become healthy in time.
     """
     with actors.rolling_restart.upgrade_lock(cluster):
-        members = actors.rolling_restart.observe(cluster).members if everybody else ()
-        Rollout(cluster, timeout_s, encrypt).run([one.name for one in members])
+        forced = _forced(actors.rolling_restart.observe(cluster), everybody)
+        Rollout(cluster, timeout_s, encrypt).run(forced)
 
 
 class Rollout:
@@ -213,6 +218,8 @@ class Rollout:
             actors.rolling_restart.stop_substitute(observed)
             _log.info("the temporary coordinator %s has stopped", TEMP_COORDINATOR)
             observed, _ = self._next()  # the nodes compare after a coordinator has ended
+        if self._done:
+            actors.rolling_restart.restart_keeper_actor(self._cluster)
         config = observed.place.config
         save_addresses(config.name, config.cluster_id, observed.place.addresses)
         if observed.place.has_machines:  # nodes of earlier releases kept no copy of CLUSTER.json

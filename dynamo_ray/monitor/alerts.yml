@@ -139,7 +139,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.member }} of cluster {{ $labels.cluster }} waits for a processor for {{ $value | humanizePercentage }} of the time"
-          runbook: "docs/operating/running.md, section Ray settings: other programs on the machine use the CPU; `RAY_worker_niceness=0` gives members a fair share."
+          runbook: "docs/operating/running.md, section Beside other work: programs outside Ray use the CPU, or `RAY_worker_niceness=0` gives tasks the members' priority."
       - alert: DynamoNoRoomForNewData
         expr: dynamo_disk_free_bytes < dynamo_disk_reserve_bytes or dynamo_memory_used_bytes >= dynamo_memory_bound_bytes
         for: 5m

@@ -46,7 +46,7 @@ _HEALTH = (
         "Members down",
         f"sum(1 - dynamo_member_up{{{SELECTOR}}})",
         1,
-        "Ray restarts a killed member within seconds.",
+        "A killed member restarts within seconds.",
     ),
     _number(
         "Partitions without quorum",

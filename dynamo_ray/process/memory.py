@@ -8,6 +8,7 @@ from pathlib import Path
 
 CGROUP_ROOT = Path("/sys/fs/cgroup")
 OWN_CGROUPS = Path("/proc/self/cgroup")
+MEMINFO = Path("/proc/meminfo")
 PAGE = os.sysconf("SC_PAGE_SIZE")
 
 
@@ -20,6 +21,25 @@ def memory() -> int:
         with suppress(ValueError, OSError):
             known.append(int(limit.read_text()))
     return min((one for one in known if one > 0), default=0)
+
+
+def used() -> int:
+    """Return how much of `memory()` is in use, without the page cache; 0 if it is unknown."""
+    total = memory()
+    for limit in cgroup_files("memory", "memory.max", "memory.limit_in_bytes"):
+        with suppress(ValueError, OSError):
+            if int(limit.read_text()) == total:
+                is_v2, stat = limit.name == "memory.max", _numbers(limit.with_name("memory.stat"))
+                name, prefix = ("current", "") if is_v2 else ("usage_in_bytes", "total_")
+                cache = sum(stat.get(f"{prefix}{kind}_file", 0) for kind in ("active", "inactive"))
+                return int(limit.with_name(f"memory.{name}").read_text()) - cache
+    with suppress(ValueError, OSError, KeyError):
+        return total - 1024 * _numbers(MEMINFO)["MemAvailable:"]
+    return 0
+
+
+def _numbers(path: Path) -> dict[str, int]:
+    return {words[0]: int(words[1]) for words in map(str.split, path.read_text().splitlines())}
 
 
 def cgroup_files(controller: str, name: str, v1_name: str) -> list[Path]:

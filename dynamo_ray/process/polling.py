@@ -2,10 +2,31 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from typing import TypeVar
 
 T = TypeVar("T")
+POLL_S = 5.0  # for a change whose announcement was missed
+_sleepers: list[threading.Event] = []
+
+
+def pauses(stopping: threading.Event) -> Callable[[], bool]:
+    """Return a `pause` for `follow_changes` that lasts POLL_S, or until `announce_change`."""
+    _sleepers.append(woken := threading.Event())
+
+    def pause() -> bool:
+        woken.wait(0 if stopping.is_set() else POLL_S)
+        woken.clear()
+        return stopping.is_set()
+
+    return pause
+
+
+def announce_change() -> None:
+    """Make this process read its settings now."""
+    for one in _sleepers:
+        one.set()
 
 
 def follow_changes(

@@ -1,6 +1,6 @@
 """Restart back-off: tracks a member's recent crashes and delays its next start.
 
-Ray restarts a process as soon as it exits. If the cause persists, for example too little memory,
+A member is restarted as soon as it exits. If the cause persists, for example too little memory,
 the resulting crash loop would keep the machine busy. So after several early exits in a row, each
 new process waits longer before it starts.
 
@@ -34,9 +34,9 @@ class CrashHistory:
     def __init__(self, cluster: str, member: str, actor_id: str) -> None:
         self._path = _path(cluster, member)
         before = _read(self._path)
-        # The id stays the same when Ray restarts the actor.
+        # The id stays the same when the member is restarted.
         is_restart = bool(actor_id) and before.get("life") == actor_id
-        self._oom_kills = _oom_kill_count()
+        self._oom_kills = oom_kill_count()
         ended = int(before.get("quick_ends", 0)) + bool(before.get("has_begun", True))
         self.early_exits = ended if is_restart else 0
         self.problem = str(before.get("problem", "")) if is_restart else ""
@@ -78,17 +78,31 @@ class CrashHistory:
         if not self._actor_id:
             return
         record = {"life": self._actor_id, "quick_ends": self.early_exits, "killed": self._oom_kills}
-        record |= {"has_begun": self._has_begun}
-        temporary = self._path.with_suffix(f".{os.getpid()}")
-        with suppress(OSError):  # without a writable home directory, there is no back-off
-            self._path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-            temporary.write_text(json.dumps({**record, "problem": self.problem}))
-            temporary.replace(self._path)
+        _save(self._path, record | {"has_begun": self._has_begun, "problem": self.problem})
 
 
 def problem_of(cluster: str, member: str) -> str:
     """Return the recorded startup problem of a member on this machine, or "" if there is none."""
     return str(_read(_path(cluster, member)).get("problem", ""))
+
+
+def save_size(cluster: str, member: str, life: str, size: int, oom_kills: int) -> None:
+    """Record a member's memory in bytes, and how many processes the kernel has killed so far."""
+    _save(_path(cluster, member).with_suffix(".size"), {life: [size, oom_kills]})
+
+
+def last_size(cluster: str, member: str, life: str) -> tuple[int, int]:
+    """Return the numbers that `save_size` was last given for `life`, or zeros."""
+    size, oom_kills = _read(_path(cluster, member).with_suffix(".size")).get(life, (0, 0))
+    return size, oom_kills
+
+
+def _save(path: Path, record: dict[str, Any]) -> None:
+    temporary = path.with_name(f"{path.name}.{os.getpid()}")
+    with suppress(OSError):  # without a writable home directory, there is no back-off
+        path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+        temporary.write_text(json.dumps(record))
+        temporary.replace(path)
 
 
 def _path(cluster: str, member: str) -> Path:
@@ -103,7 +117,7 @@ def _read(path: Path) -> dict[str, Any]:
     return {}
 
 
-def _oom_kill_count() -> int:
+def oom_kill_count() -> int:
     with suppress(OSError, ValueError):
         for line in VMSTAT.read_text().splitlines():
             if line.startswith("oom_kill "):

@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache, wraps
 from pathlib import Path
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, NamedTuple, ParamSpec, TypeVar
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -24,12 +24,15 @@ T = TypeVar("T")
 NEWEST_TESTED = "2.61"
 # The releases of Ray that introduced features.
 TOKENS = FALLBACK_STRATEGY = (2, 52)
+AUTOSCALER_LABELS = (2, 51)
 # The errors with which a call fails if Ray has moved, removed or changed something.
 CHANGED = (ImportError, AttributeError, TypeError, KeyError)
 # Ray sends each line of a worker's log to the job that the last such marker names.
 JOB = re.compile(rb"^:job_id:([0-9a-f]+)$", re.MULTILINE)
 NO_JOB = b":job_id:ffffffff\n"
 KV = "experimental.internal_kv"
+NODE_ID = "ray.io/node-id"
+PACKAGES = ("working_dir", "py_modules")  # Ray keeps these for as long as an actor names them
 
 
 def _ray(module: str = "") -> Any:
@@ -187,10 +190,16 @@ def latest_local_address() -> str:
         return ""
 
 
+@_falls_back(False)
+def is_client() -> bool:
+    """Return whether this process is connected to Ray through `ray://`."""
+    return bool(_ray("_private.client_mode_hook").client_mode_should_convert())
+
+
 @_falls_back(True)  # members then stay on loopback
 def started_ray() -> bool:
     """Return whether `ray.init` in this process started the Ray cluster, which ends with it."""
-    return bool(_ray("_private.worker").global_worker.node.is_head())
+    return not is_client() and bool(_ray("_private.worker").global_worker.node.is_head())
 
 
 @_falls_back(None)
@@ -272,11 +281,6 @@ def kv_list(prefix: str, namespace: bytes) -> list[bytes]:
 # --- Ray nodes and actors ---------------------------------------------------------------------
 
 
-def draining_nodes() -> frozenset[str]:
-    """Return the ids of the Ray nodes that are being drained, on which Ray starts no task."""
-    return frozenset(drain_deadlines())
-
-
 @_falls_back({}, "move data off a machine that Ray drains")
 def drain_deadlines() -> Mapping[str, float]:
     """Return {id of a Ray node that is being drained: Unix time of its end, or 0 if unknown}."""
@@ -297,42 +301,82 @@ def shutdowns() -> Mapping[str, tuple[float, str]]:
     }
 
 
-@_falls_back((), "move members off a replaced machine before Ray declares it dead")
-def actors_on(node_ids: Collection[str]) -> Sequence[str]:
-    """Return the names of the live actors on these Ray nodes."""
-    rows = _ray("_private.state").actors().values()
-    return [r["Name"] for r in rows if r["State"] != "DEAD" and r["Address"]["NodeID"] in node_ids]
+class ActorRecord(NamedTuple):
+    """What Ray knows of an actor. The defaults describe one that ended too long ago to be known."""
+
+    is_dead: bool = True
+    ray_node: str = ""  # where it runs; "" unless it is alive
+    selector: tuple[tuple[str, str], ...] = ((NODE_ID, ""),)  # the labels that it asks for
+    ended_s: float = 0.0
+    lived_s: float | None = 0.0  # None if it never started
+    was_killed: bool = False  # by `ray.kill`, without `no_restart=False`
+    lacked_memory: bool = False
+    reason: str = ""
 
 
-@_needed_to("return a member to its disk without a restart of the cluster")
-def ray_nodes_of(actor: Any) -> set[str]:
-    """Return the ids of the Ray nodes where an actor runs or, if it is not alive, is pinned."""
+_needs_actors = _needed_to("restart the members of a cluster")
+
+
+@_needs_actors
+def actor_id(handle: Any) -> str:
+    return str(handle._actor_id.hex())
+
+
+@_needs_actors
+def actor_record(actor: str) -> ActorRecord:
+    """Return Ray's record of the actor with this id."""
     state = _ray("_private.state").state
     if hasattr(state, "_connect_and_get_accessor"):
         accessor = state._connect_and_get_accessor()
     else:  # the oldest releases
         state._check_connected()
         accessor = state.global_state_accessor
-    row = _ray("core.generated.gcs_pb2").ActorTableData()
-    row.ParseFromString(accessor.get_actor_info(actor._actor_id))
-    if row.state == row.ALIVE:
-        return {row.address.node_id.hex()}
-    return {*re.findall("[0-9a-f]{56}", row.label_selector.get("ray.io/node-id", ""))}
+    if not (packed := accessor.get_actor_info(_ray().ActorID(bytes.fromhex(actor)))):
+        return ActorRecord()
+    row = _ray("core.generated.gcs_pb2").ActorTableData.FromString(packed)
+    if row.state != row.DEAD:
+        ray_node = row.address.node_id.hex() if row.state == row.ALIVE else ""
+        return ActorRecord(False, ray_node, tuple(row.label_selector.items()))
+    died = row.death_cause.actor_died_error_context
+    text = "".join(getattr(one, "error_message", "") for _, one in row.death_cause.ListFields())
+    return ActorRecord(
+        ended_s=row.timestamp / 1000,
+        lived_s=(row.end_time - row.start_time) / 1000 if row.start_time else None,
+        was_killed=died.reason == died.RAY_KILL,
+        lacked_memory=row.death_cause.HasField("oom_context") or "NODE_OUT_OF_MEMORY" in text,
+        reason=text.strip().partition("\n")[0][:200],
+    )
 
 
-@_falls_back(None)
-def create_without(
-    fields: Collection[str], kind: type, options: Mapping[str, Any], args: Sequence[Any]
+@_falls_back(None, "keep a job's runtime_env from the members")
+def create_in(
+    fields: Mapping[str, Any], kind: type, options: Mapping[str, Any], args: Sequence[Any]
 ) -> Any:
-    """Create an actor that does not inherit these fields of the job's runtime environment.
+    """Create an actor with these fields of a runtime environment, where None is not inherited.
 
     Returns the actor's handle, or None if the installed version of Ray does not support this.
     """
     # A null overrides the job's value, but `.options` would drop it.
-    hook = _ray("_private.ray_constants").WORKER_PROCESS_SETUP_HOOK_ENV_VAR
+    variables = dict(fields["env_vars"])
+    if not fields.get("worker_process_setup_hook"):
+        variables[_ray("_private.ray_constants").WORKER_PROCESS_SETUP_HOOK_ENV_VAR] = ""
     environment = _ray("runtime_env").RuntimeEnv()
-    environment.serialize = lambda: json.dumps({**dict.fromkeys(fields), "env_vars": {hook: ""}})
+    dict.update(
+        environment, {name: one for name, one in fields.items() if name in PACKAGES and one}
+    )
+    environment.serialize = lambda: json.dumps({**fields, "env_vars": variables})
     return _ray().remote(kind)._remote(args=args, runtime_env=environment, **options)
+
+
+@_falls_back("", "place members without reserving a byte of Ray's resource `memory`")
+def implicit_resource(name: str) -> str:
+    """Return a resource of which every Ray node has 1. No placement group may use it."""
+    return f"{_ray('_raylet').IMPLICIT_RESOURCE_PREFIX}{name}"
+
+
+@_falls_back(True)  # too few machines are then requested, rather than too many
+def autoscaler_reads_labels() -> bool:
+    return has(AUTOSCALER_LABELS) and bool(_ray("autoscaler.v2.utils").is_autoscaler_v2(True))
 
 
 # --- the current task -------------------------------------------------------------------------

@@ -1,6 +1,6 @@
 """The Redis port of a running cluster, kept in Ray's key-value store, which coordinators poll.
 
-The port is not an argument of the actors, because Ray restarts an actor with its original
+The port is not an argument of the actors, because a member restarts with its original
 arguments, which would reopen a port that was switched off. Ray's store lasts as long as the actors
 do, and polling also reaches a coordinator that was paused or cut off during a change.
 """
@@ -8,13 +8,12 @@ do, and polling also reaches a coordinator that was paused or cut off during a c
 from __future__ import annotations
 
 import logging
+import threading
 from collections.abc import Callable
-from time import sleep
 
-from dynamo_ray.process.polling import follow_changes
+from dynamo_ray.process.polling import follow_changes, pauses
 from dynamo_ray.ray_compat import ray_internals
 
-POLL_S = 1.0
 NAMESPACE = b"dynamo_ray/redis_port"
 OFF = b"off"
 _log = logging.getLogger("dynamo_ray.pool")
@@ -40,5 +39,5 @@ def follow(cluster_id: bytes, serve: Callable[[int | None], object]) -> None:
         lambda: read(cluster_id),
         serve,
         lambda error: _log.warning("could not update the Redis port, will retry: %r", error),
-        lambda: sleep(POLL_S),
+        pauses(threading.Event()),
     )

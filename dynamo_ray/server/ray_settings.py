@@ -26,12 +26,6 @@ def missing(
     `is_open` is True if Ray accepts clients without a token.
     """
     warnings = []
-    if _number(settings, "RAY_memory_monitor_refresh_ms", 250) > 0:
-        full = _number(settings, "RAY_memory_usage_threshold", 0.95)
-        warnings.append(
-            f"Ray kills nodes and coordinators when the machine's memory is {full:.0%} full, even"
-            " if other processes use it; start Ray with RAY_memory_monitor_refresh_ms=0"
-        )
     if score > raylet_score:
         warnings.append(
             "the kernel kills members first when the machine runs out of memory (oom_score_adj"
@@ -49,6 +43,11 @@ def missing(
             " run `ray get-auth-token --generate`, and start Ray with RAY_AUTH_MODE=token"
         )
     return warnings
+
+
+def memory_threshold(settings: Mapping[str, str]) -> float:
+    """Return the share of a machine's memory above which Ray's monitor kills workers."""
+    return _number(settings, "RAY_memory_usage_threshold", 0.95)
 
 
 def _number(settings: Mapping[str, str], name: str, default: float) -> float:

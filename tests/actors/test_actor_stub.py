@@ -14,7 +14,7 @@ import pytest
 from ray import cloudpickle
 
 from dynamo_ray.actors import members
-from dynamo_ray.actors.actor_stub import Lasting, restartable
+from dynamo_ray.actors.actor_stub import Stub, restartable
 from dynamo_ray.actors.fleet import CLASSES, NODE
 from dynamo_ray.actors.members import CoordinatorActor, NodeActor
 from tests.system.upgrade.releases import FIRST_RELEASE
@@ -82,14 +82,15 @@ def test_actor_recovers_once_broken_installation_is_completed(
     import ray
 
     # Use the method's globals, not the module's: loading the class from Ray replaces them.
-    names = Lasting.__init__.__globals__
+    names = Stub.__init__.__globals__
     monkeypatch.setitem(names["_exit_later"].__globals__, "PAUSE_S", PAUSE_S)
-    monkeypatch.setitem(names, "MEMBERS", "installed_just_now")
     installed = tmp_path / "installed_just_now.py"
     installed.write_text(HALF)
     found = {"PYTHONPATH": str(tmp_path)}
     options: dict[str, Any] = {"num_cpus": 0, "max_restarts": -1, "max_task_retries": 0}
-    kept = ray.remote(restartable("Tried")).options(runtime_env={"env_vars": found}, **options)
+    kept = ray.remote(restartable("Tried", module="installed_just_now")).options(
+        runtime_env={"env_vars": found}, **options
+    )
     actor = kept.remote("one", 2)
     pids = set()
 

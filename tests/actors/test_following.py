@@ -12,8 +12,10 @@ import pytest
 
 from dynamo_ray.actors import briefing, fleet, following, placement
 from dynamo_ray.actors.fleet import ClusterInfo
-from dynamo_ray.actors.following import FollowingLoop
+from dynamo_ray.actors.following import NodeChanger
 from dynamo_ray.actors.following_store import read_journal, write_journal, write_setting
+from dynamo_ray.actors.keeper.loop import POLL_S, KeeperLoop
+from dynamo_ray.actors.keeper.roster import Entry
 from dynamo_ray.actors.ray_cluster import presence
 from dynamo_ray.admin.following_status import STALE, following_status
 from dynamo_ray.cluster.node_changes import _pick_machine
@@ -23,6 +25,7 @@ from dynamo_ray.core.following.checks import Observation
 from dynamo_ray.core.following.follower import Publish
 from dynamo_ray.core.following.journal import Journal
 from dynamo_ray.core.following.setting import Following
+from dynamo_ray.core.keeper.observation import KEEPER_ACTOR, Survey
 from dynamo_ray.core.membership.machines import MACHINE, Disk, Machine
 from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.core.settings import SettingsError
@@ -43,7 +46,7 @@ class Store(dict[bytes, Any]):
         return existed
 
     def _internal_kv_del(self, key, namespace):
-        del self[key]
+        self.pop(key if isinstance(key, bytes) else key.encode(), None)
 
     def _internal_kv_list(self, prefix, namespace):
         return [key for key in self if key.startswith(prefix.encode())]
@@ -60,8 +63,23 @@ def store(monkeypatch):
 def pool_of(model: Model, count: int, calls: list[Any]) -> list[Any]:
     """Return loops that observe `model`, and append their polls and effects to `calls`."""
 
-    class Loop(FollowingLoop):
-        def _observe(self):
+    class Loop(KeeperLoop):
+        def __init__(self, name):
+            super().__init__("carts", ID, name, threading.Event())
+            self.on_serving(server, ClusterInfo(server.config, view, [], spread_dir="data"), False)
+            self._changer = Changer(name, server, self._stopping)
+
+        def _look(self, is_watching):
+            self._entries, self._names = [Entry("carts", "node", "n1", "")], {KEEPER_ACTOR: ""}
+
+        def _survey(self, info):
+            return Survey({}, {}, {}, ())
+
+        def _perform(self, action):
+            pass
+
+    class Changer(NodeChanger):
+        def observe(self, info, follower):
             calls.append("look")
             return Observation(model.placement, model.machines, (), model.statuses(), 300)
 
@@ -73,7 +91,7 @@ def pool_of(model: Model, count: int, calls: list[Any]) -> list[Any]:
     server: Any = SimpleNamespace(config=model.placement.config, view=view)
     server.ring, server.detector = model.placement.ring, SimpleNamespace(suspected=set())
     write_setting(ID, Following(300.0))
-    return [Loop(name, server, threading.Event()) for name in names]
+    return [Loop(name) for name in names]
 
 
 def test_journal_of_node_changes_can_be_overwritten_only_by_a_newer_version(store):
@@ -99,8 +117,8 @@ def test_coordinator_adds_no_node_if_it_loses_leadership_while_listing_rays_mach
     model, calls = Model(), list[Any]()
     model.add("m5")
     [loop] = pool_of(model, 1, calls)
-    observe = loop._observe
-    loop._observe = lambda: write_journal(ID, Journal(2, "c2")) and observe()
+    observe = loop._changer.observe
+    loop._changer.observe = lambda *args: write_journal(ID, Journal(2, "c2")) and observe(*args)
     loop.run_round()
     assert calls == ["look"]
 
@@ -112,9 +130,9 @@ def test_failing_automatic_node_change_is_logged_once_and_shown_in_the_status(mo
     model = Model()
     model.add("m5")
     [loop] = pool_of(model, 1, [])
-    loop._perform = refuse
+    loop._changer._perform = refuse
     for _ in range(4):
-        assert not loop.run_round()
+        loop.run_round()
     assert "its release is too old" in following_status([loop.status()]).waiting
     assert caplog.messages.count("its release is too old") == 1
     monkeypatch.setattr(following, "time", SimpleNamespace(monotonic=lambda: 1e12))
@@ -126,10 +144,13 @@ def test_new_node_is_not_started_during_an_upgrade(monkeypatch):
     model.add("m5")
     [loop] = pool_of(model, 1, calls)
     monkeypatch.setattr(following, "is_upgrading", lambda _: True)
-    assert not loop.run_round() and not loop.run_round() and calls == ["look", "look"]
+    loop.run_round()
+    loop.run_round()
+    assert calls == ["look", "look"]
     assert "n5 starts once the upgrade has finished" in following_status([loop.status()]).waiting
     monkeypatch.setattr(following, "is_upgrading", lambda _: False)
-    assert loop.run_round() and calls[-1].member.name == "n5"
+    loop.run_round()
+    assert calls[-1].member.name == "n5"
 
 
 def test_machine_counts_as_lost_only_if_it_is_dead_or_unreachable_even_from_the_ray_head(
@@ -175,10 +196,17 @@ class SpreadRay:
             "_is_reachable": lambda _: True,
             "_on_ray_node": lambda *_: SimpleNamespace(remote=lambda _, give_name: give_name),
             "replies": self._replies,
-            "ray_nodes_of": lambda _: set(),
+            "actor_id": str,
+            "actor_record": lambda _: presence.ray_internals.ActorRecord(),
             "probe_from_head": lambda _, ids: dict.fromkeys(ids, True),
         }
-        for module in (placement, presence, following, presence.ray_internals):
+        for module in (
+            placement,
+            presence,
+            following,
+            sys.modules[KeeperLoop.__module__],
+            presence.ray_internals,
+        ):
             for name in fakes.keys() & vars(module).keys():
                 monkeypatch.setattr(module, name, fakes[name])
         monkeypatch.setattr(presence.ray_internals, "shutdowns", dict)
@@ -186,12 +214,13 @@ class SpreadRay:
         monkeypatch.setattr(fleet, "locate", lambda _: info)
         monkeypatch.setattr(fleet, "find", lambda *_: None)
         monkeypatch.setattr(fleet, "members", lambda *_: model.actors)
+        monkeypatch.setattr(fleet, "member_names", lambda *_: [*model.actors])
         monkeypatch.setattr(fleet, "brief", lambda *_: model.statuses())
         monkeypatch.setattr(fleet, "merged", lambda view, _: view)
         [self.loop] = pool_of(model, 1, [])
         self.loop._server.detector = SimpleNamespace(suspected={model.actors["n4"].node})
-        self.loop._observe = lambda: FollowingLoop._observe(self.loop)
-        self.loop._perform = lambda effect, _: model.perform(effect)
+        self.loop._changer.observe = lambda *args: NodeChanger.observe(self.loop._changer, *args)
+        self.loop._changer._perform = lambda effect, _: model.perform(effect)
 
     def join(self, address: str, host: str, disk: str | None) -> None:
         names = {"NodeID": address, "NodeManagerAddress": address, "NodeManagerHostname": host}
@@ -208,7 +237,7 @@ class SpreadRay:
     def run(self) -> None:
         until = self.model.now + 500
         while self.model.now < until:
-            self.model.now += following.POLL_S
+            self.model.now += POLL_S
             self.loop._server.placement = self.model.placement
             self.loop.run_round()
 
@@ -261,7 +290,7 @@ def test_node_ignores_a_stale_membership_update_from_a_leader_that_was_paused(
     monkeypatch.setattr(fleet, "replies", lambda calls, _: calls)
     seen = Observation(model.placement, {}, (), fleet.brief({"n1": node}, View(), 1), 300)
     model.now += pause_s
-    FollowingLoop._perform(pool_of(model, 1, [])[0], Publish(View()), seen)
+    NodeChanger._perform(pool_of(model, 1, [])[0]._changer, Publish(View()), seen)
     assert bool(learned) == is_learned
 
 
@@ -270,6 +299,16 @@ def test_new_host_with_an_empty_disk_gets_a_new_storage_node(monkeypatch):
     ray.join("other", "other", "")
     ray.run()
     assert ray.model.nodes == "n1 n2 n3 n5" and ray.model.actors["n5"].machine == ray.disks["other"]
+
+
+def test_wait_for_a_lost_machine_starts_again_after_following_was_off(monkeypatch):
+    ray = SpreadRay(monkeypatch)
+    for after_s in (600.0, 0.0, 600.0):  # for 500 s each
+        write_setting(ID, Following(after_s))
+        ray.run()
+    assert "n4" in ray.model.nodes
+    ray.run()
+    assert "n4" not in ray.model.nodes
 
 
 def test_unresponsive_ray_worker_does_not_delay_the_replacement_of_a_lost_node(monkeypatch):

@@ -145,15 +145,13 @@ def test_actor_stays_pinned_to_its_machine_even_if_no_ray_node_on_that_machine_r
     assert pinned("m1")["label_selector"] == {"dynamo-ray/machine": "in(m1)"}
 
 
-def test_actor_placed_on_a_machine_requests_one_byte_of_memory_so_that_ray_schedules_it(
-    play: Any,
-) -> None:
-    """Actors request one byte of memory.
-
-    An actor that requests no resources may never start while a machine is powered off.
-    """
+def test_actor_requests_a_resource_but_none_that_tasks_use(play: Any) -> None:
+    """An actor that requests no resources may never start while a machine is powered off."""
     play(set())
-    assert pinned("m2")["memory"] == preferred(0, [Machine("m2", "", "")])["memory"] == 1
+    for where in (pinned("m2"), preferred(0, [Machine("m2", "", "")])):
+        options = placement.scheduling.member("name", where)
+        assert [*options["resources"]] == ["node:__internal_implicit_resource_dynamo_ray"]
+        assert options["num_cpus"] == 0 and "memory" not in options
     assert preferred(0, []) == {}
 
 

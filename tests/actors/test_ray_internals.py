@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import re
 import sys
+import time
 from contextlib import ExitStack
 from pathlib import Path
 from types import SimpleNamespace
@@ -13,7 +14,7 @@ import pytest
 import ray
 
 from dynamo_ray import BadRequestError
-from dynamo_ray.actors import placement
+from dynamo_ray.actors import placement, scheduling
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.ray_compat import ray_internals
 
@@ -26,15 +27,16 @@ USES = {
 FALLBACKS = {
     "latest_local_address": "auto",
     "pids_in_log_names": set(),
-    "draining_nodes": set(),
     "drain_deadlines": {},
     "shutdowns": {},
     "started_ray": True,
-    "actors_on": (),
+    "is_client": False,
+    "implicit_resource": "",
+    "autoscaler_reads_labels": True,
     "session_dir": "",
 } | dict.fromkeys(
     "skip_uv_upload uses_token reread_token_settings other_versions connected_worker"
-    " create_without keep_output_from_drivers filter_messages task_worker tell_driver"
+    " create_in keep_output_from_drivers filter_messages task_worker tell_driver"
     " tell_ancestors_driver print_messages_to_stderr use_ports skip_wait_for_agent".split()
 )
 
@@ -51,7 +53,13 @@ def test_missing_private_ray_api_leads_to_a_fallback_or_a_clear_error(name, monk
         else:
             with pytest.raises(BadRequestError, match=r"cannot .* with Ray 3\.0\.0; upgrade"):
                 USES[name](*arguments)
-    warns = name in ("draining_nodes", "drain_deadlines", "shutdowns", "actors_on", "session_dir")
+    warns = name in (
+        "create_in",
+        "drain_deadlines",
+        "shutdowns",
+        "implicit_resource",
+        "session_dir",
+    )
     assert len(caplog.records) == warns
 
 
@@ -64,6 +72,10 @@ def test_ci_tests_the_oldest_and_newest_supported_ray():
 def strictly(name, *arguments):
     """Call a function without its fallback."""
     return USES[name].__wrapped__(*arguments)
+
+
+def record_of(actor):
+    return strictly("actor_record", strictly("actor_id", actor))
 
 
 @pytest.fixture
@@ -85,7 +97,11 @@ def test_installed_ray_provides_the_private_apis_that_the_package_uses(ray_here,
     context = ray.get_runtime_context()
     node, actor = context.get_node_id(), probe.options(name="probe").remote()
     assert ray.get(actor.look.remote(), timeout=120) == 0
-    assert "probe" in strictly("actors_on", [node]) and strictly("ray_nodes_of", actor) == {node}
+    assert record_of(actor).ray_node == node and not strictly("is_client")
+    assert strictly("implicit_resource", "") and strictly("autoscaler_reads_labels") in (
+        True,
+        False,
+    )
     assert strictly("drain_deadlines") == strictly("shutdowns") == {}
     assert strictly("temp_dir") == ray_here and strictly("started_ray")
     assert strictly("uses_token") is ray_internals.has(ray_internals.TOKENS)
@@ -108,8 +124,16 @@ def test_node_stays_pinned_to_a_missing_machine_but_a_coordinator_starts_on_anot
     here, gone = ray.get_runtime_context().get_node_id(), ray.NodeID.from_random().hex()
     machines = [Machine(one, "", "", ray_nodes=(one,)) for one in (gone, here)]
     monkeypatch.setattr(placement, "_found", {"data": (machines, [])})
-    node = probe.options(name="waiting", **placement.pinned(gone)).remote()
-    coordinator = probe.options(**placement.preferred(0, machines)).remote()
+    node = probe.options(
+        **scheduling.helper(placement.or_waiting(placement.pinned(gone)), "waiting")
+    ).remote()
+    coordinator = probe.options(**scheduling.helper(placement.preferred(0, machines))).remote()
     ray.get(coordinator.look.remote(), timeout=120)
-    assert ray_internals.ray_nodes_of(node) == {gone}
-    ray.kill(node)
+    assert not record_of(node).is_dead
+    assert not placement.ray_nodes_of(record_of(node), placement.ray_labels())
+    assert placement.candidates(placement.or_waiting(placement.pinned(here))) == {here}
+    for actor, no_restart in ((node, True), (coordinator, False)):
+        call = actor.__ray_call__.remote(lambda _: time.sleep(60))
+        ray.kill(actor, no_restart=no_restart)
+        ray.wait([call], timeout=60)
+        assert record_of(actor).is_dead and record_of(actor).was_killed == no_restart

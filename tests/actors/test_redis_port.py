@@ -15,7 +15,6 @@ import redis
 
 import dynamo_ray
 from dynamo_ray.actors.ray_cluster import log_filter
-from dynamo_ray.redis import port_setting
 
 pytestmark = pytest.mark.ray
 
@@ -80,7 +79,7 @@ def test_redis_port_setting_survives_kills_and_restarts(ray_here, tmp_path) -> N
         assert cluster.set_redis_port("off") == dynamo_ray.RedisStatus() and is_closed(port)
         kill(pids := [one["pid"] for one in coordinators(cluster)])
         until(lambda: len({one["pid"] for one in coordinators(cluster)} - {*pids}) == 2)
-        time.sleep(port_setting.POLL_S)
+        time.sleep(1)
         assert is_closed(port) and cluster.status().redis.port is None
 
         dynamo_ray.start("cache", redis_port=other, exist_ok=True, **options)

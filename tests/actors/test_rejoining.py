@@ -173,15 +173,13 @@ def test_restarted_node_sends_the_merged_membership_view_to_all_live_members(
 
 
 def test_new_address_is_saved_in_the_profile_on_the_head(monkeypatch, tmp_path: Path) -> None:
-    def remote(function):
-        def options(num_cpus, resources):
-            assert (num_cpus, [*resources]) == (0, ["node:__internal_head__"])
-            return Mock(remote=function)
+    def task(function, where):
+        assert where == rejoining.scheduling.ON_HEAD
+        return Mock(remote=function)
 
-        return Mock(options=options)
-
+    monkeypatch.setattr(rejoining.scheduling, "task", task)
     monkeypatch.setenv("DYNAMO_RAY_HOME", str(tmp_path))
-    monkeypatch.setattr(rejoining, "ray", Mock(remote=remote))
+    monkeypatch.setattr(rejoining, "ray", Mock())
     path = save_profile(Profile("c", "00" * 16, ["old:7"], "token"))
     config = ClusterConfig(bytes(16), "c", Settings(n=1, r=1, w=1), (Member(b"1" * 8, "n1"),))
     record = MemberRecord(bytes(14), 0, b"1" * 8, NODE_ROLE, "n1", "new", 7)

@@ -107,8 +107,7 @@ def test_handle_needs_the_client_token_if_one_is_set(carts, monkeypatch):
 
 
 def test_stop_keeps_the_profile_of_another_cluster_with_that_name(carts, monkeypatch):
-    monkeypatch.setattr(fleet, "members", lambda _: {})
-    monkeypatch.setattr(fleet, "stop", lambda _: None)
+    monkeypatch.setattr(fleet, "end_all", lambda _: None)
     monkeypatch.setattr(fleet, "clusters", lambda: ["others"])
     other = replace(carts.cluster.config, name="carts", cluster_id=b"o" * 16)
     dynamo_ray.Cluster(other, [], WRONG).stop()

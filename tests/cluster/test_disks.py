@@ -37,7 +37,7 @@ class Hosts:
             "_alive": lambda: nodes,
             "draining_nodes": set,
             "_is_reachable": lambda _: True,
-            "_task": self._task,
+            "scheduling": SimpleNamespace(task=lambda act, where: self._task(where, act)),
             "replies": lambda calls, _: calls,
             "machines": lambda: [Machine(one, "", one) for one in "abcde"],
             "_disks": {},

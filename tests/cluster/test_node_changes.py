@@ -104,7 +104,7 @@ def test_interrupted_start_of_a_new_node_leaves_it_running_only_if_it_has_joined
     )
     monkeypatch.setattr(fleet, "create_node", lambda info, member, *_: running.add(member.name))
     monkeypatch.setattr(fleet, "wait_until_up", Mock(side_effect=KeyboardInterrupt))
-    monkeypatch.setattr(fleet, "stop", lambda handles: running.clear())
+    monkeypatch.setattr(fleet, "end", lambda *given: running.clear())
     monkeypatch.setattr(fleet, "remove", lambda *given: running.clear())
     with pytest.raises(KeyboardInterrupt):
         fleet.join("carts", Member(b"\x06" * 8, "n6"), "", View())
@@ -118,7 +118,7 @@ def test_failed_start_of_a_new_node_is_reported_even_if_the_cluster_no_longer_an
     monkeypatch.setattr(fleet, "survey", Mock(side_effect=[found, ClusterNotFoundError("gone")]))
     monkeypatch.setattr(fleet, "create_node", Mock())
     monkeypatch.setattr(fleet, "wait_until_up", Mock(side_effect=OSError("the disk is full")))
-    monkeypatch.setattr(fleet, "stop", Mock())
+    monkeypatch.setattr(fleet, "end", Mock())
     with pytest.raises(OSError, match="the disk is full"):
         fleet.join("carts", Member(b"\x07" * 8, "n7"), "", View())
 

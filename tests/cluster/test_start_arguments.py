@@ -166,14 +166,14 @@ def test_leaving_the_with_block_does_not_stop_a_stopped_cluster_again(
     here = ["carts", "cups"]
     monkeypatch.setattr(fleet, "member_names", lambda name, role: [])
     monkeypatch.setattr(fleet, "clusters", lambda: here)
-    monkeypatch.setattr(fleet, "stop", ended.append)
+    monkeypatch.setattr(fleet, "end_all", ended.append)
     monkeypatch.setattr(attaching, "detach_ray", lambda: ended.append("Ray"))
     for name, others in (("carts", ["cups"]), ("cups", [])):
         with handle.Cluster(StartArguments({}, None, (), ()).config(name), [], "") as cluster:
             cluster._owns_ray = True
             here[:] = others
             cluster.stop()
-    assert ended == [[], [], "Ray"], "Ray must stop with its last cluster"
+    assert ended == ["carts", "cups", "Ray"], "Ray must stop with its last cluster"
 
 
 @pytest.mark.parametrize("left", [[], ["n1"]])

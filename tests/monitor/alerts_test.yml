@@ -137,7 +137,7 @@ tests:
           - exp_labels: {cluster: c, member: n2, severity: ticket}
             exp_annotations:
               summary: "n2 of cluster c waits for a processor for 50% of the time"
-              runbook: "docs/operating/running.md, section Ray settings: other programs on the machine use the CPU; `RAY_worker_niceness=0` gives members a fair share."
+              runbook: "docs/operating/running.md, section Beside other work: programs outside Ray use the CPU, or `RAY_worker_niceness=0` gives tasks the members' priority."
       - eval_time: 30m
         alertname: DynamoHintsStay
         exp_alerts:

@@ -100,6 +100,7 @@ def fake(monkeypatch, tmp_path) -> FakeCluster:
     cluster = FakeCluster(tmp_path / "x")
     for name in ("locate", "members", "describe"):
         monkeypatch.setattr(fleet, name, getattr(cluster, name))
+    monkeypatch.setattr(fleet, "announce_settings", lambda _: None)
     monkeypatch.setattr(attaching, "ray_address", lambda: f"{HOST}:1")
     monkeypatch.setattr(replies, "replies", lambda calls, timeout_s: calls)
     monkeypatch.setattr(placement, "do_on_each", lambda *_: [False])
@@ -226,7 +227,7 @@ def test_coordinator_keeps_polling_the_port_setting_despite_ray_errors(monkeypat
         return answer
 
     monkeypatch.setattr(port_setting, "read", read)
-    monkeypatch.setattr(port_setting, "POLL_S", 0)
+    monkeypatch.setattr("dynamo_ray.process.polling.POLL_S", 0)
     with pytest.raises(KeyboardInterrupt):
         port_setting.follow(b"id", served.append)
     assert served == [7, 8, None] and len(caplog.records) == 1

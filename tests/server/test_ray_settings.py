@@ -7,7 +7,6 @@ import pytest
 from dynamo_ray.server.ray_settings import missing
 
 RIGHT = {
-    "RAY_memory_monitor_refresh_ms": "0",
     "RAY_gcs_rpc_server_reconnect_timeout_s": "86400",
 }
 
@@ -20,13 +19,7 @@ def test_correct_ray_settings_give_no_warning() -> None:
 @pytest.mark.parametrize(
     ("settings", "scores", "said"),
     [
-        ({"RAY_memory_monitor_refresh_ms": "250"}, (), "memory is 95% full"),
-        (
-            {"RAY_memory_monitor_refresh_ms": "250", "RAY_memory_usage_threshold": "0.8"},
-            (),
-            "memory is 80% full",
-        ),
-        ({"RAY_memory_monitor_refresh_ms": "no"}, (), "RAY_memory_monitor_refresh_ms=0"),
+        ({"RAY_gcs_rpc_server_reconnect_timeout_s": "no"}, (), "members stop 60 s after"),
         ({}, (1000, 0), "oom_score_adj 1000"),
         ({"RAY_gcs_rpc_server_reconnect_timeout_s": "60"}, (), "members stop 60 s after"),
     ],
@@ -44,4 +37,4 @@ def test_ray_without_authentication_gives_a_warning() -> None:
 
 
 def test_all_wrong_ray_settings_are_reported() -> None:
-    assert len(missing({}, 1000, 0, is_open=True)) == 4
+    assert len(missing({}, 1000, 0, is_open=True)) == 3

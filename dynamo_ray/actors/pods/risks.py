@@ -10,9 +10,11 @@ from pathlib import Path
 
 import ray
 
-from dynamo_ray.actors.placement import HEAD, TASK_S
+from dynamo_ray.actors import scheduling
+from dynamo_ray.actors.placement import TASK_S
 from dynamo_ray.core.membership.machines import RAY_MARKET, RAY_ZONE, ZONE, is_spot
 from dynamo_ray.core.membership.ring import Member
+from dynamo_ray.errors import UnavailableError
 
 MOUNTS = Path("/proc/self/mountinfo")
 EPHEMERAL = (
@@ -108,7 +110,10 @@ def has_autoscaler() -> bool | None:
                 return not re.search(r"\btype\W+local\b", Path(found[1]).expanduser().read_text())
         return "RAY_USAGE_STATS_KUBERAY_IN_USE" in os.environ  # it runs in another container
 
-    call = ray.remote(look).options(num_cpus=0, max_retries=0, resources={HEAD: 0.001}).remote()
+    try:
+        call = scheduling.task(look, scheduling.ON_HEAD).remote()
+    except UnavailableError:
+        return None
     try:
         return bool(ray.get(call, timeout=TASK_S))
     except (ray.exceptions.RayError, TimeoutError):

@@ -1,6 +1,6 @@
 """Keeps the cluster's actors from inheriting the `runtime_env` of the Ray job that creates them.
 
-Ray rebuilds an actor's environment when it restarts the actor, and gives up for good if that fails.
+Ray rebuilds a member's environment at each restart, and cannot start the member if that fails.
 The job's archives, package index and setup hook may be gone by then. So members inherit only the
 job's environment variables, unless the machines need the `runtime_env` to import dynamo-ray.
 """
@@ -9,30 +9,28 @@ from __future__ import annotations
 
 import importlib
 import logging
-from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from importlib.util import find_spec
-from typing import Any
 
 import ray
 
-from dynamo_ray.actors import placement
+from dynamo_ray.actors import placement, scheduling
 from dynamo_ray.actors.actor_stub import MEMBERS
 from dynamo_ray.actors.replies import replies
-from dynamo_ray.ray_compat.ray_internals import create_without
 
 INHERITED = {"env_vars", "config", "excludes", "_ray_commit"}
 _log = logging.getLogger("dynamo_ray.start")
 
 
-def create_actor(kind: type, options: Mapping[str, Any], args: Sequence[Any]) -> Any:
-    """Create and return an actor that, if possible, does not depend on this job's runtime_env."""
-    context = ray.get_runtime_context()
-    fields = tuple(sorted({name for name, one in context.runtime_env.items() if one} - INHERITED))
-    if fields and _is_installed(fields, placement.candidate_ids()):
-        if (actor := create_without(fields, kind, options, args)) is not None:
-            return actor
-    return ray.remote(kind).options(**options).remote(*args)
+def members_environment() -> scheduling.Environment:
+    """Return the part of the caller's runtime_env that new members need."""
+    own = scheduling.own_environment()
+    fields = tuple(sorted(own.keys() - INHERITED))
+    return _without(fields) if fields and _is_installed(fields, placement.candidate_ids()) else own
+
+
+def _without(fields: tuple[str, ...]) -> scheduling.Environment:
+    return {name: one for name, one in scheduling.own_environment().items() if name not in fields}
 
 
 @lru_cache(maxsize=1)
@@ -52,10 +50,11 @@ def _is_installed(fields: tuple[str, ...], node_ids: frozenset[str]) -> bool:
             return {version, "lua"} if find_spec("lupa") else {version}
 
     probes = {
-        one: create_without(fields, Probe, {"num_cpus": 0, **placement.at_ray_node(one)}, ())
+        one: scheduling.create_actor(
+            Probe, scheduling.helper(placement.at_ray_node(one)), (), _without(fields)
+        )
         for one in placement.reachable_among(node_ids)
     }
-    probes = {one: probe for one, probe in probes.items() if probe is not None}
     found = replies({one: probes[one].installed.remote() for one in probes}, placement.INSPECT_S)
     for probe in probes.values():
         ray.kill(probe)

@@ -50,20 +50,16 @@ AGENT_PORTS = {
 # Part of Ray's message when its processes took longer than the 30 s that it allows.
 STARTUP_TIMEOUT = "timed out during startup"
 
-# A cluster must survive a long GCS outage, and must notice a dead process quickly. Ray's memory
-# monitor is off because it would kill members even when other programs use up the memory.
+# A cluster must survive a long GCS outage. Ray's memory monitor is off because members are often
+# the only workers here, so it would kill them when programs outside Ray use up the memory.
 RAY_SETTINGS = {
     "RAY_memory_monitor_refresh_ms": "0",
     "RAY_gcs_rpc_server_reconnect_timeout_s": "86400",
     "RAY_health_check_timeout_ms": "600000",
-    "RAY_timeout_ms_task_wait_for_death_info": "100",
-    "RAY_core_worker_internal_heartbeat_ms": "100",
     # By default, each of Ray's processes logs kilobytes of statistics a minute, without rotation.
     "RAY_event_stats_print_interval_ms": "86400000",
     "RAY_USAGE_STATS_ENABLED": "0",
 }
-# At Ray's default of 15, requests wait whenever Ray's agent collects its statistics.
-PRIORITY = {"RAY_worker_niceness": "0"}
 # Ray replaces 127.0.0.1 with the machine's own address, except with this setting, which is meant
 # for macOS.
 LOOPBACK_ONLY = "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"
@@ -91,7 +87,7 @@ def _with_retry(start: Callable[P, T]) -> Callable[P, T]:
 @_with_retry
 def start_here(options: Mapping[str, Any] = QUIET) -> None:
     """Start and connect to a local Ray that ends with this process. `options` go to `ray.init`."""
-    for name, value in (RAY_SETTINGS | PRIORITY).items():
+    for name, value in RAY_SETTINGS.items():
         os.environ.setdefault(name, value)
     import ray  # imported late, because Ray reads these variables on import
 
@@ -282,7 +278,7 @@ def _run(command: list[str], instance: dict[str, Any]) -> None:
     try:
         done = subprocess.run(
             command,
-            env={**PRIORITY, **_environment(instance), LOOPBACK_ONLY: "0"},
+            env={**_environment(instance), LOOPBACK_ONLY: "0"},
             capture_output=True,
             text=True,
             timeout=START_S,

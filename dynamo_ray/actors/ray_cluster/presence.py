@@ -17,17 +17,16 @@ from typing import Any
 
 import ray
 
-from dynamo_ray.actors import fleet, placement
+from dynamo_ray.actors import fleet, placement, scheduling
 from dynamo_ray.actors.disk_names import name_prefix
 from dynamo_ray.actors.fleet import NODE, ClusterInfo
-from dynamo_ray.actors.placement import CONCURRENCY, CONNECT_S, HEAD, NODE_ID, TASK_S
+from dynamo_ray.actors.placement import CONCURRENCY, CONNECT_S, HEAD, TASK_S, draining_nodes
 from dynamo_ray.core.following.checks import Shutdown
 from dynamo_ray.core.membership.machines import ADDRESS, MACHINE, Machine
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.errors import ClusterNotFoundError, UnavailableError
 from dynamo_ray.ray_compat import ray_internals
-from dynamo_ray.ray_compat.ray_internals import draining_nodes
 
 REPROBE_S = 15.0
 RayNodes = Mapping[str, Mapping[str, Any]]  # the entries of `ray.nodes()`, by id
@@ -103,7 +102,8 @@ class Presence:
             if info.spread_dir:
                 with suppress(ClusterNotFoundError):
                     actor = fleet.find(info.config.name, NODE, member.name)
-                    ids = ray_internals.ray_nodes_of(actor)
+                    record = ray_internals.actor_record(ray_internals.actor_id(actor))
+                    ids = {*placement.ray_nodes_of(record, placement.ray_labels())}
             known = dict.fromkeys(ids & {*alive}, Machine(member.machine, member.zone, "")) | known
         return known
 
@@ -200,14 +200,9 @@ def probe_from_head(alive: RayNodes, ids: Sequence[str]) -> dict[str, bool]:
         with ThreadPoolExecutor(CONCURRENCY) as threads:
             return list(threads.map(answers, addresses))
 
-    if heads := ",".join(one for one, node in alive.items() if HEAD in node["Resources"]):
-        where = {NODE_ID: f"in({heads})"}
-        task = ray.remote(probe).options(num_cpus=0, memory=1, max_retries=0, label_selector=where)
-        call = task.remote(
-            [(alive[i]["NodeManagerAddress"], alive[i]["NodeManagerPort"]) for i in ids]
-        )
-        with suppress(ray.exceptions.RayError, TimeoutError):
-            found = ray.get(call, timeout=TASK_S)
-            return dict(zip(ids, found, strict=True))
-        ray.cancel(call, force=True)
+    addresses = [(alive[i]["NodeManagerAddress"], alive[i]["NodeManagerPort"]) for i in ids]
+    call = scheduling.task(probe, scheduling.ON_HEAD).remote(addresses)
+    with suppress(ray.exceptions.RayError, TimeoutError):
+        return dict(zip(ids, ray.get(call, timeout=TASK_S), strict=True))
+    ray.cancel(call, force=True)
     raise UnavailableError(1, 0, "Ray's head runs no task; check that it is up")

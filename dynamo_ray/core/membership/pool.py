@@ -10,7 +10,7 @@ clients stop using it. A later coordinator with the same name publishes a newer 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
 from dynamo_ray.core.membership.membership import MemberRecord, View
@@ -72,13 +72,6 @@ def coordinator_of(node: str) -> str:
     """Return the name of the coordinator paired with `node`: c7 for n7, or c-foo for foo."""
     is_numbered = node[:1] == "n" and node[1:].isdecimal() and node != "n0"  # upgrades use c0
     return f"c{node[1:]}" if is_numbered else f"c-{node}"
-
-
-def displaced(homes: Mapping[str, str], records: Iterable[MemberRecord]) -> dict[str, str]:
-    """Return {coordinator: intended machine} for each coordinator on the wrong machine."""
-    return {
-        one.name: home for one in records if (home := homes.get(one.name)) and home != one.machine
-    }
 
 
 def scaling_to(wanted: tuple[str, ...], present: Mapping[str, str]) -> Scaling:

@@ -17,7 +17,7 @@ from dynamo_ray.core.membership.membership import NODE_ROLE
 from dynamo_ray.core.values import value
 
 GONE = "gone"
-"""The state of a member that Ray no longer restarts."""
+"""The state of a member that has no actor, and that no keeper restarts."""
 INTERRUPTED = ("ending", "leaving", GONE)
 OPERATIONS = "dynamo_operations_total"
 TEMP_COORDINATOR = "c0"

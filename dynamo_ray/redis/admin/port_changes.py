@@ -115,6 +115,7 @@ def change(cluster: str, port: int | None, dry_run: bool = False) -> RedisStatus
     if dry_run:
         return redis_status([one for one in described.values() if "redis" in one])
     port_setting.write(cluster_id, port)
+    actors.fleet.announce_settings(cluster)
     unsaved = [*_save(cluster, cluster_id, port, described)]
     status = _applied(cluster, port)
     status = replace(status, problems=status.problems + unsaved)

@@ -60,6 +60,7 @@ def test_spot_workers_are_named(warnings):
 @pytest.mark.parametrize("has_autoscaler", [False, True])
 def test_slow_head_is_asked_again_for_its_autoscaler(has_autoscaler, warnings, monkeypatch):
     monkeypatch.setenv("RAY_NODE_TYPE_NAME", "m1")
+    monkeypatch.setattr(risks, "scheduling", Mock())
     _, status = warnings(answers=[TimeoutError, TimeoutError, has_autoscaler])
     assert ("autoscaler" in status) == has_autoscaler
 

@@ -29,11 +29,11 @@ def nodes(monkeypatch):
 
 
 def test_all_members_are_tied_to_the_head(monkeypatch):
-    monkeypatch.setattr(fleet, "create_actor", lambda kind, options, args: options)
+    monkeypatch.setattr(fleet, "create", lambda info, role, name, where, *args: where)
     info = fleet.ClusterInfo(ARGUMENTS.config("c"), View(), [])
     node = fleet.create_node(info, info.config.members[0], "data")
     coordinator = fleet.create_coordinator(info, "c1", fleet.known_machines(info))
-    assert [*node["resources"]] == [*coordinator["resources"]] == [placement.HEAD]
+    assert node == coordinator == placement.scheduling.ON_HEAD
 
 
 def test_members_leave_loopback_only_if_others_can_join(nodes, tmp_path, monkeypatch):

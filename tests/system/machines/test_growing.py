@@ -19,7 +19,7 @@ from tests.system.machines.test_spread import RAY_START, expect, join, store
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(900)]
 CREATE = "start carts --nodes 3 --partitions 16"
 SPREAD = "start carts --spread --yes"
-RAY_SETTINGS = "RAY_worker_niceness=0 RAY_gcs_rpc_server_reconnect_timeout_s=86400"
+RAY_SETTINGS = "RAY_gcs_rpc_server_reconnect_timeout_s=86400"
 LOOKUP_S = 3.0  # how often a client looks for a restarted cluster
 DATA = "home/.dynamo_ray/data/carts"
 

@@ -172,6 +172,22 @@ def test_autoscaler_grows_for_a_job_and_shrinks_back(platform):
     assert_unnoticed(result)
 
 
+def test_autoscaler_is_asked_for_one_machine_that_is_no_spot_worker_when_one_is_drained(platform):
+    fixed = group("m1", 1) | group("m2", 1) | group("m3", 1)
+    others = group("spot", market="spot") | group("m4") | group("m5")
+    with autoscaled(platform, fixed | others) as pods:
+        wait(lambda: len(pods) == 3, WAIT_S, "the first workers")
+        first = [pod.joined() for pod in pods.values()]
+        platform.store(f"{START} --spread")
+        with platform.load(2000) as result:
+            notice = "--reason DRAIN_NODE_REASON_PREEMPTION --reason-message test"
+            platform.head.host.run(f"ray drain-node --node-id {next(iter(pods))} {notice}")
+            wait(lambda: len(platform.pods) > 4, WAIT_S, "another worker")
+            platform.shows("as it is empty", "HEALTHY")
+            assert platform.used() == addresses([*first[1:], platform.pods[4]])
+    assert_unnoticed(result)
+
+
 def test_drain_that_is_too_short_is_finished_from_the_other_owners(platform):
     platform.new_head().start().joined()
     pods = [pod.joined() for pod in [platform.worker(drain_s=s) for s in (600, 1, 1)]]

@@ -70,7 +70,12 @@ class FakeCluster:
             for name, one in self.found.items()
         }
         found = in_order(self.found.values())
-        return ObservedCluster(self.place, 0, described, found, frozenset(), self.substitute)
+        return ObservedCluster(
+            self.place, 0, described, found, frozenset(described), self.substitute
+        )
+
+    def restart_keeper_actor(self, cluster):
+        pass
 
     def with_installed(self, seen: ObservedCluster) -> tuple[MemberState, ...]:
         return seen.members

@@ -1,0 +1,1 @@
+"""The Ray side of the keeper (core/keeper/), which restarts, moves, replaces and adds members."""

@@ -1,0 +1,106 @@
+"""Keeps one long call open at each actor of a cluster, which fails when the actor dies."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from math import inf
+from typing import Any
+
+import ray
+
+from dynamo_ray.actors import briefing, placement
+from dynamo_ray.actors.scheduling import NAMESPACE
+from dynamo_ray.core.keeper.observation import Actor
+from dynamo_ray.ray_compat import ray_internals
+
+HOLD_S = 15.0  # how long an actor holds a call; one whose caller has died takes a thread till then
+LATE_S = 5.0
+FIRST_ANSWER_S = 0.5
+
+
+@dataclass
+class _Watched:
+    """An actor, its open call if it has one, and the time and content of its last answer."""
+
+    handle: Any
+    call: Any = None
+    asked_at: float = -inf
+    ray_node: str = ""  # "" until it has answered
+    problem: str = ""
+
+    def ask(self) -> None:
+        self.asked_at = time.monotonic()
+        self.call = self.handle.__ray_call__.remote(briefing.hold, HOLD_S if self.ray_node else 0)
+
+    @property
+    def answers(self) -> bool:
+        return bool(self.ray_node) and time.monotonic() < self.asked_at + HOLD_S + LATE_S
+
+
+class Watch:
+    """The watched actors by member. `died` has the members whose actors died in the last `wait`."""
+
+    def __init__(self) -> None:
+        self._actors: dict[str, _Watched] = {}
+        self.died: set[str] = set()
+
+    def watch(self, names: Mapping[str, str]) -> None:
+        """Watch exactly these members, which are given with the names of their actors."""
+        actors = {member: one for member, one in self._actors.items() if member in names}
+        for member in names.keys() - actors.keys():
+            with suppress(ValueError):  # it has just died
+                actors[member] = _Watched(ray.get_actor(names[member], namespace=NAMESPACE))
+        self._actors = actors
+        for one in actors.values():
+            if one.call is None:
+                one.ask()
+
+    def wait(self, limit_s: float) -> None:
+        """Wait until an actor has died, or for `limit_s` seconds."""
+        self.died, deadline = set(), time.monotonic() + limit_s
+        while calls := {one.call: member for member, one in self._actors.items() if one.call}:
+            left_s = 0 if self.died else max(0, deadline - time.monotonic())
+            if not (done := ray.wait([*calls], timeout=left_s)[0]):
+                return
+            self._on_reply(calls[done[0]])
+        if not self.died:
+            time.sleep(max(0, deadline - time.monotonic()))
+
+    def _on_reply(self, member: str) -> None:
+        one = self._actors[member]
+        try:
+            one.ray_node, one.problem = ray.get(one.call, timeout=LATE_S)
+        except (ray.exceptions.RayError, TimeoutError):
+            one.call, one.ray_node, one.problem = None, "", ""
+            if ray_internals.actor_record(ray_internals.actor_id(one.handle)).is_dead:
+                del self._actors[member]
+                self.died.add(member)
+        else:
+            one.ask()
+
+    def handle_of(self, member: str) -> Any:
+        return self._actors[member].handle
+
+    def problems(self) -> dict[str, str]:
+        """Return why members that have a process do not serve."""
+        return {member: one.problem for member, one in self._actors.items() if one.problem}
+
+    def actors(self) -> dict[str, Actor]:
+        """Return the state of each actor. Those that were just asked get a moment to answer."""
+        for member, one in [*self._actors.items()]:
+            left_s = one.asked_at + FIRST_ANSWER_S - time.monotonic()
+            if one.call and not one.ray_node and ray.wait([one.call], timeout=max(0, left_s))[0]:
+                self._on_reply(member)
+        found, labels = {}, None
+        for member, one in self._actors.items():
+            actor = ray_internals.actor_id(one.handle)
+            if one.answers:
+                found[member] = Actor(actor, frozenset([one.ray_node]))
+            else:
+                record, labels = ray_internals.actor_record(actor), labels or placement.ray_labels()
+                at = placement.ray_nodes_of(record, labels)
+                found[member] = Actor(actor, at, answers=False, is_pending=not record.ray_node)
+        return found

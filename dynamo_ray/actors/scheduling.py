@@ -1,0 +1,135 @@
+"""The options with which dynamo_ray gives Ray its actors and tasks. No other module sets any.
+
+None of them reserves a resource that other people's tasks use, or joins the caller's placement
+group. A `Where` is plain data that chooses the Ray node: Ray's selectors, `NEAR` or `ON_HEAD`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import lru_cache
+from typing import Any, TypeVar
+
+import ray
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+from dynamo_ray.errors import UnavailableError
+from dynamo_ray.ray_compat import ray_internals
+
+T = TypeVar("T")
+Where = Mapping[str, Any]
+Environment = Mapping[str, Any]  # a `runtime_env` of Ray
+
+NAMESPACE = "dynamo_ray"
+NODE_ID = ray_internals.NODE_ID
+HEAD = "node:__internal_head__"
+ON_HEAD: Where = {"head": True}  # looked up at each use, since a restarted head has a new id
+NEAR = "near"  # in a `Where`, the id of a Ray node to use while it is alive
+SHARE = 0.0001  # the least that Ray can reserve of a resource
+CLIENT_S = 120.0
+# Ray's workers read these from their environment, so they need no change to Ray, and no privileges.
+VARIABLES = {
+    "RAY_worker_niceness": "0",  # tasks have 15
+    "RAY_event_stats_print_interval_ms": "86400000",  # or each logs kilobytes a minute
+}
+
+
+def member(name: str, where: Where) -> dict[str, Any]:
+    """Return the options of a member's actor."""
+    # When memory runs out, Ray first kills what it can restart. So the keeper restarts members.
+    return {**helper(where, name), "lifetime": "detached", "max_restarts": 0, "max_concurrency": 64}
+
+
+def keeper_actor(name: str, where: Where) -> dict[str, Any]:
+    return {**member(name, where), "max_restarts": -1}
+
+
+def helper(where: Where, name: str = "") -> dict[str, Any]:
+    """Return the options of an actor that ends with its creator."""
+    named = {"name": name, "namespace": NAMESPACE} if name else {}
+    return {**_common(where), "max_task_retries": 0, "enable_task_events": False, **named}
+
+
+def task(function: Callable[..., Any], where: Where) -> Any:
+    """Return `function` as a Ray task, ready for `.remote`."""
+
+    def dynamo_ray_task(*args: Any) -> Any:  # Ray changes the function that it is given
+        return function(*args)
+
+    return ray.remote(dynamo_ray_task).options(max_retries=0, **_common(where))
+
+
+def _common(where: Where) -> dict[str, Any]:
+    strategy: object = "DEFAULT"
+    if near := where.get(NEAR):
+        strategy = NodeAffinitySchedulingStrategy(near, soft=True)
+    elif where == ON_HEAD:
+        strategy = NodeAffinitySchedulingStrategy(_head_id(), soft=False)
+    # Without a resource request, a random Ray node schedules an actor, and that node may be dead.
+    options = {"num_cpus": 0, "scheduling_strategy": strategy, **_own_resource(NAMESPACE, SHARE)}
+    return options | {name: one for name, one in where.items() if name not in (NEAR, *ON_HEAD)}
+
+
+def _own_resource(name: str, amount: float) -> dict[str, Any]:
+    resource = ray_internals.implicit_resource(name)
+    return {"resources": {resource: amount}} if resource else {"memory": 1}
+
+
+def _head_id() -> str:
+    nodes = ray.nodes()  # type: ignore[no-untyped-call]
+    for node in (one for one in nodes if one["Alive"] and HEAD in one["Resources"]):
+        return str(node["NodeID"])
+    raise UnavailableError(1, 0, "Ray's head runs no task; check that it is up")
+
+
+def on_new_machine(present: Collection[str], labels: Mapping[str, str]) -> Where:
+    """Return a place that takes a whole Ray node with `labels`, and none of those `present`."""
+    selector = {**labels, NODE_ID: f"!in({','.join(present)})"}
+    return {"label_selector": selector, **_own_resource(f"{NAMESPACE}_machine", 1)}
+
+
+def own_environment() -> dict[str, Any]:
+    return {name: one for name, one in ray.get_runtime_context().runtime_env.items() if one}
+
+
+def create_actor(
+    kind: type, options: Mapping[str, Any], args: Sequence[Any], environment: Environment
+) -> Any:
+    """Create an actor in `environment`, instead of the caller's, and return its handle.
+
+    Returns None if its name is taken.
+    """
+    variables = {"env_vars": {**environment.get("env_vars", {}), **VARIABLES}}
+    own, wanted = own_environment() | variables, {**environment, **variables}
+    try:
+        if wanted != own:
+            fields = dict.fromkeys(own) | wanted
+            if (actor := in_ray(ray_internals.create_in, fields, kind, options, args)) is not None:
+                return actor
+        actor = _remote(kind).options(runtime_env=variables, **options).remote(*args)
+        ray_internals.actor_id(actor)  # through `ray://`, an error arrives only now
+    except ValueError as error:
+        if "already" not in str(error):
+            raise
+        return None
+    return actor
+
+
+@lru_cache(maxsize=8)  # Ray stores each new class for as long as the job's actors live
+def _remote(kind: type) -> Any:
+    return ray.remote(kind)
+
+
+def in_ray(function: Callable[..., T], *args: Any) -> T:
+    """Call a function that uses Ray's private state. Through `ray://`, that takes a task."""
+    if not ray_internals.is_client():
+        return function(*args)
+    try:
+        result: T = ray.get(task(function, {}).remote(*args), timeout=CLIENT_S)
+    except ValueError:  # the function's own
+        raise
+    except (ray.exceptions.RayError, TimeoutError) as error:
+        cause = getattr(error, "cause", error)
+        why = f"a Ray task failed with {cause!r}; check that all machines of Ray have dynamo-ray"
+        raise UnavailableError(1, 0, why) from error
+    return result

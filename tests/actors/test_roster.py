@@ -1,0 +1,156 @@
+"""Tests that keepers and commands which act at once, or late, do no harm. Ray is a fake."""
+
+import sys
+from itertools import count
+from types import SimpleNamespace
+
+import pytest
+
+from dynamo_ray.actors import fleet, scheduling
+from dynamo_ray.actors.keeper import memory_kills, roster
+from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.core.keeper.restarts import pause_s
+from dynamo_ray.core.membership.membership import View
+from dynamo_ray.profiles import restarts
+from dynamo_ray.ray_compat import ray_internals
+from dynamo_ray.ray_compat.ray_internals import ActorRecord
+from tests.actors.test_following import Store
+
+INFO = fleet.ClusterInfo(StartArguments({}, 1, (), ()).config("carts"), View(), [], environment={})
+MB = 2**20
+
+
+class Ray:
+    """A Ray for the one node of INFO. `actor` has that node's name, and a handle is an id."""
+
+    def __init__(self, patch):
+        self.actor, self.records, self.clock, self.store = None, {}, count(1), Store()
+        patch.setitem(sys.modules, "ray.experimental.internal_kv", self.store)
+        patch.setattr(scheduling, "create_actor", self.create)
+        patch.setattr(ray_internals, "actor_id", str)
+        patch.setattr(ray_internals, "actor_record", lambda id: self.records.get(id, ActorRecord()))
+        patch.setattr(fleet, "ray", SimpleNamespace(kill=lambda id: self.end(id, was_killed=True)))
+        patch.setattr(fleet, "_actor_names", lambda: ["carts/node/n1"] * bool(self.actor))
+        patch.setattr(fleet, "find", lambda *_: self.actor)
+
+    def create(self, kind, options, args, environment):
+        if self.actor:
+            return None
+        self.actor, self.options, self.args = f"{next(self.clock):04}", options, args
+        self.records[self.actor] = ActorRecord(is_dead=False)
+        return self.actor
+
+    def end(self, actor=None, **how):
+        if self.actor and actor in (None, self.actor):
+            self.records[self.actor] = ActorRecord(ended_s=next(self.clock), **how)
+            self.actor = None
+
+
+def start(argument="old"):
+    where = {"label_selector": {"on": "first"}}
+    return fleet.create(INFO, "node", "n1", where, {"first_start": True}, argument)
+
+
+def look():
+    (entry,) = roster.entries("carts")
+    return roster.ended(entry)
+
+
+@pytest.fixture
+def ray(monkeypatch):
+    fake = Ray(monkeypatch)
+    start()
+    return fake
+
+
+def test_two_keepers_restart_a_member_once_and_its_records_do_not_pile_up(ray):
+    for _ in range(3):
+        assert look() is None
+        ray.end()
+        assert fleet.member_names("carts", "node") == ["n1"]
+        for seen in [look(), look()]:
+            fleet.restart(seen)
+    assert len(ray.records) == 4 and len(ray.store) == 2
+    assert ray.options["max_restarts"] == 0 and ray.args[1] == "old"
+    assert not ray.args[0]["first_start"], "an empty disk must count as lost data"
+
+
+@pytest.mark.parametrize("has_arguments", [False, True])
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_paused_keeper_brings_back_neither_a_stopped_member_nor_old_arguments(
+    ray, monkeypatch, has_arguments, is_changed
+):
+    ray.end()
+    seen = look()
+    arguments = roster.arguments(seen.entry)
+    fleet.remove("carts", "node", ["n1"])
+    if is_changed:
+        ray.end(start("new"))
+    with monkeypatch.context() as patch:
+        if has_arguments:
+            patch.setattr(roster, "arguments", lambda _: arguments)
+        fleet.restart(seen)
+    assert ray.actor is None and len(ray.store) == 2 * is_changed
+    if is_changed:
+        fleet.restart(look())
+        assert ray.args[1] == "new"
+
+
+def test_another_keeper_finishes_a_move_and_a_late_move_changes_nothing(ray):
+    old, entries = ray.actor, roster.entries("carts")
+    fleet.kill_to_restart(entries, old, {"label_selector": {"on": "second"}})
+    assert not look().death.is_deliberate
+    fleet.restart(look())
+    fleet.kill_to_restart(entries, old, {"label_selector": {"on": "third"}})
+    assert ray.actor
+    ray.end()
+    fleet.restart(look())
+    assert ray.options["label_selector"] == {"on": "second"}
+    ray.end(was_killed=True)
+    assert look().death.is_deliberate and fleet.clusters() == []
+
+
+def test_member_whose_death_ray_has_forgotten_is_restarted(ray):
+    ray.end()
+    ray.records.clear()
+    assert not look().death.is_deliberate and pause_s(look().death) == 0
+
+
+@pytest.mark.parametrize(
+    ("how", "pauses", "cause"),
+    [
+        ({"lived_s": 1}, [0] * 7, ""),
+        ({"lived_s": 60, "lacked_memory": True}, [0, 5, 10, 20, 40, 60, 60], "out of memory"),
+        ({"lived_s": 3600, "lacked_memory": True}, [0] * 7, "out of memory"),
+        ({"lived_s": None, "reason": "pip failed"}, [0, 5, 10, 20, 40, 60, 60], "pip failed"),
+    ],
+)
+def test_restarts_slow_down_only_in_a_series_of_failures(ray, how, pauses, cause):
+    for expected in pauses:
+        ray.end(**how)
+        assert pause_s(look().death) == expected and cause in look().life.cause
+        fleet.restart(look())
+
+
+@pytest.mark.parametrize("killer", ["Ray", "the system"])
+def test_member_that_was_killed_for_memory_loads_when_there_is_room_or_after_a_long_wait(
+    killer, monkeypatch, tmp_path
+):
+    machine = SimpleNamespace(memory=lambda: 1000 * MB, used=lambda: 700 * MB)
+    monkeypatch.setenv("DYNAMO_RAY_HOME", str(tmp_path))
+    monkeypatch.setattr(memory_kills, "memory", machine)
+    monkeypatch.setattr(memory_kills, "resident", lambda: 100 * MB)
+    monkeypatch.setattr(restarts, "oom_kill_count", lambda: 0)
+    restarts.save_size("carts", "n1", "entry", 400 * MB, 0)
+    memory_kills.MemoryKills("carts", "n1", roster.Life("entry")).check()  # it has only crashed
+
+    monkeypatch.setattr(restarts, "oom_kill_count", lambda: killer != "Ray")
+    life = roster.Life("entry", cause=roster.NO_MEMORY * (killer == "Ray"))
+    kills = memory_kills.MemoryKills("carts", "n1", life)
+    with pytest.raises(memory_kills.NoMemoryError, match=f"{killer} killed.*400 MiB"):
+        kills.check()
+    machine.used = lambda: 500 * MB
+    kills.check()
+    machine.used, kills._began_at = lambda: 700 * MB, kills._began_at - 120
+    kills.check()
+    assert "out of memory" in kills.advice()[0]
