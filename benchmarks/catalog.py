@@ -18,6 +18,7 @@ QUESTIONS = {
     "throughput_by_machines": "How does throughput grow with the machines, in a model?",
     "session_memory": "Does a node's memory follow the live sessions?",
     "recovery_time": "How long does a restart, rebuild, join or restore take?",
+    "beside_tasks": "How fast are calls beside busy tasks, and what do idle members cost?",
     "batch_after_restart": "How slow is a batch whose keys a restarted node has missed?",
     "first_seen_speed": "How many keys a second does first_seen deduplicate?",
     "waiter_cost": "How soon does a waiter see a put, and what does it cost?",

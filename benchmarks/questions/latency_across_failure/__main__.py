@@ -14,7 +14,6 @@ SIGCONT. benchmarks/README.md has the method.
 from __future__ import annotations
 
 import argparse
-import os
 import sys
 from collections.abc import Iterator, Sequence
 from functools import partial
@@ -97,7 +96,6 @@ def main(argv: Sequence[str] | None = None) -> None:
         parser.error(f"--only matches none of these rows: {'; '.join(rows)}")
     if options.svg and not any(is_drawn(one) for its in faults.values() for one in its):
         parser.error("--svg needs a row with a killed or hung node, master or leader")
-    os.environ.setdefault("RAY_worker_niceness", "0")  # like the client and Redis
     if options.hangs:
         with own_ray() as folder, (exact_keys_in if options.exact else dynamo_in)(folder) as store:
             hangs = measure_hangs(store, options.hangs, options.seconds)
