@@ -41,38 +41,11 @@ HEALTH_POLL_S = 0.05
 _log = logging.getLogger("dynamo_ray.start")
 
 
-def machines(ray_address: str, needed: int = 0) -> list[Machine]:
-    attaching.attach_ray(ray_address)
-    return _machines(None, needed)
-
-
-def is_only_on_disks(name: str, arguments: StartArguments, folder: Path, ray_address: str) -> bool:
-    """Return whether a cluster lacks its CLUSTER.json, but can start from its nodes' disks."""
-    if directory.read_stored(folder):
-        return False
-    attaching.attach_ray(ray_address)
-    return find_on_disks(name, arguments.plain(), folder) is not None
-
-
 def find_on_disks(name: str, arguments: StartArguments, folder: Path) -> on_disks.Rebuilt | None:
     """Look for a cluster's later settings. Raises SettingsError if `arguments` conflict."""
     if found := on_disks.find(name, folder):
         arguments.applied_to(found.stored.config)
     return found
-
-
-def planned(arguments: StartArguments, folder: Path, ray_address: str) -> StartArguments:
-    """For a dry run, return a copy of `arguments` with the machines that `start` would choose."""
-    stored = directory.read_stored(folder)
-    if stored and not stored.machines:
-        return arguments
-    if not (stored.spread if stored else arguments.spread):
-        return replace(arguments, machines=machines(ray_address, 0 if stored else arguments.copies))
-    attaching.attach_ray(ray_address)
-    arguments = with_machines(arguments, folder, None)
-    # `start` will choose other names for new disks.
-    shown = [replace(one, name=one.address) if one.is_new else one for one in arguments.machines]
-    return replace(arguments, machines=shown)
 
 
 def spread_plan(

@@ -189,5 +189,3 @@ def test_no_cluster_is_created_while_labelled_machines_are_silent(
     given = StartArguments({}, None, (), (), spread=spread)
     with pytest.raises(SettingsError, match=r"check the load of .*m2, m3,"):
         launch.with_machines(given, tmp_path, None)
-    with pytest.raises(SettingsError, match=r"check the load of .*m2, m3,"):
-        launch.planned(given, tmp_path, "127.0.0.1:1")
