@@ -21,6 +21,7 @@ from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.ray_compat.ray_internals import keep_output_from_drivers
 from dynamo_ray.server.fail_stop import enable_fail_stop, stop_if_invariant_failed
+from dynamo_ray.wire import open_files
 from dynamo_ray.wire.calls import FIRST_RAY_CALL, FIRST_RAY_CALL_0_8
 from dynamo_ray.wire.event_loop import new_event_loop
 
@@ -33,6 +34,7 @@ RETRY_S, MAX_RETRY_S = 1.0, 15.0
 class HostedServer:
     def __init__(self, opener: Callable[[], Coroutine[Any, Any, Any]]) -> None:
         keep_output_from_drivers()
+        open_files.raise_limit()
         self.server: Any = None
         self.problem = ""
         self._is_closing = False

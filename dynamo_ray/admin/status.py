@@ -32,6 +32,7 @@ from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.errors import CallError, Failure, RefusalCode, RefusedError, WireError
 from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import Credentials
+from dynamo_ray.wire.open_files import AT_LIMIT
 from dynamo_ray.wire.options import Options, ignore
 
 REQUEST_S = 1.0
@@ -308,6 +309,9 @@ async def _ask(
         on_outcome(error)
         if isinstance(error, RefusedError) and error.code is RefusalCode.CERTIFICATE:
             return {"state": "down", "tls": {"problem": str(error)}}
+        if isinstance(error, RefusedError) and AT_LIMIT in error.sentence:
+            why = error.sentence[error.sentence.index(AT_LIMIT) :]
+            return {"state": "down", "advice": [f"{record.name}: {why}"]}
         is_late = runtime.monotonic() - began > 0.9 * REQUEST_S
         return silent_status(record) if is_late and await is_listening(record) else None
     on_outcome(None)

@@ -71,7 +71,7 @@ class MemberStatus:
             "advice": [
                 *advice(),
                 *native.advice(),
-                *self._certificate_advice(),
+                *self._listener_advice(),
                 *member.actor_advice(),
             ],
             "metrics": member.metrics(),
@@ -96,13 +96,13 @@ class MemberStatus:
             "address": f"{member.record.host}:{member.record.port}" if member.record else "",
         }
 
-    def _certificate_advice(self) -> list[str]:
+    def _listener_advice(self) -> list[str]:
         member = self._member
         if member.listener is None or member.record is None:
             return []
         return [
             f"{member.record.name}: {text}"
-            for text in member.listener.lock.advice(runtime.wall_s())
+            for text in (*member.listener.lock.advice(runtime.wall_s()), *member.listener.advice())
         ]
 
     def where(self, key: bytes) -> dict[str, Any]:

@@ -42,6 +42,7 @@ from dynamo_ray.wire.handshake import (
 )
 from dynamo_ray.wire.handshake_protocol import HandshakeProtocol
 from dynamo_ray.wire.keys import keys_by_id
+from dynamo_ray.wire.open_files import shortage
 from dynamo_ray.wire.options import DEFAULTS, Options, ignore
 from dynamo_ray.wire.socket_acceptor import BACKLOG, PendingSocket, SocketAcceptor, send_and_close
 from dynamo_ray.wire.tls.encryption import NO_TLS, TLS_BYTE, ServerTls
@@ -49,6 +50,7 @@ from dynamo_ray.wire.tls.transport import TlsTransport
 
 _log = logging.getLogger("dynamo_ray.wire")
 _CLOSE_S = 1.0
+ADVICE_S = 600.0  # how long the status shows a lack of file descriptors
 TOO_MANY = "the server has too many connections; try again later"
 
 
@@ -75,6 +77,7 @@ class Listener:
         self._config = config
         self._acceptor = SocketAcceptor(self._on_socket)
         self._last_warning = ""
+        self._shortage, self._shortage_at = "", 0.0
         self._server: asyncio.Server | None = None
         self._handshakes = OrderedSet[asyncio.Task[None]]()
         self.valid_keys: dict[bytes, tuple[str, bytes]] = {}
@@ -118,6 +121,18 @@ class Listener:
         if self._handshakes:
             await asyncio.wait(self._handshakes, timeout=_CLOSE_S)
 
+    def advice(self) -> list[str]:
+        is_recent = self._shortage and runtime.monotonic() - self._shortage_at < ADVICE_S
+        return [self._shortage] if is_recent else []
+
+    def refuse_without_files(self, stranger: HandshakeProtocol) -> None:
+        """Refuse a new connection if it takes a file descriptor that the member needs itself."""
+        accepted = stranger.transport.get_extra_info("socket")
+        if accepted is not None and (text := shortage(accepted.fileno())):
+            self._shortage, self._shortage_at = text, runtime.monotonic()
+            self._warn(text)
+            stranger.refuse(RefusalCode.BUSY, text)
+
     def _is_full(self) -> bool:
         is_full = len(self.connections) >= self.options.max_connections
         if is_full or len(self.strangers) >= self.options.max_strangers:
@@ -130,6 +145,7 @@ class Listener:
             stranger.refuse(RefusalCode.BUSY, TOO_MANY)
         else:
             self.strangers.add(stranger)
+            self.refuse_without_files(stranger)
 
     def _on_socket(self, accepted: socket.socket) -> None:
         if not self.lock.uses_tls:
@@ -246,6 +262,7 @@ class _ServerHandshake(HandshakeProtocol):
         self._accepting.secured = self._listener.lock.secured(transport, self.channel)
         self._listener.strangers.discard(self._pending)
         self._listener.strangers.add(self)
+        self._listener.refuse_without_files(self)  # only now can a TLS client read the reason
 
     def data_received(self, chunk: bytes) -> None:
         is_first, self._has_received = not self._has_received, True
