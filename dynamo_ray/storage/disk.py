@@ -14,14 +14,18 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import math
 import os
 import re
 import stat
-from collections.abc import Iterable, Iterator
+import weakref
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Protocol
 
+from dynamo_ray.core.leases import Holder
+from dynamo_ray.process import leases
 from dynamo_ray.storage.errors import (
     DirectoryInUseError,
     ReadFailedError,
@@ -47,6 +51,9 @@ FULL_SYNC: int | None = getattr(fcntl, "F_FULLFSYNC", None)
 NO_FULL_SYNC = {errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY}
 # With these errors a file could not even be opened, so no fsync has failed and dropped data.
 NOT_OPENED = {errno.ENOENT, errno.EMFILE, errno.ENFILE}
+
+# A lease covers all of this process's access to its directory, and to the folders in it.
+_leases = weakref.WeakValueDictionary[Path, leases.Lease]()
 
 
 class Folder(Protocol):
@@ -106,7 +113,7 @@ class Disk(Folder, Protocol):
     def lock(self, path: str) -> None:
         """Lock the directory until `close`, using `path` as the lock file.
 
-        Raises DirectoryInUseError if another process holds the lock.
+        Raises DirectoryInUseError if another process holds the lock, on any machine.
         """
 
     def close(self) -> None:
@@ -152,6 +159,19 @@ class RealDisk:
         self._place = Path(root).absolute()
         self._open: dict[str, FileHandle] = {}
         self._lock: FileHandle | None = None
+        self._lease = _lease_on(self._place) or _lease_on(self._place.parent)
+        self._release: Callable[[], object] | None = None
+
+    @property
+    def lease_end_s(self) -> float:
+        """The time until which C code may append, or 0 if the lease must be renewed first."""
+        end_s = math.inf if self._lease is None else self._lease.end_s
+        return end_s if leases.now_s() < end_s else 0.0
+
+    @property
+    def lost_to(self) -> str:
+        """Who has taken over the directory from this process, or ""."""
+        return "" if self._lease is None else self._lease.lost_to
 
     def read(self, path: str, start: int = 0, size: int | None = None) -> bytes:
         with self._reading(path) as fd:
@@ -191,9 +211,11 @@ class RealDisk:
     def write(self, path: str, parts: Iterable[bytes]) -> None:
         written = 0
         try:
+            self.check_lease()
             with self._opened(path, os.O_WRONLY | os.O_CREAT) as fd:
                 os.ftruncate(fd, 0)
                 for part in parts:
+                    self.check_lease()
                     count, failure = _write_all(fd, part)
                     written += count
                     if failure is not None:
@@ -203,6 +225,7 @@ class RealDisk:
 
     def append(self, path: str, content: bytes) -> None:
         try:
+            self.check_lease()
             handle = self._open.get(path) or self._keep_open(path)
         except OSError as error:
             raise WriteFailedError(self._where(path), 0, _reason(error)) from error
@@ -212,6 +235,10 @@ class RealDisk:
         if not _has_name(handle.fd):  # rule named-files
             advice = "see `dynamo-ray status` before you stop the node"
             raise WriteFailedError(self._where(path), count, "the file was deleted", advice)
+        try:
+            self.check_lease()  # the process may have been paused since the first check
+        except OSError as error:
+            raise WriteFailedError(self._where(path), count, _reason(error)) from error
 
     def loss_of(self, path: str, min_size: int = 0) -> str:
         """Say why another process would not find `path` as this one has it, or return ""."""
@@ -231,7 +258,7 @@ class RealDisk:
         return self._open.get(path)
 
     def truncate(self, path: str, size: int) -> None:
-        with self._writing(path):
+        with self._writing(path, even_if_full=True):
             os.ftruncate((self._open.get(path) or self._keep_open(path)).fd, size)
 
     def sync(self, path: str) -> None:
@@ -240,6 +267,11 @@ class RealDisk:
             _sync(handle.fd)
         except OSError as error:
             raise self._sync_error(path, error) from error
+        # Over a stalled network, the bytes may have arrived after another machine read the file.
+        with suppress(OSError):
+            self.check_lease()
+        if self.lost_to:
+            raise SyncFailedError(self._where(path), f"{self.lost_to} has taken over the directory")
 
     def sync_dir(self, path: str) -> None:
         try:
@@ -260,7 +292,7 @@ class RealDisk:
 
     def remove(self, path: str) -> None:
         self._open.pop(path, None)
-        with self._writing(path), suppress(FileNotFoundError):
+        with self._writing(path, even_if_full=True), suppress(FileNotFoundError):
             with self._parent(path) as (parent, name):
                 found = os.stat(name, dir_fd=parent, follow_symlinks=False)
                 if stat.S_ISDIR(found.st_mode):
@@ -269,12 +301,24 @@ class RealDisk:
                     os.unlink(name, dir_fd=parent)
 
     def lock(self, path: str) -> None:
-        with self._writing(path):
+        with self._writing(path, even_if_full=True):
             handle = self._handle(path, os.O_RDWR | os.O_CREAT)
         self._flock(handle, fcntl.LOCK_EX)
-        with suppress(OSError):  # the pid is only for error messages
-            os.ftruncate(handle.fd, 0)
-            os.pwrite(handle.fd, b"%d\n" % os.getpid(), 0)
+        if outer := _lease_on(self._place.parent):
+            self._lease = outer
+            return
+        self._time_siblings()
+        try:
+            self._lease = _leases[self._place] = leases.Lease(self._place, path)
+        except (leases.LeaseHeldError, OSError) as error:
+            self._lock = None
+            del handle  # the traceback would keep the file locked
+            if isinstance(error, OSError):
+                raise WriteFailedError(self.name, 0, _reason(error)) from error
+            raise self._in_use_by(error.holder) from None
+        self._lease.sign(handle.fd)
+        self._release = release = weakref.finalize(self, self._lease.release)
+        release.atexit = False  # other threads may write until the process has ended
 
     def share(self, path: str) -> None:
         """Take a shared lock on the file `path`. Raises DirectoryInUseError if a node holds it."""
@@ -284,6 +328,9 @@ class RealDisk:
             return  # no process has ever locked it
         except OSError as error:
             raise ReadFailedError(self._where(path), _reason(error)) from error
+        self._time_siblings()
+        if holder := leases.watch([self._place]):
+            raise self._in_use_by(holder)
 
     def mtime_ms(self, path: str) -> int:
         """Return the file's modification time in milliseconds since the Unix epoch."""
@@ -300,7 +347,26 @@ class RealDisk:
 
     def close(self) -> None:
         self._open.clear()
+        if self._release is not None:
+            self._release()
         self._lock = None
+
+    def check_lease(self, even_if_full: bool = False) -> None:
+        """Raise OSError if another machine may have the directory (rule one-holder)."""
+        if self._lease is not None:
+            self._lease.check(even_if_full)
+
+    def _time_siblings(self) -> None:
+        """Look at the other nodes' leases too, so that a command waits only once for all."""
+        if leases.remote_holders(self._place):
+            for folder in self._place.parent.glob("*/"):
+                leases.remote_holders(folder)
+
+    def _in_use_by(self, holder: Holder) -> DirectoryInUseError:
+        return DirectoryInUseError(
+            f"the data directory {self.name} is in use on machine {holder.host}; stop its node"
+            " there first, or use another data directory"
+        )
 
     def _flock(self, handle: FileHandle, how: int) -> None:
         try:
@@ -311,6 +377,9 @@ class RealDisk:
                     f"the data directory {self.name} cannot be locked ({_reason(error)}); use a"
                     " directory on a file system that supports file locks, such as a local disk"
                 ) from error
+            for one in leases.holders(self._place):
+                if one.machine != leases.machine():
+                    raise self._in_use_by(one) from error
             holder = os.pread(handle.fd, 20, 0).decode("ascii", "replace").strip() or "unknown"
             raise DirectoryInUseError(
                 f"the data directory {self.name} is in use by another node (pid {holder});"
@@ -378,8 +447,9 @@ class RealDisk:
             raise ReadFailedError(self._where(path), _reason(error)) from error
 
     @contextmanager
-    def _writing(self, path: str) -> Iterator[None]:
+    def _writing(self, path: str, even_if_full: bool = False) -> Iterator[None]:
         try:
+            self.check_lease(even_if_full)
             yield
         except OSError as error:
             raise WriteFailedError(self._where(path), 0, _reason(error)) from error
@@ -398,6 +468,11 @@ def check_path(path: str) -> None:
             f"unsafe path {path!r}; use a relative path whose names consist of 1 to 128 ASCII"
             " letters, digits, '_', '.' or '-', and do not start with '.' or '-'"
         )
+
+
+def _lease_on(folder: Path) -> leases.Lease | None:
+    lease = _leases.get(folder)
+    return None if lease is None or lease.is_released else lease
 
 
 def _reason(error: OSError) -> str:

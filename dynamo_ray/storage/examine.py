@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 
+from dynamo_ray.core.leases import holders_among
 from dynamo_ray.core.membership.ring import partitions_of
 from dynamo_ray.core.replica.hints import owners_in
 from dynamo_ray.core.versions.deltas import state_in
@@ -162,8 +163,9 @@ def quarantined_files(disk: Disk) -> list[tuple[str, int]]:
 
 def unknown_files(disk: Disk) -> list[str]:
     """Return the names of unrecognised files in a data directory. Nodes never touch them."""
-    others = (name for name in disk.names("") if not _is_log_or_snapshot(name))
-    return [name for name in others if name not in KNOWN_NAMES and not name.endswith(TEMP_SUFFIXES)]
+    others = [name for name in disk.names("") if not _is_log_or_snapshot(name)]
+    known = KNOWN_NAMES | {one.file_name() for one in holders_among(others)}
+    return [name for name in others if name not in known and not name.endswith(TEMP_SUFFIXES)]
 
 
 def missing_directory(name: str) -> Damage:

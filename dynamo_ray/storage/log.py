@@ -11,6 +11,7 @@ Calls must not overlap, except that `sync` may run in another thread during `app
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -81,6 +82,7 @@ class BorrowedLog(NamedTuple):
     max_size: int
     max_changes: int
     max_frame_bytes: int
+    lease_end_s: float  # no append may begin or count after this time (rule one-holder)
 
 
 def segment_path(number: int) -> str:
@@ -215,9 +217,10 @@ class Log:
     def lend(self, max_bytes: int, max_changes: int) -> BorrowedLog | None:
         """Lend the log to the C fast path until `take_back`. Return the state needed to append.
 
-        Returns None if the next append must start a new segment.
+        Returns None if the next append must start a new segment, or renew the lease.
         """
-        if self.starts_segment:
+        lease_end_s = self._disk.lease_end_s if isinstance(self._disk, RealDisk) else math.inf
+        if self.starts_segment or not lease_end_s:
             return None
         handle = self._disk.appending(self._path) if type(self._disk) is RealDisk else None
         return BorrowedLog(
@@ -230,6 +233,7 @@ class Log:
             min(self._size + max_bytes, self._segment_bytes),
             max_changes,
             PACKED_BYTES_MAX,
+            lease_end_s,
         )
 
     def take_back(self, size: int, position: int, is_torn: bool) -> None:

@@ -137,6 +137,11 @@ class Store:
     def doubted(self) -> frozenset[int]:
         return self.identity.doubted
 
+    @property
+    def lost_to(self) -> str:
+        """Who has taken over the directory from this process, or ""."""
+        return self._disk.lost_to if isinstance(self._disk, RealDisk) else ""
+
     def recover(
         self,
         on_replaced: OnReplaced | None = None,

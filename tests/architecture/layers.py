@@ -28,6 +28,7 @@ BASE = PURE | {"errors", "uris"}
 
 GREEN, WORKER_THREAD, MEMORY = "process.green", "process.worker_thread", "process.memory"
 RUNTIME, LAZY_IMPORTS = "process.runtime", "process.lazy_imports"
+LEASES, MOUNTS = "process.leases", "process.mounts"
 RAY_INTERNALS, RAY_OPTIONS = "ray_compat.ray_internals", "ray_compat.ray_options"
 SYSTEM = {GREEN, WORKER_THREAD, MEMORY, "process.forks", "process.subprocesses"}
 PROFILES = {"profiles", "profiles.restarts"}
@@ -39,6 +40,8 @@ LAYERS |= {
     WORKER_THREAD: {GREEN},
     "process.subprocesses": {GREEN},
     "process.polling": set(),
+    MOUNTS: set(),
+    LEASES: {"core", MOUNTS},
     "process.forks": {RAY_INTERNALS},
     RAY_INTERNALS: {"errors"},
     "uris": set(),
@@ -46,13 +49,14 @@ LAYERS |= {
     "resolvers": BASE,
     "codecs": BASE,
     "codecs.add_ons": {"resolvers"} | BASE,
-    "profiles": {RAY_INTERNALS} | BASE,
+    "profiles": {RAY_INTERNALS, LEASES} | BASE,
     "profiles.restarts": {"profiles"} | BASE,
     "native": BASE,
     "wire": {"native", RUNTIME, GREEN} | BASE,
-    "storage": {"native"} | BASE,
-    "server": {"native", "wire", "storage", RUNTIME, MEMORY, RAY_INTERNALS} | BASE,
+    "storage": {"native", LEASES} | BASE,
+    "server": {"native", "wire", "storage", RUNTIME, MEMORY, MOUNTS, RAY_INTERNALS} | BASE,
     "actors": {"server", "wire", "storage", "process.polling", RAY_INTERNALS, RAY_OPTIONS}
+    | {MOUNTS}
     | PROFILES
     | SYSTEM
     | BASE,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import math
 import os
 import random
 import select
@@ -49,9 +50,9 @@ class ControlledThread:
         self.event, self.result, self.close = thread.event, thread.result, thread.close
         self._thread, self.is_held, self.held, self.fd = thread, False, None, None
 
-    def start(self, fd, frame):
+    def start(self, fd, frame, lease_end_s):
         assert self.held is None
-        self.held = self.fd or fd, frame
+        self.held = self.fd or fd, frame, lease_end_s
         if not self.is_held:
             self.release()
 
@@ -277,15 +278,17 @@ def test_failed_background_fsync_ends_the_process_without_acknowledging_the_paxo
 
 
 def test_sync_thread_reports_short_writes_and_failed_fsyncs(tmp_path):
-    def append(path):
+    def append(path, lease_end_s=math.inf):
         with open(path, "ab") as file, closing(module().SyncThread()) as thread:
-            thread.start(file.fileno(), bytes(100))
+            thread.start(file.fileno(), bytes(100), lease_end_s)
             poller = select.poll()
             poller.register(thread.event, select.POLLIN)
             poller.poll()
             return thread.result()[:2]
 
     assert append(tmp_path / "log") == (True, 0)
+    assert append(tmp_path / "log", lease_end_s=0) == (False, 0)
+    assert (tmp_path / "log").stat().st_size == 100
     assert append(os.devnull) == (True, errno.EINVAL)
     with file_size_limit(150):
         assert append(tmp_path / "log") == (False, 0)

@@ -28,7 +28,7 @@ def new(folder):
 def copy_of(original):
     copy = Loopback(original.folder.with_name("copy"), 3)
     copy.config, copy.secrets = original.config, original.secrets
-    shutil.copytree(original.folder, copy.folder)
+    shutil.copytree(original.folder, copy.folder, ignore=shutil.ignore_patterns("LEASE_*"))
     return copy
 
 

@@ -294,7 +294,8 @@ def test_files_are_accessible_only_to_their_user(real: RealDisk, tmp_path: Path)
     real.make_dir("sub")
     real.lock("LOCK")
     modes = {name: (tmp_path / "node" / name).stat().st_mode & 0o777 for name in real.names("")}
-    assert modes == {"a": 0o600, "sub": 0o700, "LOCK": 0o600}
+    lease = next(name for name in modes if name.startswith("LEASE"))
+    assert modes == {"a": 0o600, "sub": 0o700, "LOCK": 0o600, lease: 0o600}
     assert (tmp_path / "node").stat().st_mode & 0o777 == 0o700
 
 

@@ -22,6 +22,7 @@ typedef struct {
     unsigned int seed;
     unsigned long long segment, size, position, max_size, writing_bytes;
     Py_ssize_t max_frame;
+    PyObject *lease_end_s;
 } BorrowedVoteLog;
 
 typedef struct {

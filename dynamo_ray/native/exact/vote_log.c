@@ -10,10 +10,11 @@ static int borrow_log(ExactServing *exact) {
     if (log->borrowed != NULL) return 1;
     PyObject *terms = PyObject_CallMethod(exact->owner.lender, "lend_log", NULL);
     if (terms != NULL && terms != Py_None &&
-        PyArg_ParseTuple(terms, "O(iOIKKKKOn)O!KO!O!", &log->thread, &log->fd, &unused, &log->seed,
+        PyArg_ParseTuple(terms, "O(iOIKKKKOnO)O!KO!O!", &log->thread, &log->fd, &unused, &log->seed,
                          &log->segment, &log->size, &log->position, &log->max_size, &unused,
-                         &log->max_frame, &PyList_Type, &log->writing, &log->writing_bytes,
-                         &PyList_Type, &log->written, &PyList_Type, &log->results))
+                         &log->max_frame, &log->lease_end_s, &PyList_Type, &log->writing,
+                         &log->writing_bytes, &PyList_Type, &log->written, &PyList_Type,
+                         &log->results))
         log->borrowed = Py_NewRef(terms);
     Py_XDECREF(terms);
     return PyErr_Occurred() ? -1 : log->borrowed != NULL;
@@ -53,7 +54,8 @@ int write_votes(ExactServing *exact) {
     PyObject *fd = frame == NULL || frame == Py_None ? NULL : PyLong_FromLong(log->fd);
     if (fd != NULL && move_all(records, log->writing)) {
         log->writing_bytes = (size_t)PyBytes_GET_SIZE(frame);
-        succeeded(PyObject_CallMethodObjArgs(log->thread, names.start, fd, frame, NULL));
+        succeeded(PyObject_CallMethodObjArgs(log->thread, names.start, fd, frame, log->lease_end_s,
+                                             NULL));
     }
     Py_XDECREF(fd);
     Py_XDECREF(frame);

@@ -25,7 +25,7 @@ typedef struct {
     PyObject *frame; /* NULL while idle; a start without a frame ends the thread */
     int file, sync_error;
     bool is_written;
-    double sync_s;
+    double sync_s, lease_end_s;
 } SyncThread;
 
 static void wait_for(sem_t *semaphore) {
@@ -36,23 +36,25 @@ static void *run(void *argument) {
     SyncThread *self = argument;
     for (wait_for(&self->started); self->frame != NULL; wait_for(&self->started)) {
         Slice frame = slice_of(self->frame);
-        self->is_written = write(self->file, frame.ptr, frame.size) == (ssize_t)frame.size;
+        self->is_written = !has_passed(self->lease_end_s) &&
+                           write(self->file, frame.ptr, frame.size) == (ssize_t)frame.size;
         if (!has_name(self->file)) self->is_written = false;
         double began = system_monotonic();
         self->sync_error = self->is_written && fdatasync(self->file) != 0 ? errno : 0;
         self->sync_s = system_monotonic() - began;
+        if (has_passed(self->lease_end_s)) self->is_written = false;
         sem_post(&self->finished);
         eventfd_write(self->event, 1);
     }
     return NULL;
 }
 
-/* start(file descriptor, frame) */
+/* start(file descriptor, frame, end of the lease) */
 static PyObject *thread_start(SyncThread *self, PyObject *args) {
     PyObject *frame;
     if (self->frame != NULL || self->process == 0)
         return PyErr_Format(PyExc_RuntimeError, "start() needs a thread that is open and idle");
-    if (!PyArg_ParseTuple(args, "iS", &self->file, &frame)) return NULL;
+    if (!PyArg_ParseTuple(args, "iSd", &self->file, &frame, &self->lease_end_s)) return NULL;
     self->frame = Py_NewRef(frame);
     sem_post(&self->started);
     Py_RETURN_NONE;

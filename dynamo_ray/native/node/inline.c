@@ -42,9 +42,9 @@ static int borrow_log(NodeServing *serving) {
     if (log->terms != NULL) return 1;
     PyObject *terms = PyObject_CallMethod(serving->handler, "lend_log", NULL);
     if (terms == NULL) return -1;
-    if (terms == Py_None || !PyArg_Parse(terms, "(iOIKKKKKn)", &log->fd, &log->file, &log->seed,
+    if (terms == Py_None || !PyArg_Parse(terms, "(iOIKKKKKnd)", &log->fd, &log->file, &log->seed,
                                          &log->segment, &log->size, &log->position, &log->max_size,
-                                         &log->max_changes, &log->max_frame)) {
+                                         &log->max_changes, &log->max_frame, &log->lease_end_s)) {
         Py_DECREF(terms);
         return PyErr_Occurred() ? -1 : 0;
     }
@@ -63,7 +63,7 @@ static int write_frame(BorrowedLog *log, PyObject *frame) {
     }
     Py_BEGIN_ALLOW_THREADS
     written = write(log->fd, PyBytes_AS_STRING(frame), (size_t)size);
-    if (!has_name(log->fd)) written = -1;
+    if (!has_name(log->fd) || has_passed(log->lease_end_s)) written = -1;
     Py_END_ALLOW_THREADS
     return written == size;
 }
@@ -74,6 +74,7 @@ static int log_batch(Node *node) {
     BorrowedLog *log = &serving->log;
     int rc = borrow_log(serving);
     if (rc != 1) return rc;
+    if (has_passed(log->lease_end_s)) return 0;
     if (serving->logged == NULL && (serving->logged = new_changes()) == NULL) return -1;
     /* Allocate first, because nothing may fail once the frame is in the log. */
     if (!reserve_keys(serving->logged, node->changes)) return -1;

@@ -37,6 +37,7 @@ typedef struct {
     unsigned long long segment, size, position;
     unsigned long long max_size, max_changes; /* reaching either ends inline serving */
     Py_ssize_t max_frame;
+    double lease_end_s;
     bool is_torn; /* part of a frame may follow `size` */
 } BorrowedLog;
 

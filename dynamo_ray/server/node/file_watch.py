@@ -33,6 +33,12 @@ class FileWatch:
         self._config_file = path if os.path.exists(path) else None
 
     def on_tick(self) -> None:
+        storage = self._driver.storage
+        if holder := storage.store.lost_to:  # rule one-holder
+            runtime.end_process(
+                f"{holder} has taken over {storage.disk.name}, so this node's data is out of date"
+                " and it stops; run the cluster on only one of the machines that share its folder"
+            )
         if (now_s := runtime.monotonic()) < self._next_check_s:
             return
         self._next_check_s = now_s + CHECK_EVERY_S

@@ -59,7 +59,7 @@ class SyncedAppends:
         frame = self._compiled.record_frame(rows.partitions, rows.keys, rows.states, (), *place)
         if frame is not None:
             self._writing, self._writing_bytes, self._tail = batch, len(frame), tail
-            thread.start(tail.fd, frame)
+            thread.start(tail.fd, frame, tail.lease_end_s)
         return frame is not None
 
     def lend(self, log: DurableLog, max_bytes: int, bind: Bind) -> BorrowedVoteLog | None:

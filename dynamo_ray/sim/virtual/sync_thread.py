@@ -23,7 +23,7 @@ class SimulatedSyncThread:
         self._result: SyncResult | None = None
         process.run_in_executor(None, self._run).add_done_callback(lambda ended: ended.result())
 
-    def start(self, fd: int, frame: bytes) -> None:
+    def start(self, fd: int, frame: bytes, lease_end_s: float) -> None:
         assert self._append is None and self._result is None, "the thread must be idle"
         self._append = segment_path(self._log.store._ready.number), frame
         self._started.set()

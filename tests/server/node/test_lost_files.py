@@ -6,6 +6,7 @@ import asyncio
 import os
 import shutil
 from contextlib import closing, suppress
+from unittest.mock import Mock
 
 import pytest
 
@@ -23,6 +24,7 @@ from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.errors import WriteFailedError
 from tests.admin.test_exact_copies import back_up, restored
 from tests.support.loopback import Loopback, run, run_for_real
+from tests.support.other_machine import other_machine  # noqa: F401
 
 KEYS = {f"k{i}": b"v%d" % i for i in range(20)}
 
@@ -229,3 +231,36 @@ def test_file_that_vanishes_before_its_fsync_is_not_a_fatal_error(tmp_path):
 def test_rolling_restart_spares_an_unreachable_node_that_has_lost_files(lost, restarted):
     n1, c1 = {"state": "up", "lost_files": lost}, {"state": "up", "suspected": {"n1": 5}}
     assert sole_blocker({"n1": n1, "c1": c1}, 0, ["n1"]) == restarted
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("is_exact", [False, True])
+def test_c_code_appends_nothing_after_the_end_of_the_lease(tmp_path, monkeypatch, is_exact):
+    monkeypatch.setattr("dynamo_ray.storage.disk.disk_at", RealDisk)
+
+    async def scenario():
+        async with cluster_in(tmp_path) as cluster:
+            client = await filled(cluster)
+            # As if the process were paused right after it has lent the log.
+            monkeypatch.setattr(RealDisk, "lease_end_s", 1e-9)
+            monkeypatch.setattr(RealDisk, "check_lease", Mock(side_effect=OSError("taken over")))
+            with pytest.raises((UnavailableError, TimeoutError)):
+                await (client.exact if is_exact else client).put("k1", b"too late", timeout_s=0.3)
+            assert not any(b"too late" in one.read_bytes() for one in tmp_path.rglob("log-*"))
+
+    run_for_real(scenario())
+
+
+def test_node_ends_once_another_machine_has_its_directory(tmp_path, monkeypatch, far):
+    monkeypatch.setattr("dynamo_ray.process.runtime.end_process", end := Mock())
+
+    async def scenario():
+        async with cluster_in(tmp_path) as cluster:
+            far.now_s += 60
+            far.take_over(tmp_path / "n1")
+            with pytest.raises(OSError, match="machine far"):
+                cluster.nodes["n1"].storage.disk.check_lease()
+            await asyncio.sleep(1)
+            assert "machine far has taken over" in end.call_args[0][0]
+
+    run(scenario())

@@ -28,7 +28,8 @@ def test_clone_that_starts_first_does_not_touch_its_original(folder: Path) -> No
         clone.run("dynamo-ray put price 0 && dynamo-ray stop carts --yes")
         # Its nodes now begin by calling the running original, at their remembered addresses.
         shutil.rmtree(clone.folder / "lib/carts")
-        shutil.copytree(real.folder / "lib/carts", clone.folder / "lib/carts")
+        renamed = shutil.ignore_patterns("LEASE_*")
+        shutil.copytree(real.folder / "lib/carts", clone.folder / "lib/carts", ignore=renamed)
         assert "also runs with a member at" in clone.run(f"{START} {clone.address} 2>&1", 300)
         clone.run("dynamo-ray put price 1 && dynamo-ray put rehearsal yes")
         time.sleep(5)
