@@ -9,6 +9,7 @@ import dynamo_ray
 from dynamo_ray.errors import ClusterNotFoundError
 from dynamo_ray.profiles.files import Profile, existing_ray, load_profile
 from dynamo_ray.profiles.lookup import missing
+from dynamo_ray.profiles.other_machines import is_out_of_reach, other_machine, runs_on
 from dynamo_ray.profiles.ray_addresses import other_ray
 
 from .connect import announce, check_not_empty, chosen, connect_args
@@ -104,6 +105,8 @@ def check_known(name: str, profile: Profile | None) -> None:
     if not _ray_address(profile):
         unknown = f"unknown cluster {name!r}; set RAY_ADDRESS to the address of its Ray cluster"
         raise CommandError(Exit.CANNOT_CONNECT, missing(name, unknown))
+    if profile and is_out_of_reach(name) and (host := other_machine(name)):
+        raise CommandError(Exit.REFUSED, runs_on(name, host))
     if profile:
         check_ray(profile)
 

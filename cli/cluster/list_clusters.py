@@ -12,6 +12,7 @@ from dynamo_ray.errors import BadRequestError
 from dynamo_ray.profiles.files import Profile, load_profile
 from dynamo_ray.profiles.locks import is_held, under_way
 from dynamo_ray.profiles.lookup import data_dir_of, is_kept, known_clusters, mount_missing
+from dynamo_ray.profiles.other_machines import other_machine
 
 from .. import render
 from ..options import JSON
@@ -49,7 +50,10 @@ async def _row(name: str, changing: str | None) -> dict[str, Any]:
     state = changing or (RUNNING if is_up else STOPPED if is_kept(name) else SILENT)
     if state == STOPPED:  # its nodes may be running without a profile, so check the directory lock
         state = SILENT if is_held(folder) else STOPPED
-    if state == SILENT and (mount := await asyncio.to_thread(mount_missing, name)):
+    host = "" if is_up else await asyncio.to_thread(other_machine, name)
+    if host:
+        state, advice = changing or RUNNING, f"on machine {host}: dynamo-ray status -c {name}"
+    elif state == SILENT and (mount := await asyncio.to_thread(mount_missing, name)):
         state = UNMOUNTED
         advice = f"mount the disk with its data at {mount}"
     else:

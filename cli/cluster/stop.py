@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 from dynamo_ray.errors import ClusterNotFoundError, DynamoError
@@ -14,6 +15,7 @@ from dynamo_ray.profiles.files import (
 )
 from dynamo_ray.profiles.locks import is_held, stopping, under_way
 from dynamo_ray.profiles.lookup import data_dir_of, is_kept, known_clusters, nothing_runs
+from dynamo_ray.profiles.other_machines import check_not_elsewhere, is_out_of_reach, silent_machine
 from dynamo_ray.profiles.ray_addresses import other_ray
 
 from .. import render
@@ -33,7 +35,10 @@ def stop(target: Target, change: Change, name: str | None = NAME, as_json: bool 
     except _NothingToStopError:
         return _report_stopped("", nothing_runs(), as_json)
     profile = profile_of_running(name)
-    if profile is None and _is_stopped(name):
+    is_stopped = profile is None and _is_stopped(name)
+    if is_stopped or (is_out_of_reach(name) and (profile or not existing_ray())):
+        _check_is_here(name, profile)
+    if is_stopped:
         if not change.dry_run:
             _remove_leftovers(name)
         return _report_stopped(name, f"{name} is stopped already{_data_location(name)}", as_json)
@@ -81,6 +86,32 @@ def _name_to_stop() -> str:
     if len(left) > 1:
         raise _NothingToStopError
     return left[0]
+
+
+def _check_is_here(name: str, profile: Profile | None) -> None:
+    """Refuse a cluster that may run on another machine, whose processes cannot be seen here."""
+    from dynamo_ray.cluster.directory import is_running
+    from dynamo_ray.cluster.running import has_ray
+
+    if profile and has_ray(profile):
+        return
+    if (holder := under_way().get(name)) and holder.host:
+        raise CommandError(Exit.REFUSED, f"{holder}; stop it there")
+    check_not_elsewhere(name)
+    if host := silent_machine(name):
+        raise CommandError(
+            Exit.REFUSED,
+            f"cluster {name!r} ran on machine {host}, and was killed or is paused there; stop it"
+            f" there, or take it over with `dynamo-ray start {name}`",
+        )
+    # The nodes of release 0.8 have no leases, but their locks may show.
+    if profile and profile.ray.get("started_here") and is_held(profile.data_dir):
+        if not Path(profile.ray.get("temp_dir", "")).exists() and is_running(data_dir_of(name)):
+            raise CommandError(
+                Exit.REFUSED,
+                f"cluster {name!r} runs, but its Ray is not on this machine; stop it on the machine"
+                " that started it",
+            )
 
 
 def _lost_files(name: str, profile: Profile | None) -> list[str]:
@@ -132,6 +163,7 @@ def _stop(name: str, profile: Profile | None, instance: dict[str, Any], others: 
         except DynamoError as error:
             if others or is_ray_mismatch(error):  # Ray is shared, or has another version
                 raise
+            _check_is_here(name, profile)
             is_gone = isinstance(error, ClusterNotFoundError)
             if instance:
                 render.log(f"the cluster does not respond ({error}); stopping Ray", "dim")

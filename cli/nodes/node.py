@@ -35,11 +35,14 @@ def add(
     """Add a storage node and move its share of the data to it, while the cluster keeps serving."""
     from dynamo_ray.cluster import node_changes
     from dynamo_ray.cluster.node_plans import add_planner
+    from dynamo_ray.core.membership.sites import UNKNOWN_ZONE
 
     cluster = attached(target)
     site = node_changes.site_for(cluster.name, node, zone, weight)
     name = site.member.name
     plan = asyncio.run(preview_plan(target, add_planner(site.member), force))
+    if site.member.machine and not site.member.zone:
+        render.log(f"{name}: {UNKNOWN_ZONE}", "yellow")
     warning = "; each key stays on one node only, and this cannot change" * (
         cluster.config.settings.n == 1
     )

@@ -69,10 +69,12 @@ from dynamo_ray.profiles.files import (
     update_profile,
 )
 from dynamo_ray.profiles.lookup import is_kept, missing
+from dynamo_ray.profiles.other_machines import other_machine, runs_on
 from dynamo_ray.profiles.ray_addresses import other_ray
 from dynamo_ray.resolvers import Resolver, resolver_of
 from dynamo_ray.wire.errors import RefusalCode, RefusedError
 from dynamo_ray.wire.keys import Credentials, is_read_only, token_id
+from dynamo_ray.wire.open_files import AT_LIMIT
 from dynamo_ray.wire.options import Options
 
 if TYPE_CHECKING:
@@ -408,7 +410,13 @@ async def _connect_first(
     is_tls_error = isinstance(refusal, RefusedError) and refusal.code is RefusalCode.CERTIFICATE
     if arguments.name and given and getattr(refusal, "code", None) is RefusalCode.WRONG_TOKEN:
         raise wrong_token(arguments.name, given) from problem
+    if AT_LIMIT in str(problem):  # so the cluster runs
+        raise problem
     is_refused = given and isinstance(problem, AuthenticationError)
+    if arguments.name and not is_refused and not is_tls_error:
+        if host := await in_daemon_thread(partial(other_machine, arguments.name)):
+            what, _, _ = str(problem).partition(" (")
+            raise type(problem)(f"{what}; {runs_on(arguments.name, host)}") from problem
     if arguments.name and not is_refused and is_kept(arguments.name) and not is_tls_error:
         what, _, _ = str(problem).partition(" (")
         raise type(problem)(

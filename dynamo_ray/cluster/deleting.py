@@ -7,9 +7,11 @@ machines that still have data, because the membership list is deleted along with
 
 from __future__ import annotations
 
+import errno
 import logging
 import os
 import shutil
+import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import reduce
@@ -25,6 +27,7 @@ from dynamo_ray.cluster.choice import choose
 from dynamo_ray.cluster.directory import StoredCluster, cluster_of, node_folders, read_stored
 from dynamo_ray.cluster.finding import on_disks
 from dynamo_ray.cluster.running import clear_abandoned, end_leftover_ray, profile_of_running
+from dynamo_ray.core.leases import holders_among
 from dynamo_ray.core.membership.cluster_config import data_id
 from dynamo_ray.core.membership.membership import View, merge_views, view_from
 from dynamo_ray.core.membership.slots import placed
@@ -38,12 +41,14 @@ from dynamo_ray.profiles.copies import delete_copy
 from dynamo_ray.profiles.files import check_name, forget, remove_profile
 from dynamo_ray.profiles.locks import is_held, starting
 from dynamo_ray.profiles.lookup import is_kept, missing, mount_missing, unused_default
+from dynamo_ray.profiles.other_machines import check_not_elsewhere
 from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.errors import DirectoryInUseError, StorageError
 from dynamo_ray.storage.ownership import LOCK
 from dynamo_ray.storage.views import read_view
 
+CLOSE_TRIES, CLOSE_S = 40, 0.05
 _log = logging.getLogger("dynamo_ray.start")
 
 
@@ -96,6 +101,7 @@ def find_stopped(
             f"cluster {name!r} ran last in {folder}, but {unused} holds one of that name too; give"
             " the directory to delete with --data-dir (data_dir=...)"
         )
+    check_not_elsewhere(name, folder)
     if is_held(folder) or profile_of_running(name) is not None:
         raise ClusterExistsError(f"cluster {name!r} is running; stop it: `dynamo-ray stop {name}`")
     stored = read_stored(folder)
@@ -191,14 +197,14 @@ def delete_nodes(folder: Path, cluster_id: bytes, names: Collection[str] = ()) -
         if (found := cluster_of(node)) == data_id(cluster_id)
         or (found is None and node.name in names)
     ]
-    with _locked(nodes):
-        for node in nodes:
+    with _locked(nodes) as disks:
+        for node, disk in zip(nodes, disks, strict=True):
             try:
-                _delete_node(node)
+                _delete_node(node, disk)
             except OSError as error:
                 raise DataDirectoryError(
-                    f"{error.filename} cannot be deleted ({error.strerror}); check its permissions"
-                    " and the disk, then delete the cluster again"
+                    f"{error.filename or node} cannot be deleted ({error.strerror or error}); check"
+                    " its permissions and the disk, then delete the cluster again"
                 ) from error
     delete_copy(folder, cluster_id)
     with suppress(OSError):  # CLUSTER.json is still there on the machine that started it
@@ -206,22 +212,34 @@ def delete_nodes(folder: Path, cluster_id: bytes, names: Collection[str] = ()) -
     return node_folders(folder)
 
 
-def _delete_node(node: Path) -> None:
+def _delete_node(node: Path, disk: RealDisk) -> None:
     # The identity goes last, because a repeated deletion finds the directory by it.
     for path in [] if node.is_symlink() else sorted(node.iterdir()):
+        disk.check_lease(even_if_full=True)
         if path.is_dir() and not path.is_symlink():
             shutil.rmtree(path)
-        elif path.name not in (identities.PATH, LOCK):
+        elif path.name not in (identities.PATH, LOCK) and not holders_among([path.name]):
             path.unlink()
+    # NFS and FUSE keep a deleted file under a hidden name, until shortly after it is closed.
+    disk.close()
+    for _ in range(CLOSE_TRIES):
+        try:
+            return shutil.rmtree(node)
+        except OSError as error:
+            if error.errno not in (errno.ENOTEMPTY, errno.EBUSY, errno.ENOENT):
+                raise
+        time.sleep(CLOSE_S)
     shutil.rmtree(node)
 
 
 @contextmanager
-def _locked(nodes: Sequence[Path]) -> Iterator[None]:
+def _locked(nodes: Sequence[Path]) -> Iterator[list[RealDisk]]:
     """Hold each node directory's lock. Raises ClusterExistsError if a running node holds one."""
+    disks = []
     with ExitStack() as stack:
         for node in nodes:
             disk = RealDisk(node, create=False)
+            disks.append(disk)
             stack.callback(disk.close)
             try:
                 disk.lock(LOCK)
@@ -232,4 +250,4 @@ def _locked(nodes: Sequence[Path]) -> Iterator[None]:
                 ) from error
             except StorageError as error:
                 raise DataDirectoryError(str(error)) from error
-        yield
+        yield disks

@@ -28,6 +28,7 @@ from dynamo_ray.profiles.files import (
 )
 from dynamo_ray.profiles.locks import is_held, under_way
 from dynamo_ray.profiles.lookup import data_dir_of, known_clusters, nothing_runs
+from dynamo_ray.profiles.other_machines import other_machine, silent_machine
 
 # For the command line, which may reach Ray only through this package.
 launch, use, leave, end = local_ray.launch, local_ray.use, local_ray.leave, local_ray.end
@@ -81,7 +82,7 @@ def clusters_sharing(name: str, instance: dict[str, Any]) -> list[Profile]:
     """Return this user's running clusters, other than `name`, in the Ray cluster `instance`."""
     profiles = [load_profile(one) for one in list_profiles() if one != name]
     in_ray = [one for one in profiles if one and one.ray.get("address") == instance.get("address")]
-    return [one for one in in_ray if not has_exited(one)]
+    return [one for one in in_ray if not has_exited(one) and not other_machine(one.name)]
 
 
 def transfer_ray(name: str, instance: dict[str, Any]) -> bool:
@@ -103,6 +104,8 @@ def end_leftover_ray(name: str) -> None:
         left = load_stopped(name)
         if left is None or load_profile(name) is not None or not left.ray.get("started_here"):
             return
+        if other_machine(name):  # it is starting there
+            return
         if not transfer_ray(name, left.ray):
             local_ray.end(left.ray)
         remove_profile(name)
@@ -120,7 +123,7 @@ def data_dirs_in_ray(name: str) -> list[Path]:
 
 def has_exited(profile: Profile) -> bool:
     """Return whether all members of a cluster have exited."""
-    if profile.data_dir and is_held(profile.data_dir):
+    if (profile.data_dir and is_held(profile.data_dir)) or other_machine(profile.name):
         return False
     # Members on other machines may have restarted on other ports, so a closed port proves nothing.
     is_here = all(map(_is_local_address, [*profile.addresses, profile.ray_address]))
@@ -174,7 +177,9 @@ def clear_abandoned() -> None:
     for profile in load_all():
         # With `started_here`, the next `start` or `stop` cleans up.
         if profile.ray.get("temp_dir") and not profile.ray.get("started_here"):
-            _remove_abandoned(profile.ray["temp_dir"])
+            # In a shared folder, another machine's socket refuses connections too.
+            if not (other_machine(profile.name) or silent_machine(profile.name)):
+                _remove_abandoned(profile.ray["temp_dir"])
 
 
 def _remove_abandoned(temp_dir: str) -> None:

@@ -22,6 +22,7 @@ from dynamo_ray.errors import BadRequestError, DataDirectoryError, shown
 
 NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
 RUNNING, STOPPED, FOUND = "clusters", "stopped", "found"
+NODES = "nodes"
 CONFIG_FILE = "CLUSTER.json"
 LOCAL_ADDRESS = "local"  # Ray's name for a new Ray cluster on this machine
 NO_HOME = Path("/nonexistent")  # the usual home directory of a user who has none
@@ -199,6 +200,7 @@ def load_stopped(name: str) -> Profile | None:
 def forget(name: str) -> None:
     _delete(RUNNING, STOPPED, FOUND, name=name)
     shutil.rmtree(home() / "restarts" / name, ignore_errors=True)
+    shutil.rmtree(home() / NODES / name, ignore_errors=True)
 
 
 def access_to(ray_address: str, name: str) -> dict[str, Any]:

@@ -13,23 +13,34 @@ from pathlib import Path
 from typing import NamedTuple, TextIO
 
 from dynamo_ray.errors import ClusterExistsError, DataDirectoryError
+from dynamo_ray.process import leases
 from dynamo_ray.profiles.files import NAME_PATTERN, NO_SPACE, advice_for, home
 
 TRIES, RETRY_S = 10, 0.01
 
 
 def is_held(folder: str | os.PathLike[str]) -> bool:
-    return any(map(_holder, Path(folder).glob("*/LOCK")))
+    """Return whether a node seems to run in a cluster's data directory, on any machine."""
+    return any(
+        is_locked(path.parent) or any(map(leases.seems_alive, leases.remote_holders(path.parent)))
+        for path in Path(folder).glob("*/LOCK")
+    )
+
+
+def is_locked(node: Path) -> bool:
+    return _holder(node / "LOCK") is not None
 
 
 class StartStopLock(NamedTuple):
     process: str
     name: str
     is_stop: bool
+    host: str = ""  # if the process is on another machine
 
     def __str__(self) -> str:
         act = "stopped" if self.is_stop else "started"
-        return f"cluster {self.name!r} is being {act} right now by process {self.process}"
+        who = f"on machine {self.host}" if self.host else f"by process {self.process}"
+        return f"cluster {self.name!r} is being {act} right now {who}"
 
 
 @contextmanager
@@ -56,18 +67,40 @@ def starting(what: str, name: str, wait: bool = False) -> Iterator[None]:
             try:
                 _lock(file, wait)
             except BlockingIOError as error:
-                raise ClusterExistsError(
-                    f"cannot start or delete cluster {name!r} now, because"
-                    f" {_read_holder(file, name)}; try again later"
-                ) from error
+                raise _busy(name, _read_holder(file, name, path)) from error
             except OSError:  # the file system does not support locks; continue without one
                 pass
             # If the lock file was deleted while we waited, its lock protects nothing. In that case,
             # start over with a new file.
-            with _record_holder(file, name) if _is_at(path, file) else starting(what, name, wait):
-                yield
+            if _is_at(path, file):
+                with _leased(path, name, wait), _record_holder(file, name):
+                    yield
+            else:
+                with starting(what, name, wait):
+                    yield
     finally:
         _remove_unlocked()
+
+
+@contextmanager
+def _leased(path: Path, name: str, wait: bool) -> Iterator[None]:
+    """Keep out the machines that share the lock file `path`, but do not see that it is locked."""
+    with ExitStack() as stack:
+        while True:
+            try:
+                with suppress(OSError):  # the nodes' own leases still protect the data
+                    stack.callback(leases.Lease(path.parent, path.name, path.name).release)
+                break
+            except leases.LeaseHeldError as error:
+                if not wait:
+                    raise _busy(name, StartStopLock("?", name, False, error.holder.host)) from None
+        yield
+
+
+def _busy(name: str, holder: StartStopLock) -> ClusterExistsError:
+    return ClusterExistsError(
+        f"cannot start or delete cluster {name!r} now, because {holder}; try again later"
+    )
 
 
 @contextmanager
@@ -121,17 +154,21 @@ def _is_at(path: Path, file: TextIO) -> bool:
 def _remove_unlocked() -> None:
     with suppress(OSError):
         for path in (home() / "starting").iterdir():
+            if "_" in path.name or leases.remote_holders(path.parent, path.name):
+                continue  # a lease, or a file that another machine may have locked
             with suppress(OSError), path.open() as file:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 if _is_at(path, file):
                     path.unlink()
 
 
-def _read_holder(file: TextIO, name: str) -> StartStopLock:
+def _read_holder(file: TextIO, name: str, path: Path) -> StartStopLock:
     # Older releases wrote only the process id.
     file.seek(0)
     process, *rest = file.read().split() or ["?"]
-    return StartStopLock(process, rest[0] if rest else name, rest[1:] == ["stops"])
+    holders = leases.holders(path.parent, path.name)
+    host = next((one.host for one in holders if one.machine != leases.machine()), "")
+    return StartStopLock(process, rest[0] if rest else name, rest[1:] == ["stops"], host)
 
 
 def _lock(file: TextIO, wait: bool) -> None:
@@ -149,7 +186,9 @@ def _holder(path: Path, name: str = "?") -> StartStopLock | None:
         try:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except BlockingIOError:
-            return _read_holder(file, name)
+            return _read_holder(file, name, path)
+        if any(map(leases.seems_alive, leases.remote_holders(path.parent, path.name))):
+            return _read_holder(file, name, path)
     return None
 
 

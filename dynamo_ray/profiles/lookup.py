@@ -25,6 +25,7 @@ from dynamo_ray.profiles.files import (
     unreadable_profiles,
 )
 from dynamo_ray.profiles.locks import holder_of
+from dynamo_ray.profiles.other_machines import other_machine, runs_on
 
 
 def default_data_dir(name: str) -> Path:
@@ -129,6 +130,8 @@ def missing(name: str, otherwise: str = "") -> str:
     holder = holder_of(name)
     if holder is not None and not (holder.is_stop and holder.process == str(os.getpid())):
         return f"{holder}; wait for it to finish"
+    if host := other_machine(name):
+        return runs_on(name, host)
     if is_kept(name):
         return f"cluster {name!r} is stopped; restart it with `dynamo-ray start {name}`"
     if mount := mount_missing(name):
@@ -146,6 +149,9 @@ def nothing_runs() -> str:
     except OSError as error:
         return unreadable_profiles(error)
     stopped = known_clusters()
+    for name in stopped:
+        if host := other_machine(name):
+            return runs_on(name, host)
     if not stopped:
         return (
             "no cluster is known here; create one with `dynamo-ray start`, or connect to a remote"

@@ -6,13 +6,18 @@ Outside a Ray worker, `lower_oom_score` and `advice` do nothing.
 from __future__ import annotations
 
 import os
+import re
 from contextlib import suppress
 from pathlib import Path
 
+from dynamo_ray.core.membership.sites import disk_warnings
+from dynamo_ray.process.mounts import device_of, mount_of
 from dynamo_ray.ray_compat.ray_internals import TOKENS, has, session_dir, uses_token
 from dynamo_ray.server.ray_settings import missing
 
 RAYLET = "RAY_RAYLET_PID"
+PROCESSES = Path("/proc")
+OWN_SESSION = re.compile(r".*/dr\w{8}/session_[^/]+/?")  # see actors/ray_cluster/local_ray.py
 NO_TOKENS = (
     "this release of Ray has no tokens, so anyone who reaches its ports can run code and read all"
     " data; use Ray 2.52 or later"
@@ -45,6 +50,26 @@ def advice() -> list[str]:
     if uses_token() is False and not has(TOKENS):
         return [*missing(os.environ, *scores), NO_TOKENS, *_deleted_files()]
     return [*missing(os.environ, *scores, is_open=uses_token() is False), *_deleted_files()]
+
+
+def warnings_for_disk(folder: Path, raylet: str) -> list[str]:
+    """Return the warnings for data in `folder`, beside the raylet with this process id, if any."""
+    return disk_warnings(mount_of(folder).kind, takes_spills(folder, raylet))
+
+
+def takes_spills(folder: Path, raylet: str) -> bool:
+    """Return whether the raylet with this process id spills objects to the disk of `folder`.
+
+    The default of a Ray that was launched for the cluster does not count, as it is not shared.
+    """
+    with suppress(OSError):
+        words = os.fsdecode((PROCESSES / raylet / "cmdline").read_bytes()) if raylet else ""
+        for word in words.split("\0"):
+            # Ray sets this to its spilling directory, in whichever way that was chosen.
+            flag, _, place = word.partition("=")
+            if flag == "--fallback_directory" and not OWN_SESSION.fullmatch(place):
+                return device_of(Path(place)) == device_of(folder)
+    return False
 
 
 def _deleted_files() -> list[str]:

@@ -251,7 +251,7 @@ def test_start_lock_is_exclusive_and_leaves_no_file(tmp_path: Path) -> None:
     several = [subprocess.Popen(command) for _ in range(4)]
     assert [one.wait(200) for one in several] == [0] * 4
     with starting("carts", "carts"), starting("other", "other"):
-        assert len(list((config.home() / "starting").iterdir())) == 2
+        assert len(list((config.home() / "starting").iterdir())) == 4  # with their leases
     assert list((config.home() / "starting").iterdir()) == []
 
 

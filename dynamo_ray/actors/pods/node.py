@@ -6,7 +6,7 @@ import logging
 import os
 import threading
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -17,10 +17,15 @@ from dynamo_ray.actors.placement import TASK_S
 from dynamo_ray.actors.pods import risks
 from dynamo_ray.core.following.readiness import keeps_pod_ready
 from dynamo_ray.core.membership.ring import Member
+from dynamo_ray.core.membership.sites import SPILLING
 from dynamo_ray.process.polling import follow_changes
+from dynamo_ray.profiles.files import NODES, home
 from dynamo_ray.profiles.pod import BEAT_S, Pod, pod_of
 from dynamo_ray.ray_compat import ray_internals
-from dynamo_ray.server.ray_worker import RAYLET
+from dynamo_ray.server.ray_worker import RAYLET, takes_spills
+from dynamo_ray.storage.disk import disk_at
+from dynamo_ray.storage.errors import StorageError
+from dynamo_ray.storage.ownership import LOCK
 
 POLL_S = 1.0
 _log = logging.getLogger("dynamo_ray.server")
@@ -50,14 +55,20 @@ class NodeInPod:
         """Keep the node and the readiness check informed, until `stopping`."""
         if self._pod:  # in its own thread, as calls to Ray block while its head is down
             threading.Thread(target=_beat, args=(self._pod, hosted, stopping), daemon=True).start()
-        if not self._matters:
-            return
+        if self._pod and takes_spills(self._folder, self._pod.raylet):
+            self._risks.append(f"{self._member.name}: {SPILLING}")
         context = ray.get_runtime_context()
-        threading.Thread(target=self._look, args=(context, stopping), daemon=True).start()
+        if self._matters:
+            threading.Thread(target=self._look, args=(context, stopping), daemon=True).start()
         while hosted.server is None:
             if stopping.wait(POLL_S / 10):
                 return
         hosted.server.risks = self._risks
+        if not self._member.machine:
+            arguments = hosted.server.config.name, self._folder, stopping
+            threading.Thread(target=show_in_home, args=arguments, daemon=True).start()
+        if not self._matters:
+            return
         follow_changes(
             None,
             lambda: ray_internals.drain_deadlines().get(context.get_node_id()),
@@ -82,6 +93,15 @@ class NodeInPod:
                 self._risks += named(risks.AUTOSCALED)
         finally:
             self._has_looked.set()
+
+
+def show_in_home(cluster: str, folder: Path, stopping: threading.Event) -> None:
+    """Hold a lease in the home folder, for the machines that share it but cannot see `folder`."""
+    with suppress(OSError, StorageError):  # no data depends on it
+        if home().is_dir() and not folder.resolve().is_relative_to(home().resolve()):
+            with closing(disk_at(home() / NODES / cluster / folder.name)) as disk:
+                disk.lock(LOCK)
+                stopping.wait()
 
 
 def _beat(pod: Pod, hosted: HostedServer, stopping: threading.Event) -> None:

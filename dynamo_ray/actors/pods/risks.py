@@ -10,13 +10,16 @@ from pathlib import Path
 
 import ray
 
-from dynamo_ray.actors import scheduling
+from dynamo_ray.actors import placement, scheduling
 from dynamo_ray.actors.placement import TASK_S
-from dynamo_ray.core.membership.machines import RAY_MARKET, RAY_ZONE, ZONE, is_spot
+from dynamo_ray.core.membership.machines import RAY_MARKET, is_spot
 from dynamo_ray.core.membership.ring import Member
+from dynamo_ray.core.membership.sites import UNKNOWN_ZONE
 from dynamo_ray.errors import UnavailableError
+from dynamo_ray.process.mounts import MOUNTS, mount_of
+from dynamo_ray.profiles.pod import pods_here
+from dynamo_ray.server.ray_worker import RAYLET, warnings_for_disk
 
-MOUNTS = Path("/proc/self/mountinfo")
 EPHEMERAL = (
     "the data is on a disk that ends with its pod, so pods that end together can lose it; use a"
     " persistent volume, or replace one pod at a time, paced by `dynamo-ray ready`"
@@ -33,10 +36,6 @@ AUTOSCALED = (
 UNKNOWN_MARKET = (
     "Ray does not say whether the machine is a spot worker, so it counts as on-demand; start Ray on"
     f" each worker with the label {RAY_MARKET}=spot or {RAY_MARKET}=on-demand"
-)
-UNKNOWN_ZONE = (
-    "the zone is unknown, so all copies of a key may be in one zone; start Ray on each worker with"
-    f" the label {ZONE} or {RAY_ZONE} before it gets a node"
 )
 UNKNOWN_CLAIM = (
     "a pod cannot see whether its volume outlives it; make sure that the data is on a"
@@ -70,18 +69,30 @@ def is_in_kubernetes() -> bool:
 
 def is_ephemeral(folder: Path) -> bool:
     """Return whether `folder` is in memory, in a container's own files, or in an emptyDir."""
-    depth, result = 0, False
-    with suppress(OSError):
-        path = folder.resolve()
-        for line in MOUNTS.read_text(errors="replace").splitlines():
-            words = line.split()
-            source, place = words[3], Path(words[4].replace(r"\040", " "))
-            if path.is_relative_to(place) and len(place.parts) >= depth:
-                depth, kind = len(place.parts), words[words.index("-") + 1]
-                result = (
-                    kind in ("overlay", "tmpfs", "ramfs") or "kubernetes.io~empty-dir" in source
-                )
-    return result
+    kind, source = mount_of(folder, MOUNTS)
+    return kind in ("overlay", "tmpfs", "ramfs") or "kubernetes.io~empty-dir" in source
+
+
+def disk_warnings_by_ray_node(folder: Path) -> dict[str, list[str]]:
+    """Return the warnings for data in `folder`, by the id of each Ray node that answers."""
+    return dict(placement.do_on_each(own_disk_warnings, folder))
+
+
+def own_disk_warnings(folder: Path) -> tuple[str, list[str]]:
+    ray_node = ray.get_runtime_context().get_node_id()
+    return ray_node, warnings_for_disk(folder, os.environ.get(RAYLET, ""))
+
+
+def head_disk_warnings(folder: Path) -> list[str]:
+    """Return the warnings for data in `folder` on Ray's head."""
+    nodes = ray.nodes() if ray.is_initialized() else []  # type: ignore[no-untyped-call]
+    heads = [one["NodeID"] for one in nodes if one["Alive"] and placement.HEAD in one["Resources"]]
+    if not heads:
+        return []
+    for pod in pods_here():  # a task would first have to start a worker
+        if pod.ray_node == heads[0]:
+            return warnings_for_disk(folder, pod.raylet)
+    return disk_warnings_by_ray_node(folder).get(heads[0], [])
 
 
 def is_autoscaled(pause: Callable[[float], bool]) -> bool:

@@ -41,6 +41,7 @@ def warnings(monkeypatch):
         monkeypatch.setattr(risks, "ray", ray)
         monkeypatch.setattr(node, "ray", Mock(get_runtime_context=lambda: context))
         monkeypatch.setattr(node, "follow_changes", Mock())
+        monkeypatch.setattr(node, "show_in_home", Mock())
         member = SimpleNamespace(name="n1", machine=machine, zone=zone)
         pod, hosted = node.NodeInPod(member, Path("/volume")), Mock(server=Mock(risks=[]))
         pod.run(hosted, threading.Event())
