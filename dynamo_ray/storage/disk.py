@@ -202,10 +202,10 @@ class RealDisk:
             raise ReadFailedError(self._where(path), _reason(error)) from error
 
     def make_dir(self, path: str) -> None:
-        with self._writing(path), self._parent(path) as (parent, name):
+        with self._writing(path, even_if_full=True), self._parent(path) as (parent, name):
             with suppress(FileExistsError):
                 os.mkdir(name, mode=0o700, dir_fd=parent)
-        with self._writing(path), self._directory(path):
+        with self._writing(path, even_if_full=True), self._directory(path):
             pass
 
     def write(self, path: str, parts: Iterable[bytes]) -> None:

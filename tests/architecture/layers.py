@@ -54,7 +54,7 @@ LAYERS |= {
     "native": BASE,
     "wire": {"native", RUNTIME, GREEN} | BASE,
     "storage": {"native", LEASES} | BASE,
-    "server": {"native", "wire", "storage", RUNTIME, MEMORY, MOUNTS, RAY_INTERNALS} | BASE,
+    "server": {"native", "wire", "storage", RUNTIME, MEMORY, LEASES, MOUNTS, RAY_INTERNALS} | BASE,
     "actors": {"server", "wire", "storage", "process.polling", RAY_INTERNALS, RAY_OPTIONS}
     | {MOUNTS}
     | PROFILES

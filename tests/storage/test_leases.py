@@ -14,6 +14,7 @@ from dynamo_ray.core import leases as rules
 from dynamo_ray.core.leases import EXPIRY_S
 from dynamo_ray.process import leases
 from dynamo_ray.process.mounts import Mount
+from dynamo_ray.server.node.log_sync_watchdog import finalize_log
 from dynamo_ray.storage import disk as disks
 from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.errors import DirectoryInUseError, SyncFailedError, WriteFailedError
@@ -138,6 +139,12 @@ def test_disk_too_full_for_a_lease_can_be_read_and_cleared(far, node, disk, monk
         disk.remove("log")
     disk.write("log", [b"new"])
     assert leases.holders(node)
+
+
+def test_watchdog_does_not_vouch_for_the_log_of_another_machine(far, node):
+    far.hold(node)
+    far.is_running = False
+    assert not finalize_log(str(node), "LOCK")
 
 
 def test_idle_holder_renews_its_lease(disk, monkeypatch):

@@ -19,6 +19,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+from dynamo_ray.process.leases import remote_holders
 from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.errors import DirectoryInUseError, StorageError
 from dynamo_ray.storage.markers import mark_ended, sync_log
@@ -79,6 +80,8 @@ def finalize_log(data_dir: str, lock: str, earlier: str = "") -> bool:
     disk = RealDisk(data_dir, create=False)
     try:
         synced = sync_log(disk)
+        if remote_holders(Path(data_dir)):  # an fsync here does not cover that machine's writes
+            return False
         deadline = time.monotonic() + LOCK_S
         while True:  # the kernel may release the dead node's lock with a short delay
             try:

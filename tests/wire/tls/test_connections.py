@@ -443,3 +443,18 @@ def test_large_message_is_encrypted_only_as_fast_as_it_is_sent(on_net: Any, how:
         there.send(ECHO, [bytes(32_000_000)])
         there.flush()
         assert there._transport.get_write_buffer_size() < 4_000_000 < there.unsent_bytes
+
+
+def test_tls_client_is_told_that_the_server_lacks_files(
+    on_net: Any, how: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dynamo_ray.wire.listener.shortage", lambda _: "no files")
+
+    @on_net
+    async def _(net: Any) -> None:
+        listener = await net.listen(options=speaking(how))
+        authority = b"" if how == SECRET else Path(how, "ca.crt").read_bytes()
+        remember(CLIENT_S, EncryptionInfo(how, authority))
+        with pytest.raises(RefusedError, match="no files"):
+            await net.connect(listener, CLIENT_S)
+        assert not listener.strangers
