@@ -25,6 +25,7 @@ from dynamo_ray.profiles.files import (
 )
 from dynamo_ray.profiles.locks import starting
 from dynamo_ray.profiles.lookup import known_clusters
+from dynamo_ray.profiles.other_machines import other_machine
 
 from .. import render
 from ..add_ons import redis_port
@@ -178,7 +179,8 @@ def _start_with_ray(request: Request, old: Profile | None) -> None:
     except BaseException:
         with signals_ignored():
             running.end(instance)
-            remove_profile(name)
+            if not other_machine(name):  # it was faster, and the profile is its own
+                remove_profile(name)
         raise
     running.leave(instance)
 

@@ -26,9 +26,11 @@ from dynamo_ray.cluster.running import clear_abandoned
 from dynamo_ray.cluster.start_arguments import StartArguments, coordinator_pool
 from dynamo_ray.cluster.start_plan import Plan, Request, plan_members, plan_running, plan_start
 from dynamo_ray.cluster.start_rules import REFUSED, RULES, options_that_are
+from dynamo_ray.core.membership.sites import SPILLING, UNKNOWN_ZONE
 from dynamo_ray.core.settings import Limits, Times, check_names
 from dynamo_ray.errors import ClusterExistsError, ClusterNotFoundError, WrongTypeError
 from dynamo_ray.profiles import files, locks, lookup
+from dynamo_ray.profiles.other_machines import is_out_of_reach, other_machine
 from dynamo_ray.ray_compat.ray_options import AttachOptions, StartOptions
 
 _log = logging.getLogger("dynamo_ray.start")
@@ -167,7 +169,10 @@ def each_warning_once() -> Iterator[None]:
     first: dict[str, logging.LogRecord] = {}
 
     def is_new(one: logging.LogRecord) -> bool:
-        return one.levelno < logging.WARNING or first.setdefault(one.getMessage(), one) is one
+        text = one.getMessage()
+        # The plan gives these by machine, and the started nodes again by name.
+        text = next(filter(text.endswith, (SPILLING, UNKNOWN_ZONE)), text)
+        return one.levelno < logging.WARNING or first.setdefault(text, one) is one
 
     _log.addFilter(is_new)
     try:
@@ -283,6 +288,8 @@ def attach(
     ray_selection.check_options(attach, ray_options)
     choice = choose(name)
     name = choice.name
+    if not ray_selection.is_chosen(ray_address) and is_out_of_reach(name) and other_machine(name):
+        raise ClusterNotFoundError(lookup.missing(name))
     address_lookup.follow_head(name, ray_address)
     ray_selection.attach_to_ray_of(name, ray_address, ray_options)
     from dynamo_ray.actors.ray_cluster import attaching

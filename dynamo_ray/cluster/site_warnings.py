@@ -32,7 +32,7 @@ def on_machines(folder: Path, machines: Sequence[Machine], zoneless: Collection[
 
     by_ray_node = risks.disk_warnings_by_ray_node(folder.absolute())
     found: dict[str, list[str]] = {}
-    for machine in machines:
+    for machine in sorted(machines, key=lambda one: one.address):
         texts = [text for one in machine.ray_nodes for text in by_ray_node.get(one, ())]
         texts += [UNKNOWN_ZONE] * (machine.name in zoneless)
         found.setdefault(machine.address, []).extend(f"{machine.address}: {one}" for one in texts)

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from dynamo_ray.actors import disk_names, placement, release_check
-from dynamo_ray.cluster import directory, upgrading
+from dynamo_ray.cluster import directory, site_warnings, upgrading
 from dynamo_ray.cluster.directory import StoredCluster
 from dynamo_ray.cluster.start_arguments import StartArguments
 from dynamo_ray.core.membership.machines import MACHINE, Machine
@@ -34,6 +34,12 @@ class Destination:
         text = f"its data will be on {', '.join(one.address for one in self.machines)}"
         text += f"; nodes to add: {len(add)}"
         return f"{text}; to empty and remove: {', '.join(one.name for one in remove) or 'none'}"
+
+    def warnings(self, stored: StoredCluster) -> list[str]:
+        each = stored.config.nodes_per_machine
+        add, _ = plan_nodes(self.ring, self.first.name, self.machines, each)
+        zoneless = {one.name for one in add if not one.zone}
+        return site_warnings.on_machines(stored.folder, self.machines, zoneless)
 
 
 def find(stored: StoredCluster, arguments: StartArguments) -> Destination:

@@ -15,7 +15,7 @@ from pathlib import Path
 from dynamo_ray import actors
 from dynamo_ray.actors import pool_setting
 from dynamo_ray.actors.ray_cluster import ray_selection
-from dynamo_ray.cluster import directory, following, preparing, running
+from dynamo_ray.cluster import directory, following, preparing, running, site_warnings
 from dynamo_ray.cluster.add_ons import PORTS
 from dynamo_ray.cluster.choice import Choice
 from dynamo_ray.cluster.directory import StoredCluster
@@ -30,6 +30,7 @@ from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.errors import ClusterExistsError
 from dynamo_ray.profiles.files import Profile, existing_ray
 from dynamo_ray.profiles.lookup import check_mounted
+from dynamo_ray.profiles.other_machines import check_not_elsewhere, is_out_of_reach, other_machine
 from dynamo_ray.wire.tls.certificates import WILDCARD_HOSTS
 
 LOOPBACK = "127.0.0.1"
@@ -97,6 +98,8 @@ def _find_running(old: Profile, given: str | None) -> tuple[Profile | None, str 
     found, ray_address = in_ray.search(old, given)
     if found:  # `auto` or a host name may stand for the saved address
         return found, None if ray_address == given else given
+    if other_machine(old.name) and not in_ray.is_answering(old):
+        check_not_elsewhere(old.name)
     if running.has_exited(old):
         return None, given
     if not old.can_move or in_ray.has_members(old):
@@ -109,10 +112,13 @@ def plan_start(request: Request, attach: Callable[[], Cluster]) -> Plan:
     """Return the plan, or raise the reason to refuse. `attach` returns the cluster if it runs."""
     name, arguments = request.choice.name, request.arguments
     nodes_in_ray = request.ray_address and actors.fleet.member_names(name, actors.fleet.NODE)
+    if request.profile and is_out_of_reach(name):
+        check_not_elsewhere(name)
     if request.profile or nodes_in_ray:
         return plan_running(request, attach)
     folder = request.choice.data_dir()
     check_mounted(name, folder)
+    check_not_elsewhere(name, folder, takes_over=not request.dry_run)
     rebuilt = None
     if request.ray_address:
         from dynamo_ray.cluster import launch  # loads Ray
@@ -160,6 +166,15 @@ def plan_members(request: Request) -> Plan:
 def _warnings(request: Request, folder: Path, stored: StoredCluster | None) -> Iterator[str]:
     """Yield what a user should know before members start on `request.arguments.machines`."""
     yield from preparing.notices(request.choice, folder)
+    if machines := request.arguments.machines:
+        new = () if stored else request.arguments.config(request.choice.name).members
+        used = [one for one in machines if stored or one.name in {node.machine for node in new}]
+        zoneless = {node.machine for node in new if not node.zone}
+        yield from site_warnings.on_machines(folder, used, zoneless)
+    elif request.ray_address:
+        yield from site_warnings.on_head(folder)
+    else:
+        yield from site_warnings.in_new_ray(folder)
     if request.host in WILDCARD_HOSTS:
         yield (
             f"members will advertise the address {request.host}, which other machines cannot"
@@ -210,6 +225,7 @@ def _with_spreading(plan: Plan, stored: StoredCluster, ray_address: str) -> Plan
     with_checks = request.dry_run or bool(plan.adjustments)
     summary = launch.spread_plan(stored, arguments, ray_address, with_checks)
     risks = [] if stored.spread else spread_checks.risks(stored, arguments)
+    risks += spread_checks.find(stored, arguments).warnings(stored)
     return replace(plan, summary=summary, warnings=[*plan.warnings, *risks], spreads=stored)
 
 

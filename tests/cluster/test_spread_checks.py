@@ -90,6 +90,14 @@ def test_encryption_and_ports_outlast_an_interruption_before_any_member_starts(
     assert (after.encrypt, after.ports, after.node_memory) == ("ray", "7400-7499", "2GB")
 
 
+def test_missing_zones_are_named_before_the_spread(
+    fake: FakeRay, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(placement, "do_on_each", lambda *_: [])
+    (warning,) = spread_checks.find(fake.stored, SPREAD).warnings(fake.stored)
+    assert warning.startswith("a, b, c: the zone is unknown")
+
+
 def test_risks_name_plain_text_and_the_redis_port(fake: FakeRay) -> None:
     assert not spread_checks.risks(fake.stored, SPREAD)
     plain, port = spread_checks.risks(replace(fake.stored, redis_port=6380), PLAIN)

@@ -75,7 +75,9 @@ def is_ephemeral(folder: Path) -> bool:
 
 def disk_warnings_by_ray_node(folder: Path) -> dict[str, list[str]]:
     """Return the warnings for data in `folder`, by the id of each Ray node that answers."""
-    return dict(placement.do_on_each(own_disk_warnings, folder))
+    with suppress(ray.exceptions.RayError):  # a missing warning must not prevent a start
+        return dict(placement.do_on_each(own_disk_warnings, folder))
+    return {}
 
 
 def own_disk_warnings(folder: Path) -> tuple[str, list[str]]:

@@ -29,7 +29,11 @@ async def answers(profile: Profile, timeout_s: float) -> bool:
 def has_members(profile: Profile) -> bool:
     """Return whether members are found without Ray, whose head they can outlive."""
     is_here = bool(profile.data_dir) and is_held(profile.data_dir)
-    return is_here or run_in_thread(answers(profile, ANSWER_S))
+    return is_here or is_answering(profile)
+
+
+def is_answering(profile: Profile) -> bool:
+    return run_in_thread(answers(profile, ANSWER_S))
 
 
 def has_ended(profile: Profile) -> bool:

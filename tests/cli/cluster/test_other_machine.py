@@ -38,6 +38,8 @@ def test_commands_name_the_machine_and_change_nothing(dr, carts):
     before = carts()
     for line in (
         "stop --yes",
+        "start carts",
+        "start carts --exist-ok --dry-run",
         "status",
         "get k",
         "node add --yes",
@@ -46,7 +48,12 @@ def test_commands_name_the_machine_and_change_nothing(dr, carts):
         done = dr(*line.split())
         assert done.code and "runs on machine far" in done.err, line
     assert b"on machine far" in dr("clusters").out
-    for call in (dynamo_ray.connect, dynamo_ray.delete_cluster):
+    for call in (
+        dynamo_ray.connect,
+        dynamo_ray.attach,
+        dynamo_ray.start,
+        dynamo_ray.delete_cluster,
+    ):
         with pytest.raises(dynamo_ray.DynamoError, match="runs on machine far"):
             call("carts")
     assert carts() == before
@@ -92,3 +99,8 @@ def test_node_with_its_data_elsewhere_holds_a_lease_in_the_home_folder(at_home):
     stopping = Mock(wait=lambda: seen.extend(leases.holders(shown)))
     show_in_home("carts", at_home.parent / "local" / "n1", stopping)
     assert seen and not leases.holders(shown)
+
+
+def test_dry_run_warns_of_a_network_file_system(dr, at_home, monkeypatch):
+    monkeypatch.setattr("dynamo_ray.server.ray_worker.mount_of", lambda _: Mock(kind="nfs4"))
+    assert "network file system (nfs4)" in dr("start", "new", "--dry-run").err
