@@ -275,7 +275,7 @@ class SimRay:
         if (actor := table.actors.get(name)) is None or move.actor != actor.id:
             return
         if table.machine_of(name) == move.machine and actor.wanted == actor.ray_node:
-            self.cluster.members[name].violation("keeper", f"{name} was killed on its own machine")
+            self.cluster.nodes[0].violation("keeper", f"{name} was killed on its own machine")
         if move.is_serving:
             actor.has_left = True
             self._update_processes()

@@ -7,6 +7,7 @@ import os
 import threading
 import time
 from dataclasses import replace
+from functools import partial
 from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -266,11 +267,13 @@ class KeeperLoop:
         if any(one.actor == move.actor for one in self._ended):
             return roster.note_move(entries[0], move.actor, where)
         handle = self._watch.handle_of(move.member)
+        recreate = None
         if not entries:  # it runs an earlier release; what it needs is found before it is killed
             info, nodes = fleet.survey(self._cluster)
             folder = Path(info.spread_dir or min(fleet.data_dirs(nodes)))
+            recreate = partial(fleet.recreate, info, role, move.member, folder)
         if move.is_serving:
             ray.wait([handle.leave.remote(pool.LEAVE_S)], timeout=pool.LEAVE_S + pool.ANSWER_S)
         fleet.kill_to_restart(entries, handle, where)
-        if not entries:
-            fleet.recreate(info, role, move.member, folder)
+        if recreate:
+            recreate()
