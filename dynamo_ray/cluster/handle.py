@@ -31,6 +31,7 @@ from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.pool import AUTO, Scaling
 from dynamo_ray.errors import BadRequestError, ClusterNotFoundError, DynamoError
 from dynamo_ray.profiles import files
+from dynamo_ray.profiles.other_machines import is_out_of_reach, other_machine
 from dynamo_ray.wire.keys import read_only_token
 
 
@@ -239,9 +240,11 @@ class Cluster(NodeChanges, ClusterAddOns):
         if self._is_stopped:
             return
         actors.fleet.end_all(self.name)
-        # The profile may be that of a cluster with the same name in another Ray cluster.
+        # The profile may be that of a cluster with the same name in another Ray cluster, or of
+        # a machine that took over the directory while this one was paused.
         saved = next(files.load_all(self.name), None)
-        if saved is None or saved.cluster_id in ("", self.config.cluster_id.hex()):
+        is_own = saved is None or saved.cluster_id in ("", self.config.cluster_id.hex())
+        if is_own and not (is_out_of_reach(self.name) and other_machine(self.name)):
             files.remove_profile(self.name, ray_goes_on=True)
         self._is_stopped = True
         if actors.fleet.clusters():

@@ -14,6 +14,7 @@ from dynamo_ray.actors.ray_cluster.process_state import check_process, is_connec
 from dynamo_ray.errors import BadRequestError, ClusterNotFoundError, WrongTypeError
 from dynamo_ray.profiles.files import LOCAL_ADDRESS, load_profile
 from dynamo_ray.profiles.lookup import is_kept, missing, mount_missing, similar
+from dynamo_ray.profiles.other_machines import is_out_of_reach, other_machine
 from dynamo_ray.ray_compat.ray_options import IMPLICIT, StartOptions
 
 # The options with which `start` or `attach` last joined Ray, as text, by the id of that driver.
@@ -100,7 +101,8 @@ def attach_to_ray_of(
     check_process()
     if not is_chosen(ray_address):
         profile = load_profile(cluster)
-        if profile is None and (is_kept(cluster) or mount_missing(cluster)):
+        is_stopped = profile is None and (is_kept(cluster) or mount_missing(cluster))
+        if is_stopped or (is_out_of_reach(cluster) and other_machine(cluster)):
             raise ClusterNotFoundError(missing(cluster))
         if profile and "token_path" in profile.ray:
             local_ray.use(profile.ray)  # before Ray is imported and reads its token
