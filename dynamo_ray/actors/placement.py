@@ -26,6 +26,7 @@ from typing import Any
 import ray
 
 from dynamo_ray.actors import disk_names, scheduling
+from dynamo_ray.actors.ray_cluster import head
 from dynamo_ray.actors.replies import replies
 from dynamo_ray.actors.scheduling import HEAD as HEAD
 from dynamo_ray.actors.scheduling import NEAR, NODE_ID, Where
@@ -412,12 +413,12 @@ def own_machine(spread_dir: str = "") -> Machine:
 
 
 def do_on(machine: str, func: Callable[..., Any], *args: Any, is_slow: bool = False) -> Any:
-    """Call `func(*args)` in a Ray task on `machine` (locally if it is ""), and return the result.
+    """Call `func(*args)` in a Ray task on `machine` ("" is Ray's head), and return the result.
 
     If the task raises a DynamoError, that is re-raised. Other failures become UnavailableError.
     `is_slow` extends the timeout to the one used for disk inspections.
     """
-    if not machine:
+    if not machine and not head.is_elsewhere():
         return func(*args)
     timeout_s = max(TASK_S, _inspect_s.get()) if is_slow else TASK_S
     try:

@@ -77,6 +77,11 @@ def delete_cluster(
             check_free(stopped.folder)
             names = [node.name for node in node_folders(stopped.folder)]
             delete_nodes(stopped.folder, stopped.config.cluster_id, names)
+            if not names and not ray_selection.needs_new_ray(ray_address):
+                ray_selection.ensure(ray_address)  # through `ray://`, the nodes are on Ray's head
+                actors.placement.do_on(
+                    "", _delete_own_nodes, stopped.folder, stopped.config.cluster_id
+                )
         directory.delete_record(stopped.folder)
         with suppress(OSError):  # keep the directory if it contains unrelated files
             stopped.folder.rmdir()
@@ -119,6 +124,11 @@ def find_stopped(
         )
     choice.check_full_access(stored.secrets)
     return stored
+
+
+def _delete_own_nodes(folder: Path, cluster_id: bytes) -> None:
+    check_free(folder)
+    delete_nodes(folder, cluster_id, [])
 
 
 def _delete_on_machines(stopped: StoredCluster, ray_address: str | None) -> None:

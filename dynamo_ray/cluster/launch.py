@@ -112,10 +112,11 @@ def default_host(arguments: StartArguments, folder: Path) -> str | None:
     """Return the address for a cluster on one machine that was given none; None means loopback."""
     if not (address := head.joinable_address()):
         return None
-    hosts = {one.host for one in view_from(directory.views_in(folder)).nodes().values()}
+    rows = placement.do_on("", directory.views_in, folder.absolute())
+    hosts = {one.host for one in view_from(rows).nodes().values()}
     why = "the cluster listened there before" if hosts == {placement.LOOPBACK} else ""
     try:
-        preparing.check_host(address)
+        placement.do_on("", preparing.check_host, address)
         preparing.check_encryption(folder, arguments, address)
     except (DynamoError, SettingsError) as error:
         why = str(error).partition(";")[0]

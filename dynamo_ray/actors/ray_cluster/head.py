@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import ray
 
-from dynamo_ray.actors.placement import HEAD, LOOPBACK
 from dynamo_ray.actors.ports import bind_error
+from dynamo_ray.actors.scheduling import HEAD
 from dynamo_ray.errors import DataDirectoryError
 from dynamo_ray.ray_compat import ray_internals
 
@@ -26,9 +26,14 @@ def is_here() -> bool:
     return any(bind_error(address, 0) is None for address in _addresses(only_head=True))
 
 
+def is_elsewhere() -> bool:
+    """Return whether this process is connected to a Ray whose head is another machine."""
+    return bool(_addresses(only_head=True)) and not is_here()
+
+
 def joinable_address() -> str:
     """Return the head's address, or "" if Ray is on loopback or ends with this process."""
-    address = min(_addresses(only_head=True) - {LOOPBACK, "::1"}, default="")
+    address = min(_addresses(only_head=True) - {"127.0.0.1", "::1"}, default="")
     return "" if not address or ray_internals.started_ray() else address
 
 
