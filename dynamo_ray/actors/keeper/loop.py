@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import logging
 import os
+import random
 import threading
 import time
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from math import inf
@@ -57,6 +59,7 @@ class KeeperLoop:
     `_server` is set once the member serves, and `_changer` if it is a coordinator that can add and
     replace nodes. `_entries`, `_names` (of the actors, by member) and `_ended` are from the last
     look at the roster. `_problems` has the last error of each kind of step, to log it only once.
+    `_unmoved` can recreate the members of an earlier release that were killed for a move.
     """
 
     def __init__(self, cluster: str, cluster_id: bytes, me: str, stopping: threading.Event) -> None:
@@ -70,7 +73,9 @@ class KeeperLoop:
         self._entries: list[roster.Entry] = []
         self._names: dict[str, str] = {}
         self._ended: dict[Death, roster.Ended] = {}
-        self._looked_at = self._news_at = -inf
+        self._look_at = self._news_at = -inf
+        self._unmoved: dict[str, Callable[[], None]] = {}
+        self._slow_steps: dict[str, threading.Thread] = {}
         self._problems: dict[str, str] = {}
         self.notices: list[str] = []
         """Why members are down, for the status."""
@@ -121,6 +126,9 @@ class KeeperLoop:
             seen, time.monotonic(), time.time(), failures
         )
         is_saved = journal is not None and self._write(journal)
+        for member, recreate in [*self._unmoved.items()]:
+            if member in self._names or not self._entries or self._try("recreate", recreate):
+                del self._unmoved[member]
         for action in actions:
             if not self._stopping.is_set():
                 self._try(type(action).__name__, self._perform, action)
@@ -142,8 +150,7 @@ class KeeperLoop:
 
     def _observe(self) -> Observation | None:
         """Return what this keeper sees, or None if it is not its turn to look."""
-        interval_s = POLL_S * len(self._entries) / LOOKERS
-        is_turn = time.monotonic() - self._looked_at >= interval_s or self._keeper.is_waiting
+        is_turn = time.monotonic() >= self._look_at or self._keeper.is_waiting or bool(self.notices)
         is_turn |= not self._me or self._keeper.follower.leads
         is_following = self._changer is not None and self._changer.is_following()
         leads = (is_turn or self._me in self._coordinators()) and self._leads()
@@ -182,7 +189,9 @@ class KeeperLoop:
 
     def _look(self, is_watching: bool) -> None:
         self._entries, self._names = roster.entries(self._cluster), fleet.actor_names(self._cluster)
-        self._looked_at = time.monotonic()
+        self._look_at = time.monotonic() + random.uniform(
+            0, 2 * POLL_S * len(self._entries) / LOOKERS
+        )
         # Another actor may have the name by now, such as one of an earlier release.
         alive = self._names.keys() - self._watch.died
         absent = (one for one in self._entries if one.member not in alive)
@@ -241,12 +250,9 @@ class KeeperLoop:
                 info = fleet.survey(cluster)[0]
                 fleet.recreate(info, NODE, node, Path(info.spread_dir))
             case repairs.ResizePool():
-                pool.reconcile(cluster)
+                self._begin_slow_step(pool.reconcile)
             case repairs.ShareAddresses():
-                if (
-                    view := fleet.survey(cluster)[0].view
-                ).nodes() != self._current_info().view.nodes():
-                    fleet.publish(cluster, view)
+                self._begin_slow_step(self._share_addresses)
             case repairs.StartKeeperActor(replaces):
                 if replaces:
                     ray.kill(self._watch.handle_of(KEEPER_ACTOR))
@@ -255,6 +261,18 @@ class KeeperLoop:
                 self._requests.request(
                     count, bool(self._changer and self._changer.setting.avoid_spot)
                 )
+
+    def _begin_slow_step(self, step: Callable[[str], object]) -> None:
+        """Take a step that may wait for silent members, beside the rounds."""
+        if (kind := step.__name__) not in self._slow_steps or not self._slow_steps[kind].is_alive():
+            args = kind, step, self._cluster
+            self._slow_steps[kind] = threading.Thread(target=self._try, args=args, daemon=True)
+            self._slow_steps[kind].start()
+
+    def _share_addresses(self, cluster: str) -> None:
+        view = fleet.survey(cluster)[0].view
+        if view.nodes() != self._current_info().view.nodes():
+            fleet.publish(cluster, view)
 
     def _move(self, move: repairs.Move) -> None:
         _log.warning("restarting %s on the Ray node of machine %s", move.member, move.machine)
@@ -267,13 +285,11 @@ class KeeperLoop:
         if any(one.actor == move.actor for one in self._ended):
             return roster.note_move(entries[0], move.actor, where)
         handle = self._watch.handle_of(move.member)
-        recreate = None
         if not entries:  # it runs an earlier release; what it needs is found before it is killed
             info, nodes = fleet.survey(self._cluster)
             folder = Path(info.spread_dir or min(fleet.data_dirs(nodes)))
-            recreate = partial(fleet.recreate, info, role, move.member, folder)
+            self._unmoved[move.member] = partial(fleet.recreate, info, role, move.member, folder)
         if move.is_serving:
             ray.wait([handle.leave.remote(pool.LEAVE_S)], timeout=pool.LEAVE_S + pool.ANSWER_S)
         fleet.kill_to_restart(entries, handle, where)
-        if recreate:
-            recreate()
+        self._news_at = time.monotonic()

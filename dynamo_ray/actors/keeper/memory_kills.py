@@ -44,6 +44,7 @@ class MemoryKills:
             return
         needed = max(0, self._needed - resident())
         free = int(total * (memory_threshold(os.environ) - MARGIN)) - memory.used()
+        free = max(STEP, free) if self._needed else free  # waiting would free next to nothing
         if not may_load(needed, free, self._life.failures, time.monotonic() - self._began_at):
             raise NoMemoryError(
                 f"{self.cause}, and it waits for room for its {self._needed >> 20} MiB; end other"

@@ -33,7 +33,9 @@ class _Watched:
 
     def ask(self) -> None:
         self.asked_at = time.monotonic()
-        self.call = self.handle.__ray_call__.remote(briefing.hold, HOLD_S if self.ray_node else 0)
+        # All calls end together, so that a few wake-ups serve a cluster of any size.
+        hold_s = HOLD_S - self.asked_at % HOLD_S if self.ray_node else 0
+        self.call = self.handle.__ray_call__.remote(briefing.hold, hold_s)
 
     @property
     def answers(self) -> bool:
@@ -63,9 +65,10 @@ class Watch:
         self.died, deadline = set(), time.monotonic() + limit_s
         while calls := {one.call: member for member, one in self._actors.items() if one.call}:
             left_s = 0 if self.died else max(0, deadline - time.monotonic())
-            if not (done := ray.wait([*calls], timeout=left_s)[0]):
+            if not ray.wait([*calls], timeout=left_s)[0]:
                 return
-            self._on_reply(calls[done[0]])
+            for call in ray.wait([*calls], num_returns=len(calls), timeout=0)[0]:
+                self._on_reply(calls[call])
         if not self.died:
             time.sleep(max(0, deadline - time.monotonic()))
 

@@ -12,12 +12,14 @@ from dataclasses import dataclass
 from math import inf
 from typing import NamedTuple
 
+from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.following.follower import LEADER_TIMEOUT_S, Follower, FollowerEffect
 from dynamo_ray.core.following.journal import Journal
 from dynamo_ray.core.keeper.observation import Observation
 from dynamo_ray.core.keeper.repairs import Repair, Waits, needed
 
-REQUEST_AGAIN_S = 600.0  # the machine that came may be one that cannot hold data
+# The machine that came may be one that cannot hold data, and so may all of its kind.
+REQUEST_AGAIN_S, MAX_REQUEST_AGAIN_S = 600.0, 86_400.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,8 +45,8 @@ class Keeper:
     """The decisions of one keeper. `now` is the monotonic time of its process, in seconds.
 
     `follower` has the journal, which names the leader. `_since` says since when each repair has
-    been needed without a break. `_requested` is the number of machines that this keeper asked for
-    at `_requested_at`. A keeper that takes over needs none of them, and only waits longer.
+    been needed without a break. `_requested` is the number of machines that this keeper has asked
+    for. A keeper that takes over needs none of them, and only waits longer.
     """
 
     def __init__(
@@ -54,7 +56,8 @@ class Keeper:
         self._me, self._began_at = me, now
         self._waits, self._timeout_s = waits or Waits(), timeout_s
         self._since: dict[Repair, float] = {}
-        self._requested, self._requested_at = 0, -inf
+        self._requested, self._request_again_at = 0, inf
+        self._request_pauses = Backoff(REQUEST_AGAIN_S, MAX_REQUEST_AGAIN_S)
 
     @property
     def is_waiting(self) -> bool:
@@ -88,8 +91,10 @@ class Keeper:
         elif not (seen.is_following and follower.leads):
             follower.on_not_following()
             journal = follower.renewed() if seen.survey else None
-        is_old = self._requested and now - self._requested_at > REQUEST_AGAIN_S
-        if follower.lacking != self._requested or is_old:
-            self._requested, self._requested_at = follower.lacking, now
+        if follower.lacking != self._requested:
+            self._requested, self._request_again_at = follower.lacking, now
+            self._request_pauses.reset()
+        if now >= self._request_again_at:
+            self._request_again_at = now + self._request_pauses.next_s() if self._requested else inf
             actions.append(RequestMachines(follower.lacking))
         return Decision(actions, journal, changes)

@@ -81,7 +81,8 @@ def needed(seen: Observation, waits: Waits) -> Needed:
     if (survey := seen.survey) is None:
         return
     yield from _stranded(survey, waits)
-    repairs = [*_addresses(survey), *_keeper_actor(survey)]
+    yield from _keeper_actor(survey, waits)
+    repairs = [*_addresses(survey)]
     if not survey.is_upgrading:  # which stops members itself, and changes their arguments
         repairs += [*_missing_nodes(survey, seen), *_pool(survey)]
     yield from ((one, waits.confirm_s) for one in repairs)
@@ -107,12 +108,13 @@ def _addresses(survey: Survey) -> Iterator[Repair]:
         yield ShareAddresses()
 
 
-def _keeper_actor(survey: Survey) -> Iterator[Repair]:
+def _keeper_actor(survey: Survey, waits: Waits) -> Needed:
     """Yield a new keeper actor if the present one is on a Ray node where no member answers."""
     members = (one for name, one in survey.actors.items() if name != KEEPER_ACTOR)
     used = {ray_node for one in members if one.answers for ray_node in one.ray_nodes}
     if (actor := survey.actors.get(KEEPER_ACTOR)) and used and used.isdisjoint(actor.ray_nodes):
-        yield StartKeeperActor(actor.id)
+        # One that answers only keeps its machine from being idle.
+        yield StartKeeperActor(actor.id), waits.silent_s if actor.answers else waits.confirm_s
 
 
 def _missing_nodes(survey: Survey, seen: Observation) -> Iterator[Repair]:

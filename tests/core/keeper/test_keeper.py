@@ -93,6 +93,7 @@ def test_missing_machines_are_requested_within_the_limit_and_only_by_the_leader(
     seen = Observation(survey=survey(), is_following=True, following=ring)
     request = [RequestMachines(count)] * bool(count)
     assert [keeper.decide(seen, now, 0).actions for now in (0, 599, 601)] == [request, [], request]
-    keeper.claim(Journal(2, "c2"), 602, HOMES)
-    withdrawn = keeper.decide(Observation(is_following=True), 602, 0).actions
+    assert [keeper.decide(seen, now, 0).actions for now in (1800, 1802)] == [[], request]
+    keeper.claim(Journal(2, "c2"), 1803, HOMES)
+    withdrawn = keeper.decide(Observation(is_following=True), 1803, 0).actions
     assert withdrawn == [RequestMachines(0)] * bool(count)

@@ -103,7 +103,7 @@ def kills_by_name(patch):
 
 
 def keeper_actor_stays(patch):
-    patch.setattr(repairs, "_keeper_actor", lambda _: ())
+    patch.setattr(repairs, "_keeper_actor", lambda *_: ())
 
 
 GUARDS = [
