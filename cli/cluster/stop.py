@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -46,7 +48,7 @@ def stop(target: Target, change: Change, name: str | None = NAME, as_json: bool 
     others = [one.name for one in clusters_sharing(name, instance)] if instance else []
     check_known(name, profile)  # before the user is asked
     if profile is None:
-        attached_to(name, None)
+        _attached_or_silent(name, None)
     elif other_ray(profile):  # refuse another cluster of that name before the user is asked
         with suppress(ClusterNotFoundError):
             attached_to(name, profile)
@@ -145,13 +147,25 @@ def _remove_leftovers(name: str) -> None:
     remove_profile(name)
 
 
+def _attached_or_silent(name: str, profile: Profile | None) -> Callable[[], None]:
+    """Find the cluster in its Ray, even if no member answers; return the call that stops it."""
+    from dynamo_ray.cluster.running import end_silent, is_on_roster
+
+    try:
+        return attached_to(name, profile).stop
+    except ClusterNotFoundError:
+        if not is_on_roster(name, profile):
+            raise
+        return partial(end_silent, name)
+
+
 def _stop(name: str, profile: Profile | None, instance: dict[str, Any], others: list[str]) -> None:
     from dynamo_ray.cluster.finding import in_ray
     from dynamo_ray.cluster.running import any_listening, is_alive, is_ray_mismatch, neighbours
 
     if not instance or is_alive(instance):
         try:
-            cluster = attached_to(name, profile)
+            stop_members = _attached_or_silent(name, profile)
             unknown = {*neighbours(name)} - {*others} if instance else set()
             if unknown:
                 raise CommandError(
@@ -159,7 +173,7 @@ def _stop(name: str, profile: Profile | None, instance: dict[str, Any], others: 
                     f"stopping cluster {name!r} would also stop other clusters on its Ray "
                     f"instance; stop {', '.join(sorted(unknown))} first",
                 )
-            cluster.stop()
+            stop_members()
         except DynamoError as error:
             if others or is_ray_mismatch(error):  # Ray is shared, or has another version
                 raise

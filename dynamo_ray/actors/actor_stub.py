@@ -16,12 +16,14 @@ import traceback
 from collections.abc import Callable
 from typing import Any
 
+import ray
 from ray import cloudpickle
 
 PAUSE_S = 10.0
 # Ray keeps the pickled wrappers across upgrades, so the classes in the module below must keep
 # their names and constructor arguments.
 MEMBERS = "dynamo_ray.actors.members"
+KEEPER = "dynamo_ray.actors.keeper.loop"
 COMMON_METHODS = ("describe", "introduce", "learn", "handle", "reading", "pid", "stop")
 
 
@@ -38,6 +40,10 @@ class Stub:
         except BaseException as error:
             traceback.print_exc()
             self.problem = f"{type(error).__name__}: {error}"
+            if self._module == KEEPER and getattr(error, "name", "") == KEEPER.rpartition(".")[0]:
+                # An earlier release is installed, whose `stop` would not end this actor.
+                time.sleep(PAUSE_S)
+                ray.kill(ray.get_runtime_context().current_actor)
             threading.Thread(target=_exit_later, daemon=True).start()
 
 

@@ -13,7 +13,7 @@ import logging
 import os
 import random
 import time
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import reduce
 from pathlib import Path
@@ -22,7 +22,7 @@ from typing import Any
 import ray
 
 from dynamo_ray.actors import briefing, placement, pool_setting, scheduling
-from dynamo_ray.actors.actor_stub import restartable
+from dynamo_ray.actors.actor_stub import KEEPER, restartable
 from dynamo_ray.actors.keeper import roster
 from dynamo_ray.actors.ray_cluster import attaching, log_filter
 from dynamo_ray.actors.ray_cluster.job_environment import members_environment
@@ -65,7 +65,7 @@ CLASSES = {
     NODE: restartable("NodeActor", "weigh", "snapshot"),
     COORDINATOR: restartable("CoordinatorActor", "leave"),
 }
-KEEPER_CLASS = restartable("KeeperActor", module="dynamo_ray.actors.keeper.loop")
+KEEPER_CLASS = restartable("KeeperActor", module=KEEPER)
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,8 +208,12 @@ def create(info: ClusterInfo, role: str, name: str, where: Where, *args: Any) ->
 
 def restart(ended: roster.Ended) -> None:
     """Give a dead member a new actor, unless it has one by now, or has left the roster."""
-    entry = ended.entry
-    if (args := roster.arguments(entry)) and _start(entry, ended.life, *args) is not None:
+    entry, life = ended.entry, ended.life
+    if life.failures > 1 and life.cause != roster.NO_MEMORY:
+        # Ray deletes the packages of a job that has ended when their last actor dies.
+        variables = {"env_vars": life.environment.get("env_vars", {})}
+        life = replace(life, environment=scheduling.own_environment() | variables)
+    if (args := roster.arguments(entry)) and _start(entry, life, *args) is not None:
         for actor in entry.actors:
             roster.forget(f"{entry.key}/{actor}")
 
@@ -483,13 +487,19 @@ def end(cluster: str, *names: str) -> None:
         _end_keeper_actor(cluster)
 
 
-def end_all(cluster: str) -> None:
-    """Stop all members, and the keeper actor."""
-    attaching.attach_ray()
+def end_all(cluster: str, but: str = "") -> None:
+    """Empty the roster, and stop the keeper actor and all members except the caller, `but`."""
     for _ in range(2):  # the leader may just have added a member
-        roster.forget(f"{cluster}/")
-        stop(list(members(cluster).values()))
+        handles = [handle for name, handle in members(cluster).items() if name != but]
+        # After an interruption, no member may go on serving while nobody would restart it.
+        stop(handles, lambda: roster.forget(f"{cluster}/"))
     _end_keeper_actor(cluster)
+
+
+def ids_on_roster(cluster: str) -> set[str]:
+    """Return the id of the cluster that has this name on the roster, in hex, if any has."""
+    found = next(filter(None, map(roster.arguments, roster.entries(cluster))), None)
+    return {info_from(found[0]).config.cluster_id.hex()} if found else set()
 
 
 def row_of(member: Member) -> list[Any]:
@@ -565,9 +575,10 @@ def send_view(handles: list[Any], view: View) -> None:
     ray.wait(calls, num_returns=len(calls), timeout=CALL_S)
 
 
-def stop(handles: list[Any]) -> None:
+def stop(handles: list[Any], meanwhile: Callable[[], object] = lambda: None) -> None:
     """Stop these members gracefully, then kill their actors, including any that hang."""
     closing = [handle.stop.remote() for handle in handles]
+    meanwhile()
     while closing:
         closed, closing = ray.wait(closing, timeout=CALL_S)
         if not closed:

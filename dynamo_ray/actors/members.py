@@ -8,6 +8,7 @@ id. Version ids include it, so they are never reused (docs/internals/invariants.
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import random
 import signal
@@ -62,6 +63,7 @@ from dynamo_ray.server.member import Member, monotonic_ms
 from dynamo_ray.server.node.log_sync_watchdog import LogSyncWatchdog
 from dynamo_ray.server.node.recovery_progress import RecoveryProgress
 from dynamo_ray.server.ray_worker import lower_oom_score
+from dynamo_ray.storage.errors import InUseElsewhereError
 from dynamo_ray.wire.keys import CLIENT, PEER, client_token, token_id
 from dynamo_ray.wire.tls import encryption
 
@@ -72,6 +74,7 @@ VIEWS = 16  # how many members of a role a restarted member asks; gossip supplie
 # After SIGTERM, a slow disk may still have to write some megabytes. Ray kills the process
 # after five seconds, Kubernetes after thirty.
 CLOSE_S = 30.0
+_log = logging.getLogger("dynamo_ray.server")
 
 
 def current_view(cluster: str, me: str = "") -> View | None:
@@ -229,6 +232,8 @@ class MemberActor:
             server = await self._open()
         except Exception as error:
             self._run.note(f"{type(error).__name__}: {error}")
+            if isinstance(error, InUseElsewhereError) and self._life.is_restart:
+                await asyncio.to_thread(self._give_way, error)
             raise
         self._run.note("")
         asyncio.get_running_loop().call_later(SETTLED_S, self._run.forget)
@@ -244,6 +249,16 @@ class MemberActor:
             server.actor_advice = lambda: self._memory.advice() + self._keeper.notices
             self._keeper.on_serving(server, fleet.info_from(self.founding), self._changes_nodes)
         return server
+
+    def _give_way(self, error: Exception) -> None:
+        """End this run of a cluster on one machine, since another machine has taken it over.
+
+        Its nodes would otherwise take each directory back as soon as the other run lets go of it.
+        """
+        if not fleet.info_from(self.founding).has_machines:  # or it may be this node's predecessor
+            _log.warning("the cluster stops on this machine, because %s", error)
+            fleet.end_all(self.config.name, but=self.name)
+            fleet.end_own_actor()
 
     def _ask_ray_soon(self, server: Member) -> None:
         """Get the members' records through Ray, since gossip may have no way to bring them."""

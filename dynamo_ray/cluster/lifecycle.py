@@ -30,7 +30,7 @@ from dynamo_ray.core.membership.sites import SPILLING, UNKNOWN_ZONE
 from dynamo_ray.core.settings import Limits, Times, check_names
 from dynamo_ray.errors import ClusterExistsError, ClusterNotFoundError, WrongTypeError
 from dynamo_ray.profiles import files, locks, lookup
-from dynamo_ray.profiles.other_machines import is_out_of_reach, other_machine
+from dynamo_ray.profiles.other_machines import check_not_elsewhere, is_out_of_reach, other_machine
 from dynamo_ray.ray_compat.ray_options import AttachOptions, StartOptions
 
 _log = logging.getLogger("dynamo_ray.start")
@@ -213,6 +213,7 @@ def _start(
     if plan.is_running:
         adjust(plan)
         return running(), plan
+    check_not_elsewhere(name, request.choice.data_dir(), takes_over=True)
     return _start_members(plan, owns_ray), plan
 
 

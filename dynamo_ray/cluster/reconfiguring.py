@@ -1,7 +1,7 @@
 """Restarts members one at a time without upgrading them, for example to change the settings.
 
-Ray restarts an actor with its original arguments, which include the settings. So to change
-settings, each member gets a new actor. The allowed changes are in core/setting_changes.py. The rate
+A member restarts with its original arguments, which include the settings. So to change
+settings, each member gets new ones. The allowed changes are in core/setting_changes.py. The rate
 limits change in place (actors/rate_limits.py). So does the memory limit, and in an outage, when no
 member may stop, so do the settings that errors advise to change (actors/live_settings.py).
 """

@@ -134,6 +134,17 @@ def _clusters_in_ray() -> list[str]:
     return actors.fleet.clusters() if is_connected() else []
 
 
+def is_on_roster(name: str, profile: Profile | None) -> bool:
+    """Return whether keepers in this process's Ray would restart the members of this cluster."""
+    ids = actors.fleet.ids_on_roster(name) if is_connected() else set()
+    return profile.cluster_id in ids if profile and profile.cluster_id else bool(ids)
+
+
+def end_silent(name: str) -> None:
+    """Stop a cluster of which no member answers, so that none comes back later."""
+    actors.fleet.end_all(name)
+
+
 def any_listening(addresses: Iterable[str]) -> bool:
     """Return False if every address refuses a TCP connection, True if any accepts or times out."""
     several = list(addresses)

@@ -118,7 +118,7 @@ def plan_start(request: Request, attach: Callable[[], Cluster]) -> Plan:
         return plan_running(request, attach)
     folder = request.choice.data_dir()
     check_mounted(name, folder)
-    check_not_elsewhere(name, folder, takes_over=not request.dry_run)
+    check_not_elsewhere(name, folder)
     rebuilt = None
     if request.ray_address:
         from dynamo_ray.cluster import launch  # loads Ray

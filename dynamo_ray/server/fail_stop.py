@@ -1,7 +1,7 @@
 """Ends a node's or coordinator's process when an assertion in `dynamo_ray.core` fails.
 
 The failed step logs and acknowledges nothing, but may leave memory half updated. Exiting at once
-keeps that data out of replies. Ray restarts the process, and a storage node recovers from its log.
+keeps that data out of replies. The member restarts, and a storage node recovers from its log.
 
 This applies only to an event loop that belongs to a member's actor. A coordinator inside a user's
 program holds no data, and only logs or raises the error.

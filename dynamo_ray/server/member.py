@@ -105,8 +105,8 @@ class Member:
         self.started_at = runtime.wall_s()
         self.longest_stall_s = 0.0
         self.on_unknown_process: Callable[[], object] = ignore
-        self.actor_advice: Callable[[], list[str]] = list  # set by the actor
         """Called when a node of an earlier release is refused because the view lacks its record."""
+        self.actor_advice: Callable[[], list[str]] = list  # set by the actor
 
         self._secrets = MemberSecrets(
             config, secrets, lambda: self.view, lambda: self.on_unknown_process()

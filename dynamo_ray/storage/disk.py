@@ -28,6 +28,7 @@ from dynamo_ray.core.leases import Holder
 from dynamo_ray.process import leases
 from dynamo_ray.storage.errors import (
     DirectoryInUseError,
+    InUseElsewhereError,
     ReadFailedError,
     StorageError,
     SyncFailedError,
@@ -363,7 +364,7 @@ class RealDisk:
                 leases.remote_holders(folder)
 
     def _in_use_by(self, holder: Holder) -> DirectoryInUseError:
-        return DirectoryInUseError(
+        return InUseElsewhereError(
             f"the data directory {self.name} is in use on machine {holder.host}; stop its node"
             " there first, or use another data directory"
         )

@@ -99,5 +99,9 @@ class DirectoryInUseError(DirectoryRefusedError):
     """The directory cannot be locked, usually because another running process has it open."""
 
 
+class InUseElsewhereError(DirectoryInUseError):
+    """A running process on another machine has the directory."""
+
+
 class DamagedIdentityError(DirectoryRefusedError):
     """The directory's IDENTITY file is damaged, or is missing although the directory has data."""

@@ -57,7 +57,8 @@ def test_cluster_from_a_full_placement_group_outlives_it_and_the_death_of_all_it
         wait(is_back, 120, "the members' return", 0.1)
         for name in ACTORS:
             assert ask(name, lambda: os.environ["TRIAL"]) == "7"
-            assert ask(name, lambda: os.nice(0)) == os.nice(0) <= task_niceness
+            assert ask(name, lambda: os.nice(0)) == os.nice(0)
+        assert task_niceness == min(19, os.nice(0) + 15)
 
         for name in ACTORS[:2]:  # as `stop` of an earlier release does
             ray.kill(ray.get_actor(name, "dynamo_ray"))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 from unittest.mock import Mock
 
@@ -13,6 +14,7 @@ from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import UnavailableError
+from dynamo_ray.storage.errors import InUseElsewhereError
 from dynamo_ray.storage.views import read_view
 
 NODE = Member(b"1" * 8, "n1")
@@ -45,3 +47,24 @@ def test_weight_that_cannot_be_saved_is_not_acknowledged(actor, monkeypatch) -> 
     monkeypatch.setattr(actor.hosted.server.storage, "persist_view", lambda view: False)
     with pytest.raises(UnavailableError, match="could not save"):
         fleet.set_weight("c", "n1", 0.5)
+
+
+@pytest.mark.parametrize(("is_restart", "machine"), [(True, ""), (False, ""), (True, "m1")])
+def test_cluster_on_one_machine_ends_once_another_has_taken_over_its_directory(
+    is_restart, machine, monkeypatch, tmp_path
+):
+    member = Member(b"1" * 8, "n1", machine=machine)
+    config = ClusterConfig(bytes(16), "c", Settings(n=1, r=1, w=1, partitions=8), (member,))
+    founding = fleet.ClusterInfo(config, View(), []).founding() | {
+        "life": {"is_restart": is_restart}
+    }
+    monkeypatch.setattr(members.NodeActor, "_open", Mock(side_effect=InUseElsewhereError("there")))
+    monkeypatch.setattr(fleet, "end_all", Mock())
+    monkeypatch.setattr(fleet, "end_own_actor", Mock())
+    node = members.NodeActor(founding, fleet.row_of(member), str(tmp_path), "127.0.0.1")
+    assert node.describe(30)["state"] == "failed"
+    node.hosted.call(
+        lambda: [one.cancel() for one in asyncio.all_tasks() - {asyncio.current_task()}]
+    )
+    node.stop()
+    assert fleet.end_all.called == (is_restart and not machine)

@@ -3,15 +3,20 @@
 import sys
 from itertools import count
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
+from cli.cluster import stop
+from dynamo_ray import ClusterNotFoundError
 from dynamo_ray.actors import fleet, scheduling
 from dynamo_ray.actors.keeper import memory_kills, roster
+from dynamo_ray.cluster import running
 from dynamo_ray.cluster.start_arguments import StartArguments
 from dynamo_ray.core.keeper.restarts import pause_s
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.profiles import restarts
+from dynamo_ray.profiles.files import Profile
 from dynamo_ray.ray_compat import ray_internals
 from dynamo_ray.ray_compat.ray_internals import ActorRecord
 from tests.actors.test_following import Store
@@ -27,6 +32,7 @@ class Ray:
         self.actor, self.records, self.clock, self.store = None, {}, count(1), Store()
         patch.setitem(sys.modules, "ray.experimental.internal_kv", self.store)
         patch.setattr(scheduling, "create_actor", self.create)
+        patch.setattr(scheduling, "own_environment", lambda: {"working_dir": "the keeper's"})
         patch.setattr(ray_internals, "actor_id", str)
         patch.setattr(ray_internals, "actor_record", lambda id: self.records.get(id, ActorRecord()))
         patch.setattr(fleet, "ray", SimpleNamespace(kill=lambda id: self.end(id, was_killed=True)))
@@ -37,6 +43,7 @@ class Ray:
         if self.actor:
             return None
         self.actor, self.options, self.args = f"{next(self.clock):04}", options, args
+        self.environment = environment
         self.records[self.actor] = ActorRecord(is_dead=False)
         return self.actor
 
@@ -130,6 +137,21 @@ def test_restarts_slow_down_only_in_a_series_of_failures(ray, how, pauses, cause
         ray.end(**how)
         assert pause_s(look().death) == expected and cause in look().life.cause
         fleet.restart(look())
+    assert ("working_dir" in ray.environment) == (cause == "pip failed")
+
+
+@pytest.mark.parametrize("is_own", [True, False])
+def test_stop_ends_a_cluster_of_which_no_member_answers_but_not_another(ray, monkeypatch, is_own):
+    ray.end()
+    ray.end(fleet.create(INFO, "node", "n1", {}, INFO.founding()))
+    monkeypatch.setattr(stop, "attached_to", Mock(side_effect=ClusterNotFoundError("no answer")))
+    monkeypatch.setattr(stop, "remove_profile", Mock())
+    monkeypatch.setattr(running, "is_connected", lambda: True)
+    monkeypatch.setattr(fleet, "members", lambda _: {})
+    monkeypatch.setattr(fleet, "_end_keeper_actor", Mock())
+    profile = Profile("carts", INFO.config.cluster_id.hex() if is_own else "00" * 16, [], "")
+    stop._stop("carts", profile, {}, [])
+    assert fleet.clusters() == ([] if is_own else ["carts"])
 
 
 @pytest.mark.parametrize("killer", ["Ray", "the system"])

@@ -1,6 +1,6 @@
 """Keeps Ray's messages out of a command's data, and suppresses two misleading warnings.
 
-One suggests the out-of-memory killer when a member dies, though Ray restarts it and clients are
+One suggests the out-of-memory killer when a member dies, though it restarts and clients are
 unaffected. The other warns of many worker processes, which is normal: each member is a process.
 """
 

@@ -348,7 +348,7 @@ class DiskCheckDriver:
 
 
 def restart(verdict: Verdict) -> None:
-    """End the process. Ray starts another, which carries out the saved verdict."""
+    """End the process. The next one carries out the saved verdict."""
     what = "is an old copy" if verdict.is_old else "has lost records of deleted keys"
     text = f"this node's disk {what}; the node restarts now, and rebuilds from the other nodes"
     _log.warning("%s", text)

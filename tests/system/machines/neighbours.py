@@ -30,13 +30,13 @@ class Trainer:
 
 
 def on(node, **options):
-    return ray.remote(label_selector={"ray.io/node-id": node["NodeID"]}, **options)
+    return ray.remote(num_cpus=0, label_selector={"ray.io/node-id": node["NodeID"]}, **options)
 
 
 def reserve_all(node):
     others = dict(node["Resources"])
-    del others["object_store_memory"]
-    options = {"num_cpus": others.pop("CPU"), "memory": others.pop("memory"), "resources": others}
+    del others["object_store_memory"], others["CPU"]
+    options = {"memory": others.pop("memory"), "resources": others}
     return on(node, **options)(lambda: time.sleep(3600)).remote()
 
 
@@ -60,13 +60,11 @@ def main():
     os.dup2(2, 1)  # Ray prints its kills
     nodes, calls = sorted(ray.nodes(), key=lambda one: one["NodeManagerAddress"]), []
     for step in map(str.strip, sys.stdin):
-        while calls:
-            ray.cancel(calls.pop(), force=True)
         if step == "cores":
             calls = [ray.remote(spin).remote() for _ in range(int(ray.cluster_resources()["CPU"]))]
             wait_until_taken("CPU")
         elif step == "reservations":
-            calls = [reserve_all(node) for node in nodes * 2]
+            calls += [reserve_all(node) for node in nodes * 2]
             wait_until_taken("CPU", "memory", "node:__internal_head__")
         elif step == "memory":
             hog = [on(node, max_retries=0)(lambda: Trainer().fill(60)) for node in nodes]
@@ -74,6 +72,8 @@ def main():
             trainers = [on(node)(Trainer).remote() for node in nodes]
             expect_kills([one.fill.remote(60) for one in trainers])
         elif step == "start a trainer":
+            while calls:  # or Ray would kill these first
+                ray.cancel(calls.pop(), force=True)
             trainer = on(nodes[-1])(Trainer).remote()
             ray.get(trainer.__ray_ready__.remote(), timeout=WAIT_S)
         elif step == "let it grow":
