@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -31,19 +30,28 @@ LEAVE_S = 5.0
 _log = logging.getLogger("dynamo_ray.pool")
 
 
-def begin(info: ClusterInfo, homes: Mapping[str, str], host: str) -> tuple[list[Any], View]:
+def begin(
+    info: ClusterInfo, homes: Mapping[str, str], host: str, exist_ok: bool = False
+) -> tuple[list[Any], View]:
     """Start coordinators and wait until they are up. Return (actor handles, updated view).
 
     `homes` maps each coordinator's name to its preferred machine ("" for any).
     If any coordinator fails to start, stops all the new ones and raises the error.
+    With `exist_ok`, it also waits for those that another process, such as a keeper, has started.
     """
     handles: dict[str, Any] = {}
+    others = {}
     try:
         named = fleet.known_machines(info)
         host = "" if named or info.spread_dir else host
         for name, home in homes.items():
-            handles[name] = fleet.create_coordinator(info, name, named, host, home)
-        statuses = fleet.wait_until_up(handles)
+            try:
+                handles[name] = fleet.create_coordinator(info, name, named, host, home)
+            except ClusterExistsError:
+                if not exist_ok:
+                    raise
+                others[name] = fleet.find(info.config.name, COORDINATOR, name)
+        statuses = fleet.wait_until_up(handles | others)
     except BaseException:
         fleet.end(info.config.name, *handles)
         raise
@@ -70,8 +78,7 @@ def reconcile(cluster: str) -> ClusterInfo | None:
     change = plan(info, [*fleet.default_homes(info)])
     change = replace(change, ends=tuple(one for one in change.ends if one != TEMP_COORDINATOR))
     if change.starts or change.ends or {one.name for one in serving(info.view)} - {*change.wanted}:
-        with suppress(ClusterExistsError):  # another process is doing the same
-            return scale(info, change, "")
+        return scale(info, change, "")
     return info
 
 
@@ -80,7 +87,9 @@ def scale(place: ClusterInfo, change: Scaling, host: str) -> ClusterInfo:
     _stop_coordinators(cluster, [name for name in change.ends if name in change.starts])
     if change.starts:
         homes = fleet.coordinator_homes(place)
-        _, view = begin(place, {name: homes.get(name, "") for name in change.starts}, host)
+        _, view = begin(
+            place, {name: homes.get(name, "") for name in change.starts}, host, exist_ok=True
+        )
         fleet.publish(cluster, view)
     leaving_ms = wall_ms()  # so that a coordinator started after this overrides its final record
     _stop_coordinators(cluster, [name for name in change.ends if name not in change.starts])

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 import dynamo_ray
+from dynamo_ray import actors
 from dynamo_ray.client.transport import session as sessions
 from tests.client.contract import fresh
 from tests.support.load import Load
@@ -37,6 +39,8 @@ def grow(cluster: dynamo_ray.Cluster) -> None:
     assert ray.get(actor(cluster, "c2").leave.remote(5.0), timeout=20)
     scaling = cluster.scale_coordinators(4)
     assert (scaling.starts, scaling.ends) == (("c2", "c3", "c4"), ("c2",))
+    late = replace(scaling, ends=())  # the plan of a keeper or command that ran at the same time
+    actors.pool.scale(actors.fleet.locate(cluster.name), late, "127.0.0.1")
     assert names(cluster) == ["c1", "c2", "c3", "c4"]
 
 
