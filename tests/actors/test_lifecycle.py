@@ -189,13 +189,13 @@ def test_node_that_is_repeatedly_killed_at_startup_backs_off_before_restarting(
 
     from dynamo_ray.actors import fleet
 
-    node = fleet.find(cluster.name, fleet.NODE, "n5")
     ended: set[int] = set()
 
     def described() -> dict[str, Any]:
         try:
+            node = fleet.find(cluster.name, fleet.NODE, "n5")
             return dict(ray.get(node.describe.remote(), timeout=20))
-        except ray.exceptions.RayError:
+        except (ray.exceptions.RayError, dynamo_ray.ClusterNotFoundError):
             return {"state": "none", "pid": 0}
 
     def is_pausing() -> bool:
