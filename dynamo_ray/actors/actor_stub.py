@@ -7,6 +7,7 @@ which lets them load without the package, and their constructor never raises.
 
 from __future__ import annotations
 
+import gc
 import importlib
 import os
 import sys
@@ -34,6 +35,9 @@ class Stub:
     def __init__(self, *args: Any) -> None:
         self.member: Any = None
         self.problem = ""
+        gc.set_threshold(
+            50_000
+        )  # imports make no garbage, but would spend much time looking for it
         try:
             members = importlib.import_module(self._module)
             self.member = getattr(members, type(self).__name__)(*args)

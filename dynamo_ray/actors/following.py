@@ -9,7 +9,7 @@ import logging
 import threading
 import time
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from dynamo_ray.actors import fleet, following_store
 from dynamo_ray.actors.fleet import NODE, ClusterInfo
@@ -29,7 +29,9 @@ from dynamo_ray.core.following.journal import Journal
 from dynamo_ray.core.following.setting import Following
 from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.errors import DynamoError
-from dynamo_ray.server.member import Member
+
+if TYPE_CHECKING:
+    from dynamo_ray.server.member import Member
 
 REPORTERS = 3  # the coordinators that look for shutdowns if following is off
 PUBLISH_S = 20.0  # a leader that was paused for longer may act on facts that no longer hold

@@ -57,7 +57,6 @@ from dynamo_ray.core.settings import Durability
 from dynamo_ray.errors import ClusterNotFoundError
 from dynamo_ray.profiles.restarts import SETTLED_S, CrashHistory
 from dynamo_ray.server.allocator import keep_large_buffers
-from dynamo_ray.server.coordinator.server import open_coordinator
 from dynamo_ray.server.host import ENVIRONMENT
 from dynamo_ray.server.member import Member, monotonic_ms
 from dynamo_ray.server.node.log_sync_watchdog import LogSyncWatchdog
@@ -461,6 +460,9 @@ class NodeActor(MemberActor):
 
 class CoordinatorActor(MemberActor):
     def __init__(self, founding: Founding, name: str, host: str) -> None:
+        from dynamo_ray.server.coordinator.server import open_coordinator  # as in NodeActor
+
+        self._open_coordinator = open_coordinator
         spread_dir = founding.get("spread_dir", "")
         self._machine = Machine("", "", host) if host else own_machine(spread_dir)
         self.host = self._machine.address
@@ -489,7 +491,7 @@ class CoordinatorActor(MemberActor):
             view = merge_views(view, known or View())
         port = old_port(view, self.name, self.host)
         zone, machine = self._machine.zone, self._machine.name
-        server = await open_coordinator(
+        server = await self._open_coordinator(
             self.config, self.secrets, self.name, self.host, view, port, zone, machine, self.ports
         )
         server.extra_status = self._keeper.status

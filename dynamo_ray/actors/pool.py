@@ -6,6 +6,7 @@ All members learn of new coordinators before old ones stop.
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
@@ -22,7 +23,6 @@ from dynamo_ray.core.membership.pool import (
 )
 from dynamo_ray.core.membership.rolling import TEMP_COORDINATOR
 from dynamo_ray.errors import ClusterExistsError
-from dynamo_ray.server.member import wall_ms
 
 ANSWER_S = 3.0
 LEAVE_S = 5.0
@@ -91,7 +91,8 @@ def scale(place: ClusterInfo, change: Scaling, host: str) -> ClusterInfo:
             place, {name: homes.get(name, "") for name in change.starts}, host, exist_ok=True
         )
         fleet.publish(cluster, view)
-    leaving_ms = wall_ms()  # so that a coordinator started after this overrides its final record
+    # Taken now, so that a coordinator started after this overrides its final record.
+    leaving_ms = time.time_ns() // 1_000_000
     _stop_coordinators(cluster, [name for name in change.ends if name not in change.starts])
     members = fleet.members(cluster)
     view = fleet.merged(view, fleet.brief(members, view, ANSWER_S).values())

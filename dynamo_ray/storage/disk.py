@@ -54,6 +54,7 @@ NO_FULL_SYNC = {errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY}
 NOT_OPENED = {errno.ENOENT, errno.EMFILE, errno.ENFILE}
 
 # A lease covers all of this process's access to its directory, and to the folders in it.
+LOCK = "LOCK"
 _leases = weakref.WeakValueDictionary[Path, leases.Lease]()
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage.checksummed import read_checksummed, write_checksummed
+from dynamo_ray.storage.disk import LOCK as LOCK
 from dynamo_ray.storage.disk import Disk, RealDisk
 from dynamo_ray.storage.errors import (
     DamagedFileError,
@@ -29,8 +30,6 @@ from dynamo_ray.storage.log import LogEnd, list_segments, segment_path
 from dynamo_ray.storage.markers import REACHED, mark_voted
 from dynamo_ray.storage.snapshot import FORMAT as SNAPSHOT_FORMAT
 from dynamo_ray.storage.snapshot import MANIFEST, directory, list_snapshots
-
-LOCK = "LOCK"
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,9 +23,8 @@ from dynamo_ray.profiles.files import NODES, home
 from dynamo_ray.profiles.pod import BEAT_S, Pod, pod_of
 from dynamo_ray.ray_compat import ray_internals
 from dynamo_ray.server.ray_worker import RAYLET, takes_spills
-from dynamo_ray.storage.disk import disk_at
+from dynamo_ray.storage.disk import LOCK, disk_at
 from dynamo_ray.storage.errors import StorageError
-from dynamo_ray.storage.ownership import LOCK
 
 POLL_S = 1.0
 _log = logging.getLogger("dynamo_ray.server")
