@@ -52,7 +52,8 @@ def stop(target: Target, change: Change, name: str | None = NAME, as_json: bool 
     elif other_ray(profile):  # refuse another cluster of that name before the user is asked
         with suppress(ClusterNotFoundError):
             attached_to(name, profile)
-    announce_managed(name, profile)
+    with suppress(ClusterNotFoundError):  # without a profile, it asks the members
+        announce_managed(name, profile)
     for warning in (losses := _lost_files(name, profile)):
         render.log(f"! {warning}", "yellow")
     plan = f"stop cluster {name}"

@@ -82,6 +82,11 @@ def delete_cluster(
                 actors.placement.do_on(
                     "", _delete_own_nodes, stopped.folder, stopped.config.cluster_id
                 )
+            elif not names:
+                _log.warning(
+                    "%s had no nodes; if they ran on another machine, delete that folder there",
+                    stopped.folder,
+                )
         directory.delete_record(stopped.folder)
         with suppress(OSError):  # keep the directory if it contains unrelated files
             stopped.folder.rmdir()
@@ -127,8 +132,9 @@ def find_stopped(
 
 
 def _delete_own_nodes(folder: Path, cluster_id: bytes) -> None:
-    check_free(folder)
-    delete_nodes(folder, cluster_id, [])
+    if read_stored(folder) is None:  # otherwise they belong to that record, which may be a copy
+        check_free(folder)
+        delete_nodes(folder, cluster_id, [])
 
 
 def _delete_on_machines(stopped: StoredCluster, ray_address: str | None) -> None:

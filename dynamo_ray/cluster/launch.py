@@ -74,7 +74,7 @@ def name_disks(name: str, arguments: StartArguments, folder: Path) -> None:
 def with_machines(arguments: StartArguments, folder: Path, host: str | None) -> StartArguments:
     stored = directory.read_stored(folder)
     if stored and not stored.machines:
-        if head.has_workers() and not head.is_here():
+        if head.is_elsewhere() and directory.node_folders(folder) and head.has_workers():
             raise SettingsError(
                 f"cluster {stored.config.name!r} was created on one machine, so it runs on Ray's"
                 " head, but its data is on this machine; add --spread to use all machines, or use a"

@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from dynamo_ray.actors import disk_names, placement, release_check
 from dynamo_ray.cluster import directory, site_warnings, upgrading
@@ -61,7 +62,15 @@ def find(stored: StoredCluster, arguments: StartArguments) -> Destination:
     unfit |= {one.name for one in found if one.is_spot and not arguments.spot}
     avoided = unfit | {one.name for disk, one in by_disk.items() if disk in heads - labelled}
     named = [one.name for one in found if stored.spread and not one.is_new and one != first]
-    ring = stored.placement(["", *named], partial(placement.do_on, is_slow=True)).ring
+
+    def do_on(machine: str, *call: Any) -> Any:  # the first machine is this one, head or not
+        return (
+            placement.do_on(machine, *call, is_slow=True)
+            if machine
+            else directory.do_here("", *call)
+        )
+
+    ring = stored.placement(["", *named], do_on).ring
     unfit -= {first.name, *(one.machine for one in ring.members)}
     usable = [one for one in found if one.name not in unfit]
     machines = choose_machines(ring, first.name, usable, avoided, arguments.max_machines)

@@ -57,6 +57,9 @@ def test_cluster_restarts_among_workers_but_only_on_the_head(tmp_path, monkeypat
     assert not launch.with_machines(ARGUMENTS, tmp_path, None).machines
     head.check_node_is_there()
     monkeypatch.setattr(head, "bind_error", lambda *_: OSError())
+    assert not launch.with_machines(ARGUMENTS, tmp_path, None).machines  # started through ray://
+    (tmp_path / "n1").mkdir()
+    (tmp_path / "n1/IDENTITY").touch()
     with pytest.raises(SettingsError, match="whose head is here"):
         launch.with_machines(ARGUMENTS, tmp_path, None)
     with pytest.raises(DataDirectoryError, match="on another machine"):
