@@ -209,10 +209,6 @@ def create(info: ClusterInfo, role: str, name: str, where: Where, *args: Any) ->
 def restart(ended: roster.Ended) -> None:
     """Give a dead member a new actor, unless it has one by now, or has left the roster."""
     entry, life = ended.entry, ended.life
-    if life.failures > 1 and life.cause != roster.NO_MEMORY:
-        # Ray deletes the packages of a job that has ended when their last actor dies.
-        variables = {"env_vars": life.environment.get("env_vars", {})}
-        life = replace(life, environment=scheduling.own_environment() | variables)
     if (args := roster.arguments(entry)) and _start(entry, life, *args) is not None:
         for actor in entry.actors:
             roster.forget(f"{entry.key}/{actor}")
@@ -223,7 +219,12 @@ def _start(entry: roster.Entry, life: roster.Life, founding: Mapping[str, Any], 
         founding = {**founding, "first_start": False}
     args = {**founding, roster.LIFE: vars(life)}, *rest
     options = scheduling.member(entry.actor_name, placement.or_waiting(life.where))
-    handle = scheduling.create_actor(CLASSES[entry.role], options, args, life.environment)
+    environment = life.environment
+    # Ray deletes the packages of a job that has ended when their last actor dies. So every third
+    # of a series of failed starts tries those of the keeper.
+    if life.failures and life.failures % 3 == 0 and life.cause != roster.NO_MEMORY:
+        environment = scheduling.own_environment() | {"env_vars": environment.get("env_vars", {})}
+    handle = scheduling.create_actor(CLASSES[entry.role], options, args, environment)
     if handle is not None and not roster.record(life, ray_internals.actor_id(handle), args):
         ray.kill(handle)
     return handle

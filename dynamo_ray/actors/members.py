@@ -254,7 +254,10 @@ class MemberActor:
 
         Its nodes would otherwise take each directory back as soon as the other run lets go of it.
         """
-        if not fleet.info_from(self.founding).has_machines:  # or it may be this node's predecessor
+        if fleet.info_from(self.founding).has_machines:  # the holder may be this node's predecessor
+            return
+        nodes = fleet.describe(fleet.members(self.config.name, fleet.NODE), ANSWER_S).values()
+        if not any(one["state"] in fleet.SERVING for one in nodes):  # or it is an offline command
             _log.warning("the cluster stops on this machine, because %s", error)
             fleet.end_all(self.config.name, but=self.name)
             fleet.end_own_actor()

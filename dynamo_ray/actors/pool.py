@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -78,17 +79,18 @@ def reconcile(cluster: str) -> ClusterInfo | None:
     change = plan(info, [*fleet.default_homes(info)])
     change = replace(change, ends=tuple(one for one in change.ends if one != TEMP_COORDINATOR))
     if change.starts or change.ends or {one.name for one in serving(info.view)} - {*change.wanted}:
-        return scale(info, change, "")
+        with suppress(ClusterExistsError):  # another process scales the pool, perhaps otherwise
+            return scale(info, change, "", exist_ok=False)
     return info
 
 
-def scale(place: ClusterInfo, change: Scaling, host: str) -> ClusterInfo:
+def scale(place: ClusterInfo, change: Scaling, host: str, exist_ok: bool = True) -> ClusterInfo:
     cluster, view = place.config.name, place.view
     _stop_coordinators(cluster, [name for name in change.ends if name in change.starts])
     if change.starts:
         homes = fleet.coordinator_homes(place)
         _, view = begin(
-            place, {name: homes.get(name, "") for name in change.starts}, host, exist_ok=True
+            place, {name: homes.get(name, "") for name in change.starts}, host, exist_ok
         )
         fleet.publish(cluster, view)
     # Taken now, so that a coordinator started after this overrides its final record.

@@ -49,9 +49,12 @@ def test_weight_that_cannot_be_saved_is_not_acknowledged(actor, monkeypatch) -> 
         fleet.set_weight("c", "n1", 0.5)
 
 
-@pytest.mark.parametrize(("is_restart", "machine"), [(True, ""), (False, ""), (True, "m1")])
+@pytest.mark.parametrize(
+    ("is_restart", "machine", "sibling"),
+    [(True, "", "failed"), (False, "", "failed"), (True, "m1", "failed"), (True, "", "up")],
+)
 def test_cluster_on_one_machine_ends_once_another_has_taken_over_its_directory(
-    is_restart, machine, monkeypatch, tmp_path
+    is_restart, machine, sibling, monkeypatch, tmp_path
 ):
     member = Member(b"1" * 8, "n1", machine=machine)
     config = ClusterConfig(bytes(16), "c", Settings(n=1, r=1, w=1, partitions=8), (member,))
@@ -59,6 +62,8 @@ def test_cluster_on_one_machine_ends_once_another_has_taken_over_its_directory(
         "life": {"is_restart": is_restart}
     }
     monkeypatch.setattr(members.NodeActor, "_open", Mock(side_effect=InUseElsewhereError("there")))
+    monkeypatch.setattr(fleet, "members", Mock())
+    monkeypatch.setattr(fleet, "describe", lambda *_: {"n2": {"state": sibling}})
     monkeypatch.setattr(fleet, "end_all", Mock())
     monkeypatch.setattr(fleet, "end_own_actor", Mock())
     node = members.NodeActor(founding, fleet.row_of(member), str(tmp_path), "127.0.0.1")
@@ -67,4 +72,4 @@ def test_cluster_on_one_machine_ends_once_another_has_taken_over_its_directory(
         lambda: [one.cancel() for one in asyncio.all_tasks() - {asyncio.current_task()}]
     )
     node.stop()
-    assert fleet.end_all.called == (is_restart and not machine)
+    assert fleet.end_all.called == (is_restart and not machine and sibling != "up")

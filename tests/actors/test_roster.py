@@ -133,11 +133,11 @@ def test_member_whose_death_ray_has_forgotten_is_restarted(ray):
     ],
 )
 def test_restarts_slow_down_only_in_a_series_of_failures(ray, how, pauses, cause):
-    for expected in pauses:
+    for turn, expected in enumerate(pauses):
         ray.end(**how)
         assert pause_s(look().death) == expected and cause in look().life.cause
         fleet.restart(look())
-    assert ("working_dir" in ray.environment) == (cause == "pip failed")
+        assert ("working_dir" in ray.environment) == (cause == "pip failed" and turn in (2, 5))
 
 
 @pytest.mark.parametrize("is_own", [True, False])

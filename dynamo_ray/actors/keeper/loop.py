@@ -293,3 +293,6 @@ class KeeperLoop:
             ray.wait([handle.leave.remote(pool.LEAVE_S)], timeout=pool.LEAVE_S + pool.ANSWER_S)
         fleet.kill_to_restart(entries, handle, where)
         self._news_at = time.monotonic()
+        if not entries:
+            self._unmoved[move.member]()  # if this fails, later rounds try again
+            del self._unmoved[move.member]
