@@ -144,7 +144,7 @@ def install_fake(monkeypatch: pytest.MonkeyPatch, cluster: FakeCluster) -> FakeC
         "describe",
     ):
         monkeypatch.setattr(rolling_restart, name, getattr(cluster, name))
-    for name in ("old_clients", "start_substitute", "stop_substitute"):
+    for name in ("old_clients", "start_substitute", "stop_substitute", "restart_keeper_actor"):
         monkeypatch.setattr(rolling_restart, name, getattr(cluster, name))
     for name in ("POLL_S", "DETECT_S"):
         monkeypatch.setattr(upgrading, name, 0.0)
