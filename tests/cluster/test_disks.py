@@ -47,6 +47,7 @@ class Hosts:
         for name, fake in fakes.items():
             patch.setattr(placement, name, fake)
         patch.setattr("ray.get", lambda result, timeout: result)
+        patch.setattr("dynamo_ray.actors.pods.risks.disk_warnings_by_ray_node", lambda _: {})
         patch.setattr(attaching, "attach_ray", lambda *_: None)
         patch.setattr(fleet, "member_names", lambda *_: [])
         patch.setattr(attaching, "ray_address", lambda: RAY)
