@@ -174,6 +174,8 @@ class SimRay:
         self.table.roaming |= {host.name for host in self.cluster.coordinators}
         for host in (*self.cluster.coordinators, *self.cluster.nodes):
             self._enter(host)
+        # Nodes create it as their first step, while `start` still waits for them.
+        self.table.create(KEEPER_ACTOR, self.table.current["m1"])
         self._advance(KEEPER_ACTOR, None, iter(()))
 
     def _enter(self, host: Host) -> None:

@@ -16,6 +16,8 @@ MACHINES = "m1", "m2", "m3", "m4"
 
 
 def all_die(run):
+    run.ray.table.remove(KEEPER_ACTOR)  # as by `ray.kill`
+    run.world.run(1)
     run.ray.kill(*run.ray.table.actors)
 
 
