@@ -420,7 +420,8 @@ def do_on(machine: str, func: Callable[..., Any], *args: Any, is_slow: bool = Fa
     """
     if not machine and not head.is_elsewhere():
         return func(*args)
-    timeout_s = max(TASK_S, _inspect_s.get()) if is_slow else TASK_S
+    timeout_s = max(TASK_S, _inspect_s.get()) if is_slow or not machine else TASK_S
+    place = f"machine {machine!r}" if machine else "Ray's head"
     try:
         return ray.get(scheduling.task(func, pinned(machine)).remote(*args), timeout=timeout_s)
     except ray.exceptions.RayTaskError as error:
@@ -429,12 +430,12 @@ def do_on(machine: str, func: Callable[..., Any], *args: Any, is_slow: bool = Fa
         raise UnavailableError(
             1,
             0,
-            f"a Ray task on machine {machine!r} failed with {error.cause!r}; fix the problem on"
+            f"a Ray task on {place} failed with {error.cause!r}; fix the problem on"
             " that machine and try again",
         ) from error
     except (ray.exceptions.RayError, TimeoutError) as error:
         raise UnavailableError(
-            1, 0, f"machine {machine!r} does not answer ({error}); check that Ray is running on it"
+            1, 0, f"{place} does not answer ({error}); check that Ray is running on it"
         ) from error
 
 

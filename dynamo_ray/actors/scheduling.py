@@ -28,8 +28,9 @@ NEAR = "near"  # in a `Where`, the id of a Ray node to use while it is alive
 SHARE = 0.0001  # the least that Ray can reserve of a resource
 CLIENT_S = 120.0
 # Ray's workers read these from their environment, so they need no change to Ray, and no privileges.
+PRIORITY = {"RAY_worker_niceness": "0"}  # other people's tasks have 15
 VARIABLES = {
-    "RAY_worker_niceness": "0",  # tasks have 15
+    **PRIORITY,
     "RAY_event_stats_print_interval_ms": "86400000",  # or each logs kilobytes a minute
 }
 
@@ -56,7 +57,9 @@ def task(function: Callable[..., Any], where: Where) -> Any:
     def dynamo_ray_task(*args: Any) -> Any:  # Ray changes the function that it is given
         return function(*args)
 
-    return ray.remote(dynamo_ray_task).options(max_retries=0, **_common(where))
+    return ray.remote(dynamo_ray_task).options(
+        max_retries=0, runtime_env={"env_vars": PRIORITY}, **_common(where)
+    )
 
 
 def _common(where: Where) -> dict[str, Any]:
