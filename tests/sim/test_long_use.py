@@ -92,12 +92,12 @@ def test_simulated_week_shows_no_memory_leak_or_numeric_drift():
     assert problems_of(live_through(WEEK)) == []
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_shortened_simulated_week_shows_no_memory_leak_or_numeric_drift():
     assert problems_of(live_through(SHORT_WEEK)) == []
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_long_simulation_detects_injected_memory_leaks_and_numeric_drift(monkeypatch):
     on_tick = CoordinatorServer.on_tick
 
