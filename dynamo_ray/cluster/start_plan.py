@@ -38,7 +38,7 @@ LOOPBACK = "127.0.0.1"
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """What a call of `start` asks for, and where."""
+    """The arguments of a call of `start`, and the Ray in which it runs."""
 
     choice: Choice
     arguments: StartArguments
@@ -65,7 +65,7 @@ class Adjustment:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What `start` will do."""
+    """The steps that `start` will take, with their summary and warnings."""
 
     request: Request  # with the machines and the host that were chosen
     summary: str

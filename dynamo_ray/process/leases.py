@@ -46,7 +46,7 @@ class Lease:
         self.end_s = 0.0
         """The time by `now_s` until which no other machine can have the directory."""
         self.lost_to = ""
-        """Who has taken over the directory, in words. The lease then never begins again."""
+        """A description of the directory's new holder, if any. The lease then never resumes."""
         self._folder, self._lock, self._prefix = folder, lock, prefix
         self._holder = Holder(host(), machine(), locks_of(folder), os.urandom(6).hex(), 0, 0)
         self._signature: bytes | None = None

@@ -302,7 +302,7 @@ def shutdowns() -> Mapping[str, tuple[float, str]]:
 
 
 class ActorRecord(NamedTuple):
-    """What Ray knows of an actor. The defaults describe one that ended too long ago to be known."""
+    """Ray's record of an actor. The defaults describe one that ended too long ago to be known."""
 
     is_dead: bool = True
     ray_node: str = ""  # where it runs; "" unless it is alive

@@ -112,7 +112,7 @@ class SimRay:
         self._update_processes()
 
     def change_addresses(self) -> None:
-        """Let no member reach another machine, until a keeper shares the addresses."""
+        """Cut the links between all machines, until a keeper shares the addresses."""
         self._share_addresses += [self.split([one], from_head=False) for one in self.machines]
 
     def _update_processes(self) -> None:

@@ -172,7 +172,7 @@ class RealDisk:
 
     @property
     def lost_to(self) -> str:
-        """Who has taken over the directory from this process, or ""."""
+        """The machine or process that has taken over the directory, or ""."""
         return "" if self._lease is None else self._lease.lost_to
 
     def read(self, path: str, start: int = 0, size: int | None = None) -> bytes:

@@ -139,7 +139,7 @@ class Store:
 
     @property
     def lost_to(self) -> str:
-        """Who has taken over the directory from this process, or ""."""
+        """The machine or process that has taken over the directory, or ""."""
         return self._disk.lost_to if isinstance(self._disk, RealDisk) else ""
 
     def recover(

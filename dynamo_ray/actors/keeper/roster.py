@@ -29,7 +29,7 @@ NO_MEMORY = "Ray killed it, because its machine ran out of memory"
 
 @dataclass(frozen=True)
 class Life:
-    """How an actor of a member was started."""
+    """The placement, environment and history with which an actor of a member starts."""
 
     entry: str = ""  # the key of its entry
     where: scheduling.Where = field(default_factory=dict)

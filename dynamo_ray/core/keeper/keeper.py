@@ -34,7 +34,7 @@ Action = Repair | RequestMachines
 
 class Decision(NamedTuple):
     actions: list[Action]
-    """What to do in any case."""
+    """The actions to take even if the journal cannot be saved."""
     journal: Journal | None
     """The journal to save, which renews the lead. A leader that sees too little has none."""
     changes: list[FollowerEffect]

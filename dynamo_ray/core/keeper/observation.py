@@ -1,4 +1,4 @@
-"""What a keeper sees of Ray and of the members in one round."""
+"""A keeper's observation of Ray and of the members in one round."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Actor:
 
 @dataclass(frozen=True, slots=True)
 class Survey:
-    """Where the members are, and where they belong."""
+    """The members' present places, and the machines on which they belong."""
 
     actors: Mapping[str, Actor]
     nodes: Mapping[str, str]

@@ -16,7 +16,7 @@ from dynamo_ray.core.membership.rolling import TEMP_COORDINATOR
 
 @dataclass(frozen=True, slots=True)
 class Waits:
-    """How long a repair must have been needed, in seconds."""
+    """The seconds for which a repair must have been needed before it is due."""
 
     confirm_s: float = 5.0
     """For most repairs, because a command may be about to do the same."""
