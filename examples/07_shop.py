@@ -68,8 +68,9 @@ class Shop:
         """Turn the cart into an order, and return its number, or None if the cart is empty."""
         user = self.user_of(session)
         # Without the lock, a double click would order the cart twice. With `strict`, the next
-        # holder sees the delete even during a network split.
-        with self.store.exact.lock(f"checkout:{user}", ttl_s=30):
+        # holder sees the delete even during a network split. Without `wait_s`, requests would pile
+        # up in an outage.
+        with self.store.exact.lock(f"checkout:{user}", ttl_s=30, wait_s=60):
             if not (cart := self.carts.get(f"cart:{user}", strict=True)):
                 return None
             number = self.store.exact.add("last-order")

@@ -29,6 +29,7 @@ from dynamo_ray.process import runtime
 # which is more precise than "may have been applied".
 SLACK_S = 0.1
 BEHIND = "timed out behind this client's earlier changes of the shared value"
+CANCELLED = "the program cancelled the client's task that writes this change"
 
 
 class QueuedChange:
@@ -136,7 +137,9 @@ class ChangeQueue:
 
     def _on_done(self, changes: list[QueuedChange], _: asyncio.Task[None]) -> None:
         for change in changes:
-            change.result.cancel()  # it is still pending only if the task was cancelled
+            if not change.result.done():  # the task was cancelled, but this caller was not
+                was_sent = change.sent_until is not None
+                change.result.set_exception(OperationTimeoutError(0, 0, was_sent, CANCELLED))
         self._finish(changes[0])
 
     async def _run(self, changes: list[QueuedChange]) -> None:

@@ -147,6 +147,23 @@ async def test_combined_write_is_cancelled_only_when_all_its_callers_are_cancell
 
 
 @on_cluster()
+async def test_caller_is_told_if_the_program_cancels_the_task_of_its_batch(
+    cluster, client, monkeypatch
+):
+    delay(monkeypatch, "put", 0.1)
+    cart = client.shared_set("cart")
+    first, queued = await started(*map(cart.add, range(2)))
+    spared = asyncio.all_tasks()
+    await first
+    for task in asyncio.all_tasks() - spared:
+        task.cancel()
+    (error,) = await outcomes(queued)
+    assert isinstance(error, OperationTimeoutError) and error.maybe_applied
+    await cart.add(2)
+    assert await cart.read() >= {0, 2}
+
+
+@on_cluster()
 async def test_each_change_in_a_batch_has_its_own_timeout_and_maybe_applied_flag(
     cluster, client, monkeypatch
 ):

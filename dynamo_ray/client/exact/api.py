@@ -101,8 +101,10 @@ class AsyncExactKeys(ExactWriter, AsyncExactAddOns, Generic[V]):
         """
         encoded, version = key_bytes(key), version_of("after", after)
         limit_s = wait_limit_of(timeout_s)
-        shared, in_flight, _ = self._prepare(None)
-        found: ExactFound[Any] = await shared.waits.wait(encoded, version, limit_s, in_flight)
+        shared, in_flight, options = self._prepare(None)
+        found: ExactFound[Any] = await shared.waits.wait(
+            encoded, version, limit_s, in_flight, options.timeout_s
+        )
         return self._coding.result(key, found)
 
     async def put(

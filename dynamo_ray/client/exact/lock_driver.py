@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Callable
+from functools import partial
 from typing import Any, Protocol
 
 from dynamo_ray.client.exact.writer import Prepare
@@ -26,6 +28,7 @@ from dynamo_ray.process import runtime
 
 CLOCK_CHECK_S = 1.0  # an event loop's timers stand still while the machine is suspended
 CANCEL_S = 1.0  # the most that a cancelled caller waits for its attempt to be undone
+RESTART_S = 0.1  # a loop that cancels all tasks because it ends is closed by then
 MIN_TIMER_S = 0.001  # uvloop runs shorter timers at once
 
 
@@ -57,6 +60,8 @@ class LockDriver:
         self._pid: int | None = None
         self._task: asyncio.Task[None] | None = None
         self._sleepers: dict[asyncio.Future[None], None] = {}
+        self._is_stopped = False
+        self._on_outage: Callable[[DynamoError, float], None] = lambda error, failing_s: None
 
     @property
     def is_inherited(self) -> bool:
@@ -88,13 +93,16 @@ class LockDriver:
         return None
 
     async def acquire(self, exact: LockKeys) -> None:
-        machine, (_, _, options) = self.machine, exact._prepare(None)
+        machine, (shared, _, options) = self.machine, exact._prepare(None)
+        self._on_outage = partial(shared.waits.on_outage, self.key, options.timeout_s)
         machine.acquire(options.timeout_s, runtime.uptime_s())
         self._pid = runtime.process_id()
         task = self._start(exact)
         try:
             while not machine.token and not task.done():
                 await self._sleep(None, task)
+                if task.cancelled():
+                    task = self._start(exact)
         except asyncio.CancelledError:
             self._give_up()
             await asyncio.wait([task], timeout=CANCEL_S)
@@ -129,6 +137,7 @@ class LockDriver:
         return not self.is_held
 
     def stop_renewing(self) -> None:
+        self._is_stopped = True
         if self._task is not None:
             self._task.cancel()
 
@@ -139,7 +148,17 @@ class LockDriver:
     def _start(self, exact: LockKeys) -> asyncio.Task[None]:
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._run(exact))
+            self._task.add_done_callback(partial(self._on_done, exact))
         return self._task
+
+    def _on_done(self, exact: LockKeys, task: asyncio.Task[None]) -> None:
+        # A program may cancel all tasks of its loop except the holder's.
+        if task.cancelled() and not self._is_stopped:
+            task.get_loop().call_later(RESTART_S, self._restart, exact)
+
+    def _restart(self, exact: LockKeys) -> None:
+        if self.machine.phase is not Phase.ENDED:
+            self._start(exact)
 
     async def _run(self, exact: LockKeys) -> None:
         machine = self.machine
@@ -153,6 +172,7 @@ class LockDriver:
                 machine.on_seen(error.version, error.value, runtime.uptime_s())
             except DynamoError as error:
                 machine.on_failed(_fault_of(error), error, runtime.uptime_s())
+                self._on_outage(error, machine.outage_s(runtime.uptime_s()))
             except asyncio.CancelledError:
                 machine.on_failed(Fault.UNKNOWN, None, runtime.uptime_s())
                 raise

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import socket
+import time
 from contextlib import suppress
 from typing import NoReturn, Self
 
@@ -16,6 +17,7 @@ from dynamo_ray.errors import BadRequestError, DynamoError, LockLostError
 from dynamo_ray.process import runtime
 
 MIN_TTL_S = 1.0
+YIELD_S = 0.001
 CONNECT_S = 60.0  # the most that a wait spends on connecting a client that was forked or unpickled
 
 
@@ -111,6 +113,22 @@ class Lock(_BaseLock):
     ) -> None:
         super().__init__(key, ttl_s, wait_s)
         self._exact = exact
+        self._checked_at = runtime.uptime_s()
+
+    def check(self) -> None:
+        """Raise LockLostError unless the lock is held. Call this before each protected action.
+
+        If a renewal is due, waits for it: for at most 0.5 s, and a tenth of the time since the
+        last check.
+        """
+        # A renewal needs the GIL many times, and gets it only once between two long C calls.
+        machine, began = self._driver.machine, runtime.uptime_s()
+        now, worked_s = began, began - self._checked_at
+        while machine.holds_up_check(worked_s, now + YIELD_S - began, now):
+            time.sleep(YIELD_S)
+            now = runtime.uptime_s()
+        self._checked_at = now
+        super().check()
 
     def wait_lost(self, timeout_s: float | None = None) -> bool:
         """Return True as soon as the lock is not held, or False after `timeout_s`."""

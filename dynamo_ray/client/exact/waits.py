@@ -8,7 +8,9 @@ calls use it directly from their own threads (single_requests.py).
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
+from collections.abc import Callable
 from copy import copy
 from functools import partial
 from typing import Any, Protocol
@@ -18,6 +20,7 @@ from dynamo_ray.client.results import ExactFound
 from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.client.transport.channels import Channel
 from dynamo_ray.client.transport.session import Session
+from dynamo_ray.core.client.outage_warnings import OutageWarnings
 from dynamo_ray.core.client.waits import Waits
 from dynamo_ray.core.membership.levels import Level, published_level
 from dynamo_ray.core.membership.pool import serving
@@ -30,6 +33,12 @@ from dynamo_ray.wire.peers import Peer
 
 CONNECT_S = 1.0
 LINGER_S = 30.0
+STILL_WAITING = (
+    "still waiting for the exact key %r, whose requests have failed for %.0f s (%s); check"
+    " `dynamo-ray status`, or limit the wait with wait_s of exact.lock or timeout_s of exact.wait"
+)
+
+_log = logging.getLogger("dynamo_ray.client")
 
 Waiter = asyncio.Future[ExactFound]
 
@@ -53,6 +62,7 @@ class SessionWaits:
         self._channel: Channel | None = None  # for the polls
         self._chosen: Channel | None = None  # the session's channel to the same coordinator
         self._used_at = 0.0
+        self._warnings = OutageWarnings()
 
     @property
     def _machine(self) -> Waits[Waiter]:
@@ -60,10 +70,12 @@ class SessionWaits:
             self._waits = Waits(runtime.random_bytes(SUBSCRIBER_BYTES))
         return self._waits
 
-    async def wait(self, key: bytes, after: int, timeout_s: float, caller: Caller) -> ExactFound:
+    async def wait(
+        self, key: bytes, after: int, timeout_s: float, caller: Caller, warn_after_s: float
+    ) -> ExactFound:
         waiter: Waiter = self._loop.create_future()
         self._waiters.setdefault(caller, {})[waiter] = None
-        self._machine.add(key, after, waiter, self._loop.time())
+        self._machine.add(key, after, waiter, self._loop.time(), warn_after_s)
         self._schedule()
         timer = None
         if timeout_s < math.inf:
@@ -78,6 +90,12 @@ class SessionWaits:
             if not self._waiters[caller]:
                 del self._waiters[caller]
             self._schedule()
+
+    def on_outage(self, key: bytes, timeout_s: float, error: DynamoError, failing_s: float) -> None:
+        """Log, if a warning is due, that a wait or lock goes on waiting despite `error`."""
+        if self._warnings.on_failure(failing_s, timeout_s, self._loop.time()):
+            cause = str(error).partition("; ")[0]  # its advice is for a call that has ended
+            _log.warning(STILL_WAITING, key[:100], failing_s, cause)
 
     def end_closed(self) -> None:
         """Raise ClosedError in each pending `exact.wait` call whose client has been closed."""
@@ -120,12 +138,12 @@ class SessionWaits:
             return  # the loop may be ending, and each of them schedules a step as it leaves
         machine, now = self._machine, self._loop.time()
         for key in machine.take_reads(now):
-            self._spawn(self._read(key))
+            self._spawn(self._read(key), partial(machine.on_read_cancelled, key))
         while self._channel is not None and machine.polls_at <= now:
             self._poll(self._channel, machine.take_poll())
         if machine.polls_at <= now and not self._is_connecting:
             self._is_connecting = True
-            self._spawn(self._connect())
+            self._spawn(self._connect(), self._on_connect_cancelled)
         due = min(machine.reads_at, math.inf if self._is_connecting else machine.polls_at)
         if not machine.is_empty:
             self._used_at = now
@@ -146,10 +164,20 @@ class SessionWaits:
         self._timer, self._timer_at = None, math.inf
         self._step()
 
-    def _spawn(self, work: Any) -> None:
+    def _spawn(self, work: Any, on_cancelled: Callable[[float], None]) -> None:
         task = self._loop.create_task(work)
         self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(partial(self._on_done, on_cancelled))
+
+    def _on_done(self, on_cancelled: Callable[[float], None], task: asyncio.Task[Any]) -> None:
+        self._tasks.discard(task)
+        if task.cancelled():  # a program may cancel all tasks of its loop, and then go on
+            on_cancelled(self._loop.time())
+            self._schedule()
+
+    def _on_connect_cancelled(self, now: float) -> None:
+        self._is_connecting = False
+        self._machine.on_unsubscribed(now)
 
     async def _read(self, key: bytes) -> None:
         options = BatchOptions(self._session.settings.times.timeout_s)
@@ -158,6 +186,8 @@ class SessionWaits:
         except DynamoError as error:
             for one in self._machine.on_read_failed(key, error, error.retryable, self._loop.time()):
                 _fail(one, error)
+            failing_s, timeout_s = self._machine.outage(key, self._loop.time())
+            self.on_outage(key, timeout_s, error, failing_s)
         else:
             for one in self._machine.on_read(key, found.version, self._loop.time()):
                 if not one.done():

@@ -17,6 +17,7 @@ TRIES = 3
 MAX_PAUSE_S = 0.5
 MAX_NOTICE_S = 5.0
 MAX_RENEWAL_S = 10.0
+CHECK_SHARE, MAX_CHECK_S = 0.1, 0.5  # bound what the checks cost a holder in an outage
 
 
 class Terms(NamedTuple):
@@ -89,6 +90,7 @@ class LockMachine:
         self._can_renew = True
         self._action = Action.SLEEP
         self._asked_at = self._due_at = self._give_up_at = self._failing_since = -math.inf
+        self._unanswered_since = -math.inf  # when the first of the failed requests was sent
         self._failures = 0
         self._timeout_s = terms.ttl_s / 3
 
@@ -105,6 +107,16 @@ class LockMachine:
         if self._loss is None and self.phase is Phase.HOLDING and now >= self.stop_at:
             return Loss.NOT_RENEWED
         return self._loss
+
+    def outage_s(self, now: float) -> float:
+        """Return for how long requests have failed, or 0 unless the lock is still awaited."""
+        is_failing = self.phase is Phase.ACQUIRING and self._failures
+        return now - self._unanswered_since if is_failing else 0.0
+
+    def holds_up_check(self, worked_s: float, waited_s: float, now: float) -> bool:
+        """Return whether a holder's check, `worked_s` after its last one, waits for a renewal."""
+        may_wait = waited_s <= min(MAX_CHECK_S, CHECK_SHARE * worked_s)
+        return may_wait and self.is_held(now) and now >= self._due_at
 
     def acquire(self, timeout_s: float, now: float) -> None:
         if self.phase is Phase.NEW:
@@ -189,9 +201,11 @@ class LockMachine:
             self._may_own |= self._action is Action.PUT
             self._may_have_deleted |= self._action is Action.DELETE
         if not self._failures:
-            self._failing_since = now
+            self._failing_since, self._unanswered_since = now, self._asked_at
         self._failures += 1
-        self._due_at = now + min(MAX_PAUSE_S, self.terms.ttl_s / 60)
+        # A renewal may have timed out only because the holder was blocked, and has no time to lose.
+        paused_at = self._asked_at if self.phase is Phase.HOLDING else now
+        self._due_at = paused_at + min(MAX_PAUSE_S, self.terms.ttl_s / 60)
         if self.phase is Phase.RELEASING:
             if not self._should_retry(fault, now):
                 self.phase, self.release_error = Phase.ENDED, error

@@ -33,7 +33,17 @@ def is_newer(version: int, after: int) -> bool:
 
 
 class _Key(Generic[W]):
-    __slots__ = ("error", "is_reading", "new", "pause_s", "read_at", "seen", "waiting")
+    __slots__ = (
+        "asked_at",
+        "error",
+        "is_reading",
+        "new",
+        "pause_s",
+        "read_at",
+        "seen",
+        "timeout_s",
+        "waiting",
+    )
 
     def __init__(self) -> None:
         self.new: dict[W, int] = {}  # the waiters that came after the last read began, with `after`
@@ -42,6 +52,8 @@ class _Key(Generic[W]):
         self.error: Exception | None = None  # of the last read
         self.is_reading = False
         self.read_at = self.pause_s = 0.0
+        self.asked_at = 0.0  # when the first read after the last successful one began
+        self.timeout_s = inf  # the shortest of the waiters' clients
 
 
 class Waits(Generic[W]):
@@ -63,13 +75,13 @@ class Waits(Generic[W]):
         """The time at which the next read of a watched key is due, or infinity if none is."""
         return self._due.earliest if self._reads < MAX_READS else inf
 
-    def add(self, key: bytes, after: int, waiter: W, now: float) -> None:
+    def add(self, key: bytes, after: int, waiter: W, now: float, timeout_s: float = inf) -> None:
         one = self._keys.get(key)
         if one is None:
             one = self._keys[key] = _Key()
         if not one.new and not one.is_reading:
             self._due.set(key, now)
-        one.new[waiter] = after
+        one.new[waiter], one.timeout_s = after, min(one.timeout_s, timeout_s)
 
     def remove(self, key: bytes, after: int, waiter: W) -> None:
         """Cancel `waiter`'s wait for `key` to change from version `after`, if still pending."""
@@ -87,6 +99,11 @@ class Waits(Generic[W]):
         """Return the error of the key's last read, or None if it has not failed."""
         return self._keys[key].error
 
+    def outage(self, key: bytes, now: float) -> tuple[float, float]:
+        """Return for how long an awaited key's reads have failed, and its clients' time-out."""
+        one = self._keys.get(key)
+        return (now - one.asked_at, one.timeout_s) if one and one.error else (0.0, inf)
+
     # ---- reads
 
     def take_reads(self, now: float) -> list[bytes]:
@@ -98,6 +115,8 @@ class Waits(Generic[W]):
             for waiter, after in one.new.items():
                 one.waiting.setdefault(after, {})[waiter] = None
             one.new, one.is_reading = {}, True
+            if one.error is None:
+                one.asked_at = now
         return keys
 
     def on_read(self, key: bytes, version: int, now: float) -> list[W]:
@@ -120,6 +139,11 @@ class Waits(Generic[W]):
         self._read_after_pause(key, one)
         self._drop_if_unused(key, one)
         return ended
+
+    def on_read_cancelled(self, key: bytes, now: float) -> None:
+        one = self._end_read(key, self.last_error(key), now)
+        self._read_after_pause(key, one)
+        self._drop_if_unused(key, one)
 
     def _end_read(self, key: bytes, error: Exception | None, now: float) -> _Key[W]:
         one = self._keys[key]
