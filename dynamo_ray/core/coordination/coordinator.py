@@ -261,7 +261,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
 
     def _perform(self, operation: Operation, effects: Sequence[OperationEffect]) -> None:
         machine, now = operation.state_machine, self._now
-        ring, suspected = self.routing.ring, self.routing.suspected
+        ring = self.routing.ring
         is_closed, may_send = machine.closed, now < operation.end
         if is_closed and isinstance(machine, Get) and operation.request.client is not REPAIRER:
             effects = self._without_recent(operation, effects)
@@ -271,7 +271,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
                 self._on_done(operation, effect.outcome)
             elif may_send and operation.must_split(effect, ring):
                 self._split_put(operation, effect)
-            elif effect.node in suspected and not (is_closed or effect.node in operation.suspected):
+            elif not is_closed and operation.is_newly_suspected(effect, self.routing):
                 unsent.append(effect)  # already suspected, so no `on_suspected` will follow
             elif may_send:
                 for call in calls_of(effect, operation.parts(effect, ring)):

@@ -101,6 +101,12 @@ class Operation(KeyGroup):
                 return parts
         return [Part(None, send.node, send.message, self.group.epoch)]
 
+    def is_newly_suspected(self, send: Send[DataRequest], routing: RoutingContext) -> bool:
+        """Return whether a message's node has become suspected, and has no healthy successor."""
+        if send.node not in routing.suspected or send.node in self.suspected:
+            return False
+        return any(part.node in routing.suspected for part in self.parts(send, routing.ring))
+
     def must_split(self, send: Send[DataRequest], ring: Ring) -> bool:
         message = send.message
         if ring is self.ring or not isinstance(message, Mint):
