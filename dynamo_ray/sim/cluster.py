@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from typing import Any
@@ -26,6 +27,7 @@ from dynamo_ray.sim.hosts import Hosts, NodeHost
 from dynamo_ray.sim.network import NAMES, WatchedNetwork, WatchedStream, WireFrame
 from dynamo_ray.sim.outside.limits import Span
 from dynamo_ray.sim.plan import Plan
+from dynamo_ray.sim.resends import count_resends
 from dynamo_ray.sim.virtual.network import DEFAULT_LINKS, Stream
 from dynamo_ray.sim.virtual.patching import Patches, simulated
 from dynamo_ray.sim.virtual.world import World
@@ -43,6 +45,7 @@ class SimCluster(Hosts):
         self.requested_at: dict[str, int] = {}
         """The time in µs at which each client sent its latest prefix query."""
         self.embedded_channels: list[EmbeddedChannel] = []
+        self.resends = Counter[str]()
         self.upgrade = RollingUpgrade(self)
         self.operator = Operator(self)
         self.periods = FaultPeriods(self, self.operator, lambda: self.embedded)
@@ -63,6 +66,7 @@ class SimCluster(Hosts):
     def running(self) -> Iterator[None]:
         with simulated(self.world, self.computers), Patches() as patches, closing(self.world):
             install(patches, self)
+            count_resends(patches, self.resends)
             log = logging.getLogger("dynamo_ray")
             patches.set(log, propagate=False, handlers=[_ErrorHandler(self)])
             yield

@@ -40,6 +40,7 @@ OLD_DISK_SHARE = 0.2
 SESSION_SHARE = 0.5
 LATE_SHARE = 0.25
 CUT_OFF_SHARE = 0.4  # of the seeds in which tombstones are removed
+STALE_RING_SHARE = 0.25  # of the seeds without episodes
 CLOCK_SHARE = 0.25
 STALL_SHARE = SIDES_SHARE = 0.2
 EPISODE_SHARE = 0.7  # of the seeds with the shipped settings
@@ -145,6 +146,8 @@ class Plan:
     """The largest batch of the programs that use default options, or 0 if there are none."""
     short_segments: bool = False
     """If True, log segments end often, so that appends wait for fsyncs at any durability."""
+    stale_rings: bool = False
+    """If True, nodes change while the coordinators' links are slow, with requests under way."""
 
     @property
     def machines(self) -> dict[str, str]:
@@ -234,6 +237,34 @@ def draw_plan(world: World) -> Plan:
     if rng.random() < SIDES_SHARE and plan.nodes > 3:
         plan = replace(plan, faults=plan.faults | {"sides"})
     return plan
+
+
+def draw_mixed_plan(world: World) -> Plan:
+    """Return the plan of the workload `mixed`. The other workloads adapt that of `draw_plan`."""
+    plan = draw_plan(world)
+    is_suited = plan.n > 2 and not (plan.episodes or plan.reaps or plan.is_mixed)
+    if not is_suited or world.stream("stale rings").random() >= STALE_RING_SHARE:
+        return plan
+    return replace(
+        plan,
+        # A put must wait for all owners to be still open once one of them has been replaced.
+        odd_quorums=1.0,
+        strict_share=max(plan.strict_share, 0.7),
+        timeout_ms=max(plan.timeout_ms, 2000),
+        append_us=50,
+        sync_us=500,
+        link_quality=LinkQuality(100, 50, kept_by_cut=1.0),
+        faults=plan.faults.difference(CHANGES),
+        stale_rings=True,
+        newcomers=max(2, plan.newcomers),
+        operations=min(plan.operations, 10),
+        # A batch is split only if its keys have the same owners in different partitions.
+        partitions=16,
+        keys=12,
+        styles=("mixed",) * 12,
+        many_share=0.7,
+        exact_clients=max(1, plan.exact_clients),
+    )
 
 
 def has_shipped_settings(seed: int) -> bool:

@@ -6,9 +6,9 @@ phase, all faults are undone, the cluster settles, and every key is read with R 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import starmap
 from traceback import format_exception
 from typing import Any, Self
@@ -36,13 +36,14 @@ from dynamo_ray.sim.faults.schedule import (
     draw_schedule,
     draw_slow_mints,
     draw_slow_return,
+    draw_stale_rings,
     draw_upgrade,
     draw_wrong_clocks,
 )
 from dynamo_ray.sim.ladder import draw_ladder
 from dynamo_ray.sim.outside.calls import Calls
 from dynamo_ray.sim.outside.promises import judge
-from dynamo_ray.sim.plan import Plan, draw_plan
+from dynamo_ray.sim.plan import Plan, draw_mixed_plan
 from dynamo_ray.sim.virtual.times import SECOND
 from dynamo_ray.sim.virtual.world import World
 from dynamo_ray.sim.workloads.applications import Applications
@@ -74,6 +75,8 @@ class Result:
     exact: ExactCounts = NO_COUNTS
     shared: SharedCounts = NO_CALLS
     workload: str = MIXED
+    resends: Mapping[str, int] = field(default_factory=dict, hash=False)
+    """How often requests were sent again, for each way that the run reached (sim/resends.py)."""
 
     @property
     def ok(self) -> bool:
@@ -115,7 +118,7 @@ class Run(ExitStack):
     ) -> None:
         super().__init__()
         self.seed, self.world = seed, World(seed)
-        self.plan = plan = draw_plan(self.world) if plan is None else plan
+        self.plan = plan = draw_mixed_plan(self.world) if plan is None else plan
         if schedule is None:
             schedule = draw_schedule(plan, self.world.stream("crash"))
             schedule += draw_exact_points(plan, self.world.stream("exact tape"))
@@ -125,6 +128,7 @@ class Run(ExitStack):
             schedule += draw_redis_faults(plan, self.world.stream("redis tape"))
             schedule += draw_slow_mints(plan, self.world.stream("shared tape"))
             schedule += draw_cut_off_oust(plan, self.world.stream("oust tape"), schedule)
+            schedule += draw_stale_rings(plan, self.world.stream("ring tape"), schedule)
             schedule += draw_old_disks(plan, self.world.stream("old disk tape"), schedule)
             schedule += draw_wrong_clocks(plan, self.world.stream("clock tape"), schedule)
             schedule += draw_late_links(plan, self.world.stream("late tape"))
@@ -293,6 +297,7 @@ class Run(ExitStack):
             self.plan,
             self.exact.history.counts,
             self.add_ons.counts(),
+            resends=dict(self.cluster.resends),
         )
 
     def _diagram(self) -> str:
@@ -376,12 +381,10 @@ def run_seed(
     if "faults" in changes:
         changes["faults"] = frozenset(changes["faults"])
         # These fields cause faults too, which the caller has not named.
-        changes = (
-            dict(wrong_clocks=0, late_links=0, slow_return=False, cut_off_oust=False, episodes=())
-            | changes
-        )
+        off = dict.fromkeys(("slow_return", "cut_off_oust", "stale_rings"), False)
+        changes = {**off, "wrong_clocks": 0, "late_links": 0, "episodes": (), **changes}
     if changes:
-        plan = replace(plan or draw_plan(World(seed)), **changes)
+        plan = replace(plan or draw_mixed_plan(World(seed)), **changes)
     return Run.simulate(seed, plan, schedule, ladder)
 
 

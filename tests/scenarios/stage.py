@@ -2,18 +2,31 @@
 
 Messages arrive in order, and every key has the owners n0, n1, … followed by the stand-ins. Log
 records reach the disk immediately. A message to a node that is down fails. A muted node's answer is
-lost together with its connection. Each command of a script is a method of Stage.
+lost together with its connection. Time passes only by `wait` and `tick`. Each command of a script
+is a method of Stage.
 """
 
 from __future__ import annotations
 
 from collections import deque
+from dataclasses import replace
 from typing import Any, NamedTuple
 
+from dynamo_ray.core.client.ids import IdGenerator
 from dynamo_ray.core.coordination.coordinator import Coordinator, ToClient, ToNode
+from dynamo_ray.core.coordination.exact_requests import ExactRequests
+from dynamo_ray.core.coordination.late_copies import LateCopy
 from dynamo_ray.core.coordination.requests import RoutingContext
-from dynamo_ray.core.membership.ring import Member, Ring
-from dynamo_ray.core.messages.effects import Persist, SendReply, SendToPeer
+from dynamo_ray.core.exact.owner import ExactOwner
+from dynamo_ray.core.membership.ring import Member, Ring, partition_of
+from dynamo_ray.core.messages import exact
+from dynamo_ray.core.messages.effects import (
+    ExchangeViews,
+    Persist,
+    PersistVotes,
+    SendReply,
+    SendToPeer,
+)
 from dynamo_ray.core.messages.messages import (
     ClientGet,
     ClientPut,
@@ -25,16 +38,19 @@ from dynamo_ray.core.messages.messages import (
     Minted,
     PutDone,
     Refused,
+    is_too_new,
 )
 from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.context import ContextKeys
+from dynamo_ray.core.versions.digests import is_digest
 from dynamo_ray.core.versions.version import Kind, Version, clock_of, decode, values
 from tests.core.histories import incarnation, placement
 
 COORDINATOR = "co"
+EXACT = exact.ClientExact | exact.Operate | exact.FetchExact
 
 
 class Delivered(NamedTuple):
@@ -44,12 +60,23 @@ class Delivered(NamedTuple):
     request: Any
 
 
+class Call(NamedTuple):
+    """The reply address of a coordinator's request, with the deadline that it was sent with."""
+
+    sender: Coordinator | ExactRequests
+    effect: ToNode
+    expires_ms: int
+
+
 class Actor:
     """A storage node in a scenario, with its state machine, disk and number of starts."""
 
     def __init__(self, node: bytes, settings: Settings, ring: Ring) -> None:
         self.node, self.settings, self.ring = node, settings, ring
         self.disk: dict[bytes, tuple[bytes, bytes]] = {}
+        self.votes: list[dict[bytes, bytes]] = [{} for _ in range(ring.partitions)]
+        self.is_old = False
+        self.refusal: Code | None = None
         self.runs = 0
         self.muted = False
         self.machine: Node | None = None
@@ -57,14 +84,19 @@ class Actor:
 
     def begin(self) -> None:
         self.runs += 1
-        held = {key: state for key, (state, _) in self.disk.items()}
-        owned = frozenset({0}) if self.node in self.ring.owners(0) else frozenset()
-        replica = Replica(self.node, self.settings, [held], owned)
+        placed = placement(self.ring, self.settings)
+        held: list[dict[bytes, bytes]] = [{} for _ in range(self.ring.partitions)]
+        for key, (state, _) in self.disk.items():
+            held[partition_of(key, len(held))][key] = state
+        replica = Replica(self.node, self.settings, held, placed.owned(self.node))
         replica.load_hints({key: hints for key, (_, hints) in self.disk.items() if hints})
-        self.machine = Node(replica, self.settings, placement(self.ring, self.settings))
-        self.machine.background.rounds.next = lambda: (
-            None
-        )  # the scenarios are not about anti-entropy
+        owner = ExactOwner(self.node, self.settings, placed, self.votes)
+        for record in owner.begin(placed, is_new=self.runs == 1):
+            owner.on_synced(record.position)
+        self.machine = Node(replica, self.settings, placed, exact=owner)
+        # The scenarios are not about anti-entropy.
+        self.machine.background.rounds.next = lambda: None
+        self.machine.exact_keys.healer.on_tick = lambda *_: []
         self.machine.on_incarnation(incarnation(self.runs))
 
     def log(self, record: Persist) -> list[Any]:
@@ -88,6 +120,10 @@ class Stage:
         self.contexts: dict[str, bytes] = {}
         self.puts = 0
         self.dies_at = ""
+        self.ids = IdGenerator(b"stage")
+        # The messages that wait, by the hung node that gets them or the stalled one that sent them.
+        self.hung: dict[str, list[tuple[str, str, Any, Any]]] = {}
+        self.stalled: dict[str, list[tuple[str, str, Any, Any]]] = {}
 
     def run(self, command: str) -> list[str]:
         """Run one command of a script, and return its output lines."""
@@ -101,18 +137,34 @@ class Stage:
 
     # ---- commands
 
-    def cluster(self, nodes: str, n: str = "3", r: str = "2", w: str = "2") -> None:
-        settings = Settings(n=int(n), r=int(r), w=int(w), partitions=1)
+    def cluster(
+        self,
+        *features: str,
+        nodes: str,
+        n: str = "3",
+        r: str = "2",
+        w: str = "2",
+        partitions: str = "1",
+    ) -> None:
+        """Begin a cluster. Its `features` are `reports` of survivors, and `digests` of values."""
+        settings = Settings(n=int(n), r=int(r), w=int(w), partitions=int(partitions))
         ids = {f"n{i}": f"n{i}".encode().ljust(8, b".") for i in range(int(nodes))}
         members = tuple(Member(node, name) for name, node in ids.items())
-        ring = Ring(1, int(n), members, tuple(ids.values())[: int(n)])
+        slots = tuple(ids.values())[: int(n)] * settings.partitions
+        self.ring = ring = Ring(settings.partitions, int(n), members, slots)
         self.actors = {name: Actor(node, settings, ring) for name, node in ids.items()}
-        self.routing = RoutingContext(ring, settings, ContextKeys(b"cluster", [b"secret"]))
-        self.coordinator = Coordinator(self.routing)
+        self.routing = RoutingContext(
+            ring,
+            settings,
+            ContextKeys(b"cluster", [b"secret"]),
+            has_reports="reports" in features,
+            digest_above=int("digests" in features),
+        )
+        self._begin_coordinator()
 
     def crash(self, name: str) -> None:
         if name == COORDINATOR:
-            self.coordinator = Coordinator(self.routing)
+            self._begin_coordinator()
         else:
             self.actors[name].machine = None
 
@@ -124,7 +176,8 @@ class Stage:
         """Make the coordinator suspect exactly these nodes."""
         suspected = frozenset(self.actors[name].node for name in names)
         new = suspected - self.coordinator.routing.suspected
-        self._take(self.coordinator.on_suspected(suspected, new, self.now_s, self._ms()))
+        for machine in self.coordinator, self.exact:
+            self._take(machine.on_suspected(suspected, new, self.now_s, self._ms()))
 
     def mute(self, name: str) -> None:
         self.actors[name].muted = True
@@ -132,7 +185,75 @@ class Stage:
     def unmute(self, name: str) -> None:
         self.actors[name].muted = False
 
+    def hang(self, name: str) -> None:
+        """Make a node read no message until `wake`."""
+        self.hung[name] = []
+
+    def stall(self, name: str) -> None:
+        """Make a node serve requests and pings, but send nothing else until `wake`."""
+        self.stalled[name] = []
+
+    def wake(self, name: str) -> None:
+        self.queue += self.hung.pop(name, []) + self.stalled.pop(name, [])
+
+    def refuse(self, name: str, code: str) -> None:
+        """Make a node refuse the coordinator's next request."""
+        self.actors[name].refusal = Code[code.upper()]
+
+    def downgrade(self, name: str) -> None:
+        """Make a node refuse all options that the first release lacks."""
+        self.actors[name].is_old = True
+
+    def fill(self, name: str) -> None:
+        """Make a node's memory full."""
+        machine = self.actors[name].machine
+        assert machine is not None
+        machine.admission.memory.on_sample(100, 0, 100)
+
+    def move(self, source: str, target: str, *words: str, key: str = "") -> None:
+        """Give a slot of the key's partition to `target`, without data. Only the nodes hear of it.
+
+        With the word `removed`, the source also leaves the cluster.
+        """
+        ring, old = self.ring, self.actors[source].node
+        partition, slots = partition_of(key.encode(), ring.partitions), list(ring.slots)
+        slots[slots.index(old, partition * ring.copies)] = self.actors[target].node
+        members = tuple(one for one in ring.members if one.node != old or "removed" not in words)
+        self.ring = Ring(ring.partitions, ring.copies, members, tuple(slots))
+        for actor in self.actors.values():
+            actor.ring = self.ring
+            if actor.machine is not None:
+                actor.machine.on_placement(placement(self.ring, actor.settings))
+
+    def gossip(self) -> None:
+        """Tell the coordinator the present ring."""
+        self.routing = replace(self.routing, ring=self.ring)
+        for machine in self.coordinator, self.exact:
+            self._take(machine.on_ring(self.ring, self.now_s, self._ms()))
+
+    def linger(self, keys: str, suspected: str) -> None:
+        """Hand a new coordinator the answered puts of these keys, as the fast path does."""
+        self._begin_coordinator()
+        copies = []
+        for key in keys.encode().split(b","):
+            held = {one.node: one.disk[key][0] for one in self.actors.values() if key in one.disk}
+            (state,) = set(held.values())
+            copies.append(LateCopy(frozenset(held), key, 0, state, self.now_s + 1))
+        down = {self.actors[suspected].node}
+        self._take(self.coordinator.on_late_copies(copies, down, self.now_s, self._ms()))
+
+    def exact_add(self, key: str, amount: str) -> None:
+        ids = self.ids.begin(self._ms(), 1)
+        columns = [key.encode()], [exact.Kind.ADD], [amount.encode()], [None], [0], ids
+        self._ask(exact.ClientExact(*columns), key)
+
+    def exact_get(self, key: str) -> None:
+        self._ask(
+            exact.ClientExact([key.encode()], [exact.Kind.GET], [None], [None], [0], [b""]), key
+        )
+
     def put(self, key: str, *words: str, **named: str) -> None:
+        """Put one value under a key, or under several with commas between them."""
         value = words[0].encode() if words and words[0] != "strict" else None
         self.puts += 1
         put_id = named.get("id", str(self.puts)).encode().ljust(16, b".")
@@ -140,7 +261,8 @@ class Stage:
         if context is None and "context" in named:
             context = self.contexts[named["context"]]
         self.dies_at = named.get("dies", "")
-        columns = [key.encode()], [value], [context], [put_id], [0]
+        keys = key.encode().split(b",")
+        columns = keys, *([one] * len(keys) for one in (value, context, put_id, 0))
         options = RequestOptions(int(named.get("w", 0)), "strict" in words)
         message = ClientPut(*columns, options)
         self._ask(message, named.get("keep", key))
@@ -153,14 +275,30 @@ class Stage:
         message = ClientGet([key.encode()], options)
         self._ask(message, named.get("keep", key))
 
+    def wait(self, seconds: str) -> None:
+        """Advance the time without a tick, and fire each of the coordinator's timers when due."""
+        until = self.now_s + float(seconds)
+        while True:
+            timers = {one: one.wakes_at() for one in (self.coordinator, self.exact)}
+            due = {one: at for one, at in timers.items() if at is not None and at <= until}
+            if not due:
+                break
+            machine = min(due, key=due.__getitem__)
+            self.now_s = max(self.now_s, due[machine])
+            self._take(machine.on_wake(self.now_s, self._ms(), self._silence_s))
+            self._play()
+        self.now_s = until
+
     def tick(self, seconds: str = "0.1") -> None:
         """Advance the time, and tick the coordinator and all running nodes."""
         self.now_s += float(seconds)
-        self._take(self.coordinator.on_tick(self.now_s, self._ms()))
+        for machine in self.coordinator, self.exact:
+            machine.speculation.find_overdue(self.now_s)
+            self._take(machine.on_tick(self.now_s, self._ms()))
         self._play()
         down = frozenset(a.node for a in self.actors.values() if a.machine is None)
         for name, actor in self.actors.items():
-            if actor.machine is not None:
+            if actor.machine is not None and name not in self.hung:
                 # A server exchanges views when it reconnects. Here, all views are always equal.
                 for node in actor.machine.background.contact.interrupted - down:
                     actor.machine.background.contact.on_exchanged(node)
@@ -209,6 +347,19 @@ class Stage:
 
     # ---- messages
 
+    def _begin_coordinator(self) -> None:
+        self.coordinator, self.exact = Coordinator(self.routing), ExactRequests(self.routing)
+        self.exact.on_levels(has_quorum_reads=True)
+        for machine in self.coordinator, self.exact:
+            for actor in self.actors.values():  # all have answered a ping
+                machine.speculation.on_heard(actor.node, self.now_s, 0.0, b"")
+
+    def _machine_for(self, request: Any) -> Coordinator | ExactRequests:
+        return self.exact if isinstance(request, EXACT) else self.coordinator
+
+    def _silence_s(self, node: bytes) -> float:
+        return self.now_s if self._names(node)[0] in self.hung else 0.0
+
     def _ask(self, message: Any, keep: str) -> None:
         self.steps = []
         what = f"get {message.keys[0].decode()}"
@@ -218,7 +369,8 @@ class Stage:
             what = f"delete {name}" if value is None else f"put {name}={value.decode()}"
         self.steps.append(("client", COORDINATOR, what))
         to = message, keep
-        self._take(self.coordinator.on_request(to, message, self.now_s + 1, self.now_s, self._ms()))
+        machine = self._machine_for(message)
+        self._take(machine.on_request(to, message, self.now_s + 1, self.now_s, self._ms()))
 
     def _play(self) -> None:
         while self.queue:
@@ -226,6 +378,13 @@ class Stage:
             self._deliver(source, target, to, message)
 
     def _deliver(self, source: str, target: str, to: Any, message: Any) -> None:
+        if isinstance(message, ExchangeViews):
+            return self._exchange_views(target)
+        if target in self.hung:
+            self._say(source, target, message, " (hangs)")
+            return self.hung[target].append((source, target, to, message))
+        if source in self.stalled:
+            return self.stalled[source].append((source, target, to, message))
         if target == COORDINATOR:
             return self._to_coordinator(source, to, message)
         actor = self.actors[target]
@@ -237,7 +396,7 @@ class Stage:
         if actor.machine is None:
             self._say(source, target, message, " (down)")
             if source == COORDINATOR:
-                out = self.coordinator.on_failure(to.call, False, self.now_s, self._ms())
+                out = to.sender.on_failure(to.effect.call, False, self.now_s, self._ms())
                 return self._take(out)
             sender = self.actors[source].machine
             return (
@@ -246,12 +405,27 @@ class Stage:
                 else None
             )
         self._say(source, target, message)
-        expires_ms = self._ms() + (int(to.timeout_s * 1000) if isinstance(to, ToNode) else 1_000)
+        expires_ms, epoch = self._ms() + 1_000, None
+        if isinstance(to, Call):
+            expires_ms, epoch = to.expires_ms, to.effect.epoch
+            code, actor.refusal = actor.refusal, None
+            if actor.is_old and is_too_new(Code.BAD_REQUEST, message):
+                code = Code.BAD_REQUEST
+            if code is not None:
+                return self.queue.append((target, source, to, Refused(code, "")))
         request = source, to
-        out = actor.machine.on_request(request, message, expires_ms, self._ms(), self._ms())
+        out = actor.machine.on_request(request, message, expires_ms, self._ms(), self._ms(), epoch)
         return self._node_out(target, out)
 
-    def _to_coordinator(self, source: str, to: ToNode, message: Any) -> None:
+    def _exchange_views(self, name: str) -> None:
+        self.lines.append(f"{COORDINATOR} and {name} exchange views")
+        self.gossip()
+        for machine in self.coordinator, self.exact:
+            self._take(machine.on_exchanged(self.actors[name].node, self.now_s, self._ms()))
+
+    def _to_coordinator(self, source: str, to: Call, message: Any) -> None:
+        if to.sender not in (self.coordinator, self.exact):
+            return self._say(source, COORDINATOR, message, " (lost)")
         if self.dies_at and type(message).__name__ == self.dies_at:
             self._say(source, COORDINATOR, message, " (the coordinator dies)")
             self.lines.append("client <- connection lost")
@@ -259,16 +433,20 @@ class Stage:
             return self.crash(COORDINATOR)
         if self.actors[source].muted:
             self._say(source, COORDINATOR, message, " (lost)")
-            out = self.coordinator.on_failure(to.call, True, self.now_s, self._ms())
+            out = to.sender.on_failure(to.effect.call, True, self.now_s, self._ms())
             return self._take(out)
         self._say(source, COORDINATOR, message)
-        return self._take(self.coordinator.on_reply(to.call, message, self.now_s, self._ms()))
+        return self._take(to.sender.on_reply(to.effect.call, message, self.now_s, self._ms()))
 
     def _take(self, out: list[Any]) -> None:
         for effect in out:
             if isinstance(effect, ToNode):
                 (target,) = self._names(effect.node)
-                self.queue.append((COORDINATOR, target, effect, effect.message))
+                expires_ms = self._ms() + int(effect.timeout_s * 1000)
+                call = Call(self._machine_for(effect.message), effect, expires_ms)
+                self.queue.append((COORDINATOR, target, call, effect.message))
+            elif isinstance(effect, ExchangeViews):
+                self.queue.append((COORDINATOR, self._names(effect.node)[0], None, effect))
             elif isinstance(effect, ToClient):
                 self._to_client(*effect.to, effect.message)
 
@@ -278,6 +456,8 @@ class Stage:
             effect = pending.popleft()
             if isinstance(effect, Persist):
                 pending.extend(self.actors[name].log(effect))
+            elif isinstance(effect, PersistVotes):
+                pending.extend(self.actors[name].machine.on_votes_synced(effect.position))
             elif isinstance(effect, SendReply):
                 source, to = effect.to
                 end = Delivered(to.node, to.message) if isinstance(to, SendToPeer) else to
@@ -295,6 +475,8 @@ class Stage:
         elif isinstance(reply, PutDone):
             self.contexts[keep] = reply.contexts[0] or b""
             text = "ok"
+        elif isinstance(reply, exact.ExactDone):
+            text = (reply.values[0] or b"not found").decode()
         else:
             held = reply.states[0]
             clock = clock_of(held) if held else self.routing.contexts.token(key, b"")[18:]
@@ -320,17 +502,20 @@ class Stage:
 
     def _message(self, message: Any) -> str:
         name = type(message).__name__
+        keys = b",".join(getattr(message, "keys", ())).decode()
         if isinstance(message, Mint):
             value = message.values[0]
-            text = f"{name} {message.keys[0].decode()}"
+            text = f"{name} {keys}"
             text += "" if value is None else f"={value.decode()}"
         elif isinstance(message, Merge):
-            text = f"{name} {message.keys[0].decode()} {self._state(message.states[0])}"
+            text = f"{name} {keys} {' '.join(map(self._state, message.states))}"
+            text += " needed" if message.is_needed else ""
         elif isinstance(message, Fetch):
-            return f"{name} {message.keys[0].decode()}"
+            return f"{name} {keys}" + (" as a digest" if message.digest_above else "")
+        elif isinstance(message, EXACT):
+            return f"{name} {keys}" + (" again" if getattr(message, "again", False) else "")
         elif isinstance(message, Minted | Fetched):
-            held = message.states[0]
-            return f"{name} {'nothing' if held is None else self._state(held)}"
+            return " ".join([name, *(self._state(x) if x else "nothing" for x in message.states)])
         elif isinstance(message, Refused):
             return f"{name} {Code(message.code).name.lower()}"
         else:
@@ -338,6 +523,8 @@ class Stage:
         return text + (f" for {self._names(message.hint_for)[0]}" if message.hint_for else "")
 
     def _state(self, held: bytes) -> str:
+        if is_digest(held):
+            return "a digest"
         return "{" + ", ".join(self._version(one) for one in decode(held).versions) + "}"
 
     def _version(self, one: Version) -> str:

@@ -167,6 +167,22 @@ def draw_cut_off_oust(plan: Plan, rng: Random, others: Sequence[Fault]) -> tuple
     return cut_off, Fault("oust", node, at_us + MILLISECOND)
 
 
+def draw_stale_rings(plan: Plan, rng: Random, others: Sequence[Fault]) -> tuple[Fault, ...]:
+    """Return changes of nodes, of which coordinators hear late. `others` are the other faults."""
+    if not plan.stale_rings:
+        return ()
+    bad = (one.host for one in others if one.kind in (*DISK_FAULTS, "replace", "oust"))
+    node = min(bad, default=f"n{rng.randint(1, plan.nodes)}")
+    lag_s = str(rng.choice((0.015, 0.03)))
+    hosts = [f"c{i + 1}" for i in range(plan.coordinators)]
+    lags = (Fault("lag", host, 0, 3 * SECOND, lag_s) for host in hosts)
+    # Puts that wait for another owner's reply are still open when their minter has been replaced.
+    after = node, "Merge", rng.randint(1, 20)
+    other = f"n{int(node[1:]) % plan.nodes + 1}"
+    cuts = (Fault("cut", other, 0, 2 * SECOND, host, after) for host in hosts)
+    return *lags, *cuts, Fault("join", node), Fault("oust", node, SECOND // 4, after=after)
+
+
 def draw_exact_points(plan: Plan, rng: Random) -> tuple[Fault, ...]:
     kinds = sorted(plan.faults & {"crash", "power", "full", "pause", "coordinator"})
     if not plan.exact_clients or not kinds:
