@@ -75,6 +75,7 @@ _MOVES = {
     ("core", ""): "add_ons",
     ("core", "core"): "reading:scan",
     ("core", "core.membership"): "charter:cluster_config ring",
+    ("core.client", "core.client"): "hedging:coordinators",
     ("core", "crdt"): "crdt:logic",
     ("core", "first_seen"): "first_seen:logic",
     ("core", "redis"): "redis:logic",

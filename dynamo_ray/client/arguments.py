@@ -301,12 +301,10 @@ def bool_of(name: str, given: Any) -> bool:
 
 def timeout_of(timeout_s: float, name: str = "timeout_s") -> float:
     """Return a time-out as a float. Raises BadRequestError unless it is between 0 and 3600 s."""
-    # Add a microsecond, so that an explicit time-out never equals the default. FlowControl tells
-    # them apart, because only an explicit time-out includes the time spent in the queue.
-    wanted_s = seconds_of(name, timeout_s)
+    wanted_s = timeout_s if type(timeout_s) is float else seconds_of(name, timeout_s)
     if not 0 < wanted_s < 3600:
         raise BadRequestError(f"{name} must be above 0 and below 3600 seconds, not {wanted_s:g}")
-    return wanted_s + 1e-6
+    return wanted_s
 
 
 def closing_s_of(wait_s: float) -> float:

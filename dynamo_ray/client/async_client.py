@@ -45,6 +45,7 @@ from dynamo_ray.client.transport.shared_sessions import share_session
 from dynamo_ray.client.transport.single_requests import SingleRequests
 from dynamo_ray.client.update_queue import UpdateLock
 from dynamo_ray.codecs import CodecName
+from dynamo_ray.core.client.timeouts import overall_s
 from dynamo_ray.errors import DynamoError, InvalidContextError, WrongTypeError
 from dynamo_ray.resolvers import Resolver, V, resolver_of
 
@@ -234,7 +235,7 @@ class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
         check_change(change, "found.context")
         ttl_ms_of(ttl_s)
         options = self._options(self._get_options, timeout_s=budget.timeout_s)
-        budget.begin(self._shared.traffic.overall_s(options.timeout_s))
+        budget.begin(overall_s(options.timeout_s))
         turn = await self._lock(key_bytes(key), budget)
         try:
             return turn, await RewriteReader(self._raw, key_bytes(key), budget).read_or_create()

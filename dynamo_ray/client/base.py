@@ -1,4 +1,4 @@
-"""The base of AsyncClient: its session and options, and the sending and retrying of single puts."""
+"""The base of AsyncClient: its session and options, and the sending of single puts."""
 
 from __future__ import annotations
 
@@ -12,25 +12,24 @@ from typing import Any, TypeVar
 from dynamo_ray.client.arguments import Key, Row, put_row, value_bytes
 from dynamo_ray.client.results import Found, Written, as_written, left_ms
 from dynamo_ray.client.time_budget import TimeBudget
-from dynamo_ray.client.transport.batching import BatchOptions, DefaultTimeout
+from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.client.transport.shared_sessions import SharedSession
 from dynamo_ray.client.update_queue import UpdateLock
-from dynamo_ray.core.client.misdated_puts import MISDATED
+from dynamo_ray.core.client.timeouts import DefaultTimeout, overall_s, queueing_s
+from dynamo_ray.core.messages.options import NO_OPTIONS
 from dynamo_ray.core.versions.expiry import TTL_MAX_MS, absolute_ttl
-from dynamo_ray.errors import BadRequestError, ClosedError, DynamoError, OperationTimeoutError
+from dynamo_ray.errors import BadRequestError, ClosedError
 from dynamo_ray.process import runtime
 from dynamo_ray.resolvers import Resolver
 
 T = TypeVar("T")
-UPDATE_TRIES = 5
-UPDATE_PAUSE_S = 0.1
 
 
 class BaseClient:
     """The low-level reads and writes of bytes on which AsyncClient and the add-ons are built."""
 
-    _exact_options = BatchOptions(0.0)  # those of the last operation on exact keys
+    _exact_options = BatchOptions(0.0)  # those of exact keys with the default time-out
 
     def __init__(
         self, session: Session | SharedSession, resolver: Resolver[Any] | None = None
@@ -39,8 +38,7 @@ class BaseClient:
         self._shared = session if isinstance(session, SharedSession) else SharedSession(session)
         self._in_flight = _InFlight()
         self._resolver = resolver
-        timeout_s = DefaultTimeout(self._shared.traffic.usual_s)
-        self._get_options = self._put_options = BatchOptions(timeout_s)
+        self._get_options = self._put_options = BatchOptions(self._shared.traffic.usual_s)
 
     @property
     def session(self) -> Session:
@@ -50,7 +48,7 @@ class BaseClient:
     @property
     def timeout_s(self) -> float:
         """The default time-out of operations, in seconds."""
-        return self._shared.traffic.current_s(self._get_options.timeout_s)
+        return float(self._shared.traffic.current_s(self._get_options.timeout_s))
 
     def _options(
         self,
@@ -82,9 +80,16 @@ class BaseClient:
         self, timeout_s: float | None
     ) -> tuple[SharedSession, _InFlight, BatchOptions]:
         options = self._options(self._get_options, timeout_s=timeout_s)
-        current_s = self._shared.traffic.current_s(options.timeout_s)
-        if self._exact_options.timeout_s != current_s:  # the same object finds its batch quickest
-            self._exact_options = BatchOptions(current_s)
+        if type(options.timeout_s) is not DefaultTimeout:
+            is_plain = options.request == NO_OPTIONS
+            return (
+                self._shared,
+                self._in_flight,
+                options if is_plain else BatchOptions(options.timeout_s),
+            )
+        if self._exact_options.timeout_s != self._shared.session.settings.times.timeout_s:
+            # The same object finds its batch quickest.
+            self._exact_options = BatchOptions(self._shared.traffic.usual_s)
         return self._shared, self._in_flight, self._exact_options
 
     async def _ask(self, kind: int, fields: Sequence[Any]) -> list[Any]:
@@ -127,69 +132,23 @@ class BaseClient:
         row = put_row(key, value, found.context, None if value is None else ttl_s)
         if value is not None and ttl_s is None and found.expiry_ms:
             return await self._write_expiring(row, found, budget)
-        return await self._write_with_retries(row, found, False, budget)
+        return await self._write_with_retries(row, budget)
 
     async def _write_expiring(self, row: Row, found: Found, budget: TimeBudget) -> Written:
         """Write a value that expires at the same time as the value that was read (`found`)."""
-        row = (*row[:-1], absolute_ttl(found.expiry_ms))
-        return await self._write_with_retries(row, found, True, budget)
-
-    async def _write_with_retries(
-        self,
-        row: Row,
-        found: Found,
-        keeps_expiry: bool,
-        budget: TimeBudget,
-        sent: asyncio.Future[bytes] | None = None,
-        waited_s: float = 0.0,
-    ) -> Written:
-        """Write the new value of an `update` call, retrying after time-outs. Return a Written.
-
-        If the first attempt has been in flight for `waited_s`, `sent` is that attempt's future.
-        """
-        traffic, put_id = self._shared.traffic, row[3]
-        traffic.first_sent[put_id] = traffic.loop.time() - waited_s
         try:
-            return await self._write_until_known(row, found, keeps_expiry, budget, sent)
-        finally:
-            traffic.first_sent.pop(put_id, None)
+            return await self._write_with_retries(
+                (*row[:-1], absolute_ttl(found.expiry_ms)), budget
+            )
+        except BadRequestError:  # older releases accept only a TTL, not an absolute expiry time
+            row = (*row[:-1], left_ms(found, wall_ms()))
+        return await self._write_with_retries(row, budget)
 
-    async def _write_until_known(
-        self,
-        row: Row,
-        found: Found,
-        keeps_expiry: bool,
-        budget: TimeBudget,
-        sent: asyncio.Future[bytes] | None,
-    ) -> Written:
-        unknown: OperationTimeoutError | None = None
-        for _ in range(UPDATE_TRIES):
-            if budget.is_exhausted and unknown is not None:
-                break
-            try:
-                with budget.step() as left_s:
-                    if sent is not None:
-                        first, sent = sent, None
-                        return as_written(await first)
-                    options = self._options(self._put_options, timeout_s=left_s)
-                    return await self._write(row, options.again() if unknown else options)
-            except OperationTimeoutError as error:
-                if MISDATED in str(error):  # the nodes would recognise a retry, and keep the date
-                    raise
-                unknown = unknown if unknown and unknown.maybe_applied else error
-            except BadRequestError as error:
-                if unknown is not None or not keeps_expiry:
-                    raise unknown or error from None
-                # Older releases accept only a TTL, not an absolute expiry time.
-                row, keeps_expiry = (*row[:-1], left_ms(found, wall_ms())), False
-            except DynamoError:
-                if unknown is None:
-                    raise
-                # This attempt was not applied, but an earlier one may be (rule known-outcomes).
-                with budget.step():
-                    await asyncio.sleep(UPDATE_PAUSE_S)
-        assert unknown is not None
-        raise unknown
+    async def _write_with_retries(self, row: Row, budget: TimeBudget) -> Written:
+        """Write the new value of an `update`, which is resent after a time-out."""
+        with budget.step() as left_s:
+            timeout_s, request, _ = self._options(self._put_options, timeout_s=left_s)
+            return await self._write(row, BatchOptions(timeout_s, request, True))
 
     def _change_terms(self) -> tuple[Hashable, float | None, float]:
         """Return (batching key, total time-out, queueing time-out) for a CRDT update.
@@ -198,16 +157,16 @@ class BaseClient:
         the whole update, and is None unless the user set one. The queueing time-out covers only
         the wait behind earlier updates. Both are in seconds.
         """
-        traffic, (timeout_s, reads) = self._shared.traffic, self._options(self._get_options)
-        overall_s = traffic.overall_s(timeout_s)
-        options = id(self._shared.on_trace), reads, self._put_options.request, overall_s is None
-        return options, overall_s, traffic.patience_s(timeout_s)
+        timeout_s, reads, _ = self._options(self._get_options)
+        limit_s = overall_s(timeout_s)
+        options = id(self._shared.on_trace), reads, self._put_options.request, limit_s is None
+        return options, limit_s, queueing_s(timeout_s)
 
     async def _lock(self, key: bytes, budget: TimeBudget) -> UpdateLock:
         """Acquire and return the lock that serializes this process's updates of `key`."""
         lock = self._new_lock(key)
         if not lock.try_take():
-            with budget.step(self._shared.traffic.patience_s(self.timeout_s)) as left_s:
+            with budget.step(queueing_s(self._get_options.timeout_s)) as left_s:
                 await self._in_loop(partial(lock.take, left_s))
         return lock
 

@@ -14,7 +14,8 @@ from typing import Any, Generic, TypedDict, TypeVar
 from dynamo_ray.client.arguments import Key, bool_of, int_of, key_bytes, quorum_of, timeout_of
 from dynamo_ray.client.transport.failover import ask_channel
 from dynamo_ray.client.transport.session import Session
-from dynamo_ray.core.messages.encoding import unknown_kind
+from dynamo_ray.core.client.replies import is_unknown_kind
+from dynamo_ray.core.client.timeouts import DefaultTimeout
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.ranges import ClientRange, RangeDone
 from dynamo_ray.errors import (
@@ -208,7 +209,7 @@ async def _page(
     """
     loop = asyncio.get_running_loop()
     retry_until = ends_at = loop.time() + timeout_s
-    if timeout_s == session.settings.times.timeout_s:
+    if type(timeout_s) is DefaultTimeout:
         # Extend the default time-out: the first query after an idle period can take seconds.
         ends_at = max(ends_at, loop.time() + PAGE_TIMEOUT_S)
     short: RangeDone | None = None
@@ -254,7 +255,7 @@ def _error(short: RangeDone | None, refusal: Refused | None, timeout_s: float) -
             text += f"; {short.old} nodes run an earlier release and must be upgraded"
         return UnavailableError(short.needed, short.received, text)
     if refusal is not None and refusal.code == Code.BAD_REQUEST:
-        is_old = refusal.text == unknown_kind(ClientRange.KIND)
+        is_old = is_unknown_kind(refusal, ClientRange.KIND)
         return BadRequestError(TOO_OLD if is_old else refusal.text)
     if refusal is not None and refusal.code == Code.OVERLOADED:
         return OverloadedError(PAUSE_S, refusal.text)

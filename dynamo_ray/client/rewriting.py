@@ -47,9 +47,7 @@ class Client(Protocol):
     async def get(
         self, key: bytes, *, r: int | None = None, timeout_s: float | None = None
     ) -> Found: ...
-    async def _write_with_retries(
-        self, row: Row, found: Found, keeps_expiry: bool, budget: TimeBudget, /
-    ) -> Written: ...
+    async def _write_with_retries(self, row: Row, budget: TimeBudget, /) -> Written: ...
 
 
 class RewriteReader:
@@ -73,7 +71,7 @@ class RewriteReader:
             if not is_doubtful or not found.found:
                 return found
             if not self._dots or abs(runtime.wall_ms() - self._written_ms) > RECENT_MS:
-                await self._write_nothing(found)
+                await self._write_nothing()
             elif all(map(state_of(found).clock.covers, self._dots)):
                 return found
             elif self._budget.is_exhausted:
@@ -89,7 +87,7 @@ class RewriteReader:
                 raise
         # A degraded read fails if no node has the key, so give it a state. Assuming that it is
         # absent would be wrong if the cluster has come back between the read and the write.
-        await self._write_nothing(Found(None, b"", True))
+        await self._write_nothing()
         return await self.read()
 
     async def _read_once(self) -> tuple[Found, bool]:
@@ -110,11 +108,11 @@ class RewriteReader:
         with self._budget.step() as left_s:
             return await self._client.get(self._key, timeout_s=left_s, **options)
 
-    async def _write_nothing(self, found: Found) -> None:
+    async def _write_nothing(self) -> None:
         """Write a tombstone that replaces only other tombstones, so no reader sees a change."""
         row = put_row(self._key, None, CONCURRENT, None)
         try:
-            written = await self._client._write_with_retries(row, found, False, self._budget)
+            written = await self._client._write_with_retries(row, self._budget)
         except OperationTimeoutError as error:
             raise OperationTimeoutError(error.required, error.received, False) from None
         except TooManySiblingsError:  # its advice would be to do what this call is trying

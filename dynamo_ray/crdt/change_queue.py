@@ -96,7 +96,8 @@ class ChangeQueue:
         change.result, change.context = loop.create_future(), copy_context()
         timer: ExpiryTimer | asyncio.TimerHandle
         if change.timeout_s is None:
-            timer = ExpiryTimer(loop, partial(self._ends_at, change, loop.time()), change.expire)
+            ends_at = partial(self._ends_at, change, loop.time())
+            timer = ExpiryTimer(change.target.client._shared.traffic.timer, ends_at, change.expire)
         else:
             timer = loop.call_later(change.patience_s, change.expire, context=Context())
         try:
@@ -117,7 +118,8 @@ class ChangeQueue:
         """
         client = change.target.client
         # A traced copy of the client does not see the replies to other copies.
-        ends_at = client._shared.traffic.ends_at(max(since, self._written_at), client.timeout_s)
+        traffic = client._shared.traffic
+        ends_at = traffic.ends_at(max(since, self._written_at), traffic.usual_s)
         return min(ends_at, since + change.patience_s)
 
     def _finish(self, first: QueuedChange) -> None:

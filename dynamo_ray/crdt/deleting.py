@@ -54,9 +54,7 @@ class Writer(Protocol):
         ttl_s: float | None,
         timeout_s: float | None,
     ) -> Written: ...
-    async def _write_with_retries(
-        self, row: Row, found: Found, keeps_expiry: bool, budget: TimeBudget, /
-    ) -> Written: ...
+    async def _write_with_retries(self, row: Row, budget: TimeBudget, /) -> Written: ...
 
 
 class Deletion:
@@ -121,7 +119,7 @@ class Deletion:
 
     async def _write(self, found: Found, value: bytes | None, ttl_ms: int) -> None:
         row = (*put_row(self._key, value, found.context, None)[:-1], ttl_ms)
-        await self._client._write_with_retries(row, found, False, self._budget)
+        await self._client._write_with_retries(row, self._budget)
 
 
 def is_deleted(found: Found) -> bool:

@@ -10,6 +10,7 @@ from dynamo_ray.client.blocking.methods import BlockingMethods, documented_like,
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.client.transport.shared_sessions import SharedSession
+from dynamo_ray.core.client.timeouts import overall_s
 from dynamo_ray.first_seen.client import (
     PreparedCall,
     SeenSet,
@@ -50,7 +51,7 @@ class AsyncFirstSeen:
         shared, in_flight, options = self._prepare(timeout_s)
         if not call.digests:
             return []
-        budget = TimeBudget.of(shared.traffic.overall_s(options.timeout_s))
+        budget = TimeBudget.of(overall_s(options.timeout_s))
         unfinished = shared.add_on_state.setdefault(Unfinished, Unfinished())
         call = unfinished.resume(call)
         try:

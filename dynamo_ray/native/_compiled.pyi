@@ -366,8 +366,7 @@ class Sender:
     late_s: float
     sent_at: float
     default_s: float
-    extended_s: float
-    min_timeout_s: float
+    late_at: float
     max_bytes: int
     def __init__(
         self,

@@ -13,6 +13,7 @@ from struct import Struct, calcsize
 
 from dynamo_ray.core import frame_layouts as frames
 from dynamo_ray.core import lateness
+from dynamo_ray.core.client import attempts, call, coordinators
 from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
 from dynamo_ray.core.exact import ballots, bulk_rules, content, due_index, gc_rules, version_floors
 from dynamo_ray.core.membership.cluster_time import TOLERANCE_S
@@ -91,6 +92,10 @@ def formats_header() -> str:
         "COMBINE_BYTES": unpersisted.COMBINE_BYTES,
         "BUCKETS": merkle.BUCKETS,
         "KEY_COST": KEY_COST,
+        "MIN_PATIENCE_S": attempts.MIN_PATIENCE_S,
+        "MAX_PATIENCE_S": attempts.MAX_PATIENCE_S,
+        "MIN_TIMEOUT_S": call.MIN_TIMEOUT_S,
+        "PING_SHARE": coordinators.SHARE,
         "MAX_HEDGED_KEYS": lateness.MAX_KEYS,
         "OVERDUE_S": lateness.OVERDUE_S,
         "DROP_SHARE": lateness.DROP_SHARE,

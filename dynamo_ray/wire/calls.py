@@ -27,6 +27,11 @@ class Channel(Protocol):
     def connected(self) -> bool:
         return True
 
+    @property
+    def has_pings(self) -> bool:
+        """Whether `listen` can find the member silent."""
+        return False
+
     def call(
         self,
         kind: int,

@@ -91,6 +91,10 @@ class Peer(Channel):
         return self.connection is not None
 
     @property
+    def has_pings(self) -> bool:
+        return True
+
+    @property
     def round_trip_s(self) -> float | None:
         return None if self.connection is None else self.connection.round_trip_s
 

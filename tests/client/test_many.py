@@ -5,16 +5,14 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable, Coroutine
-from contextlib import nullcontext
+from itertools import chain, repeat
 from typing import Any
 
 import pytest
 
 from dynamo_ray.client.arguments import BYTES_PER_REQUEST, KEYS_PER_REQUEST, put_row
 from dynamo_ray.client.async_client import AsyncClient
-from dynamo_ray.client.base import UPDATE_TRIES
 from dynamo_ray.client.results import Found
-from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone
 from dynamo_ray.core.messages.messages import ClientGet, Code, Failure, GetDone, PutDone, Refused
@@ -30,16 +28,17 @@ from dynamo_ray.errors import (
 )
 from dynamo_ray.wire.flush_scheduler import scheduler_for
 from tests.client.test_results import longest, state_of
+from tests.support.fake_sessions import FakeSession
 from tests.support.loopback import run
 
 UNKNOWN, BUSY = Refused(Code.UNKNOWN, "?"), Refused(Code.OVERLOADED, "busy")
 
 
-class ScriptedSession:
+class ScriptedSession(FakeSession):
     """A fake session that answers each request at once with `answer(request)`."""
 
     def __init__(self, answer: Callable[[Any], Any], **limits: int) -> None:
-        self.settings = Settings(limits=Limits(**limits))
+        super().__init__(Settings(limits=Limits(**limits)))
         self.asked: list[Any] = []
         self._answer = answer
 
@@ -249,15 +248,13 @@ def test_update_reports_maybe_applied_if_its_write_has_unknown_outcome_and_all_r
 ) -> None:
     async def scenario() -> None:
         for answers, error in (
-            ([UNKNOWN, *[after] * UPDATE_TRIES], OperationTimeoutError),
+            ([UNKNOWN, after], OperationTimeoutError),
             ([after], type_of(after)),
             ([UNKNOWN, after, PutDone([b"c"])], None),
         ):
-            left = list(answers)
-            client = AsyncClient(ScriptedSession(lambda _, left=left: left.pop(0)))  # type: ignore[arg-type]
-            quick = TimeBudget(None)
-            quick.step = lambda: nullcontext(0.01)  # too short for an automatic retry
-            writing = client._write_back(b"k", b"v", Found(None, b"seal", False), quick)
+            left = chain(answers, repeat(after))
+            client = AsyncClient(ScriptedSession(lambda _, left=left: next(left)))  # type: ignore[arg-type]
+            writing = client._write_back(b"k", b"v", Found(None, b"seal", False), 1.0)
             if error is None:
                 assert (await writing).context == b"c"
                 continue
@@ -276,7 +273,8 @@ def test_error_of_a_retry_does_not_hide_that_an_update_may_have_been_applied(
 
     async def scenario() -> None:
         def answer(_: Any) -> Any:
-            client._in_flight.closed = code is None
+            if code is None:
+                session.close()
             return PutDone([None], (Failure(0, code, 2, 0),)) if session.asked[1:] else UNKNOWN
 
         session = ScriptedSession(answer)
@@ -319,4 +317,20 @@ def test_get_many_merges_siblings_with_the_resolver_of_its_client() -> None:
         for found in (raised.value.results, await client.get_many([b"key"])):
             assert found[b"key"].value == b"longer"
 
+    run_scenario(scenario)
+
+
+def test_concurrent_calls_with_similar_timeouts_share_a_request_that_has_the_shortest() -> None:
+    class Timed(Slow):
+        def ask(self, message, timeout_s, on_answer):
+            sent.append((len(message.keys), round(timeout_s, 4)))
+            super().ask(message, timeout_s, on_answer)
+
+    async def scenario() -> None:
+        client = AsyncClient(Timed(lambda message: PutDone([b"c"] * len(message.keys))))
+        timeouts_s = [1.02, 1.05, 1.01, 1.03, 0.2]
+        await asyncio.gather(*(client.put("key", b"", timeout_s=one) for one in timeouts_s))
+        assert sorted(sent) == [(1, 0.2), (1, 1.02), (3, 1.01)]
+
+    sent = []
     run_scenario(scenario)

@@ -47,7 +47,7 @@ def test_ttl_is_converted_exactly_from_any_number_type(given: Any, means_ms: int
 
 @pytest.mark.parametrize("given", [np.float16(2), np.float32(2), np.uint8(2), Decimal(2), 2])
 def test_timeout_is_converted_to_float(given: Any) -> None:
-    assert timeout_of(given) == 2 + 1e-6
+    assert timeout_of(given) == 2
     assert type(timeout_of(given)) is float
 
 

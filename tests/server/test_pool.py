@@ -210,24 +210,6 @@ class FakeChannel:
         pass
 
 
-def test_client_ranks_coordinators_by_load_with_unhealthy_ones_last() -> None:
-    a, b = FakeChannel(), FakeChannel()
-    channels = Channels({"a": a, "b": b}, None, 0)
-    assert [channels.ordered()[0] for _ in range(4)] == [b, a, b, a]
-    channels.begun(a, 100)
-    channels.begun(b, 1)
-    assert [channels.ordered()[0] for _ in range(4)] == [b] * 4
-    channels.ended(a, 100)
-    assert [channels.ordered()[0] for _ in range(4)] == [a] * 4
-    channels.deprioritize(a, lambda: is_healthy)
-    is_healthy = False
-    assert [channels.ordered() for _ in range(2)] == [[b, a]] * 2
-    is_healthy = True
-    assert channels.ordered() == [a, b]
-    a.connected = False
-    assert channels.ordered() == [b, a]
-
-
 def test_connection_to_a_removed_coordinator_closes_after_its_last_reply(tmp_path: Path) -> None:
     from tests.core.membership.test_pool import NOW_MS, record
 
@@ -238,7 +220,7 @@ def test_connection_to_a_removed_coordinator_closes_after_its_last_reply(tmp_pat
     channels.begun(one, 3)
     channels.begun(one, 1)
     channels.follow(with_leave_records(view, (), NOW_MS))
-    assert channels.values() == [] and channels.ordered() == []
+    assert channels.values() == [] and channels.coordinators.ordered(0) == []
     assert (one.closed, other.closed) == (0, 1)
     channels.ended(one, 3)
     assert one.closed == 0

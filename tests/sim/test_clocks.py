@@ -13,7 +13,7 @@ from itertools import product
 import pytest
 
 from dynamo_ray.admin.scan import open_reader
-from dynamo_ray.client.transport import operations
+from dynamo_ray.core.client import call as client_call
 from dynamo_ray.core.client.ids import IdGenerator
 from dynamo_ray.core.exact import content, gc_rules, proposer, removal
 from dynamo_ray.core.exact.acceptor import Acceptor
@@ -475,7 +475,7 @@ GUARDS = {
         lambda _: test_one_key_with_future_ids_does_not_pass_them_on_to_its_partition(),
     ),
     "a put that is older than its call fails": (
-        lambda patch: patch.setattr(operations, "without_misdated", lambda reply, _: reply),
+        lambda patch: patch.setattr(client_call, "without_misdated", lambda reply, _: reply),
         lambda _: test_put_from_a_frozen_machine_keeps_its_lifetime_or_fails(True, 25, "put"),
     ),
     "pings reveal a freeze": (

@@ -11,7 +11,8 @@ from statistics import median
 
 import pytest
 
-from dynamo_ray.core.client.hedging import Hedging
+from dynamo_ray.core.client.call import Call
+from dynamo_ray.core.client.coordinators import Coordinators
 from dynamo_ray.core.coordination.coordinator import Coordinator
 from dynamo_ray.core.coordination.exact_requests import ExactRequests
 from dynamo_ray.core.lateness import FEW_KEYS, LOAD_S_PER_KEY, MAX_KEYS, MIN_LATE_S
@@ -132,6 +133,19 @@ def test_stalling_member_delays_no_call_for_long_and_changes_no_result(role, how
 
 
 @pytest.mark.parametrize("call", [Caller.put, Caller.add])
+@pytest.mark.parametrize("timeout_s", [0.05, 0.79])
+def test_short_timeout_keeps_the_fast_path_and_outlasts_a_hang(monkeypatch, call, timeout_s):
+    with started() as run:
+        caller = Caller(run)
+        caller.worker.client = caller.worker.client.with_options(timeout_s=timeout_s)
+        caller.time(call, 0.2)
+        in_python = calls_to(monkeypatch, Call, "start")
+        assert len(caller.time(call, 0.4)) > 20 and not in_python
+        stall(run, run.cluster.coordinators[0], *STALLS["hangs"], 1)
+        assert MIN_LATE_S < max(caller.time(call, 0.5)) < UNNOTICED_S
+
+
+@pytest.mark.parametrize("call", [Caller.put, Caller.add])
 def test_coordinator_inside_the_client_hedges_too(call):
     with started() as run:
         caller = Caller(run, is_embedded=True)
@@ -226,7 +240,7 @@ def test_sudden_load_that_delays_all_nodes_is_not_hedged(monkeypatch, path, call
 
 
 def test_sudden_load_that_delays_all_coordinators_is_not_hedged(monkeypatch):
-    hedges = calls_to(monkeypatch, Hedging, "try_hedge")
+    hedges = calls_to(monkeypatch, Coordinators, "try_hedge")
     with started(coordinators=4) as run:
         put_during_stall(run, run.cluster.coordinators, 0.06, 3, 2)
     assert not hedges

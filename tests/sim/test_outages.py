@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from dynamo_ray import UnavailableError
-from dynamo_ray.client.transport import operations
+from dynamo_ray.core.client import call as client_call
 from dynamo_ray.core.coordination.coordinator import Coordinator
 from dynamo_ray.core.node import unlogged
 from dynamo_ray.core.repair.rounds import RepairSchedule
@@ -192,7 +192,7 @@ def test_hints_beyond_w_leave_clients_all_their_memory(monkeypatch):
 
 
 def test_node_that_has_missed_writes_mints_last_until_it_has_caught_up(monkeypatch):
-    second_puts = calls_to(monkeypatch, operations, "second_put")
+    second_puts = calls_to(monkeypatch, client_call, "second_put")
     with started(partitions=1) as run:
         app, first = App(run), owners_and_others(run)[0][0]
         first.stop()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dynamo_ray import ConditionFailedError
-from dynamo_ray.core.client.attempts import Attempts
+from dynamo_ray.core.client.call import Call
 from tests.sim.test_hedging import (
     KEYS,
     PATHS,
@@ -131,8 +131,8 @@ def test_failed_condition_stays_certain_while_all_nodes_answer_slowly(is_renewal
 
 
 def test_overdue_requests_are_hedged_within_the_budget(monkeypatch):
-    hedges = calls_to(monkeypatch, Attempts, "on_silence")
+    hedges = calls_to(monkeypatch, Call, "_resend")
     with started(suspect_s=3.0) as run:
         put_during_stall(run, run.cluster.nodes, 1.5, 10, 16)
     # The first request leaves its coordinator. The second shows that the other is no better.
-    assert sum(len(attempts.rows) for attempts, *_ in hedges) == 16 + 64
+    assert sum(len(rows) for _, why, rows, _ in hedges if why.name == "OVERDUE") == 16 + 64

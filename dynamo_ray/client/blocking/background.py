@@ -38,8 +38,6 @@ OWN_THREAD = (
     " trace callback; make the call from another thread"
 )
 
-Resume = Callable[[asyncio.Future[Any]], Coroutine[Any, Any, Any]]
-
 
 class User(Protocol):
     is_closed: bool
@@ -159,14 +157,14 @@ class BackgroundLoop:
             call.refuse()
         return call
 
-    def adopt(self, future: asyncio.Future[Any], user: User, resume: Resume | None = None) -> Call:
+    def adopt(self, future: asyncio.Future[Any], user: User) -> Call:
         """Wrap `future` in a Call, so that a thread of the client `user` can wait for it.
 
-        Must be called in the event loop. With `resume`, the result is `await resume(future)`.
+        Must be called in the event loop.
         """
 
         async def result() -> Any:
-            return await (future if resume is None else resume(future))
+            return await future
 
         def abandon(_: object = None) -> None:
             future.add_done_callback(_discard_error)

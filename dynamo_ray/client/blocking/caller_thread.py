@@ -6,7 +6,6 @@ awaiting a reply. This lets the requests take the blocking client's fast path (d
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, TypeVar
@@ -16,9 +15,8 @@ from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.blocking.direct import DirectCalls
 from dynamo_ray.client.blocking.methods import BlockingClient
 from dynamo_ray.client.results import Found, Written
-from dynamo_ray.client.time_budget import TimeBudget
+from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.client.update_queue import UpdateLock
-from dynamo_ray.process import runtime
 
 T = TypeVar("T")
 
@@ -53,29 +51,10 @@ class CallerThreadClient(AsyncClient):
     async def get(self, key: Key, **options: Any) -> Found:
         return self._blocking.get(key, **options)
 
-    async def _write_with_retries(
-        self,
-        row: Row,
-        found: Found,
-        keeps_expiry: bool,
-        budget: TimeBudget,
-        sent: asyncio.Future[bytes] | None = None,
-        waited_s: float = 0.0,
-    ) -> Written:
-        # Unless the first attempt succeeds at once, the event loop takes over. It runs that attempt
-        # and all retries as one call, so that `close` waits for them.
-        attempts = partial(self._client._write_with_retries, row, found, keeps_expiry, budget)
-        options = self._options(self._put_options, timeout_s=budget.step_s())
-        began = runtime.monotonic()
-
-        async def resume(first: asyncio.Future[bytes]) -> Written:
-            budget.spend(spent_s := runtime.monotonic() - began)
-            return await attempts(first, spent_s)
-
-        written: Written = self._direct.write(row, options, resume) or self._blocking._run(
-            lambda _: attempts()
-        )
-        return written
+    async def _write(self, row: Row, options: BatchOptions) -> Written:
+        if (written := self._direct.write(row, options)) is not None:
+            return written
+        return await self._in_loop(partial(self._client._write, row, options))
 
     async def _in_loop(self, wait: Callable[[], Coroutine[Any, Any, T]]) -> T:
         result: T = self._blocking._run(lambda _: wait())

@@ -26,7 +26,7 @@ from dynamo_ray.process import runtime
 from dynamo_ray.resolvers import Resolver, resolver_of
 
 if TYPE_CHECKING:
-    from dynamo_ray.client.blocking.background import BackgroundLoop, Call, Resume, User
+    from dynamo_ray.client.blocking.background import BackgroundLoop, Call, User
     from dynamo_ray.wire.connections import Connection
 
 Arguments = Mapping[str, Any]
@@ -121,35 +121,27 @@ class DirectCalls:
             options = _overridden(options, "w", defaults, arguments)
         return self.write(row, options)
 
-    def write(
-        self, row: Row, options: BatchOptions, resume: Resume | None = None
-    ) -> Written | None:
+    def write(self, row: Row, options: BatchOptions) -> Written | None:
         """Send the put or delete `row` from the calling thread, and block until it has a result.
 
         Returns None without sending if this fast path is unavailable, as when no socket is free.
 
-        After a slow reply or an error, the background event loop finishes the write. It awaits
-        `resume(future)`, if given, in place of the write's future. Either must yield the causal
-        context or the result.
+        After a slow reply or an error, the background event loop finishes the write.
         """
-        result = self._send(row, options, False, resume)
+        result = self._send(row, options)
         return None if result is None else as_written(result)
 
-    def _send(
-        self, row: Row, options: BatchOptions, is_exact: bool = False, resume: Resume | None = None
-    ) -> Any:
-        result = self._send_if_lent(row, options, is_exact, resume)
+    def _send(self, row: Row, options: BatchOptions, is_exact: bool = False) -> Any:
+        result = self._send_if_lent(row, options, is_exact)
         if result is not False:
             return result
         self.requests.wants_socket = True
         if not self._detours.wait_for_socket(self.background, self.user, is_exact and len(row) > 1):
             return None
-        result = self._send_if_lent(row, options, is_exact, resume)
+        result = self._send_if_lent(row, options, is_exact)
         return None if result is False else result
 
-    def _send_if_lent(
-        self, row: Row, options: BatchOptions, is_exact: bool, resume: Resume | None
-    ) -> Any:
+    def _send_if_lent(self, row: Row, options: BatchOptions, is_exact: bool) -> Any:
         """Return the result, None if the operation needs the loop, or False without a socket."""
         sender = self.requests.sender
         if type(sender) is KeyedSenders:
@@ -160,7 +152,6 @@ class DirectCalls:
             waiter = self._spare.pop()
         except IndexError:
             waiter = _Waiter(self.background, self.user)
-        waiter.resume = resume
         try:
             result = sender.call(row, options, waiter, is_exact)
             call = waiter.wait(sender.connection) if result is waiter else None
@@ -169,7 +160,6 @@ class DirectCalls:
             raise
         if call is not None:
             return self.background.result_of(call)
-        waiter.resume = None  # it refers to the value and the client
         self._spare.append(waiter)
         return result
 
@@ -178,7 +168,6 @@ class _Waiter:
     """Lets a thread hand its slow or failed request to the event loop and wait for the result."""
 
     def __init__(self, background: BackgroundLoop, user: User) -> None:
-        self.resume: Resume | None = None
         self._adopted: SimpleQueue[Call] = SimpleQueue()
         self._background = background
         self._user = user
@@ -186,7 +175,7 @@ class _Waiter:
     def __call__(self) -> asyncio.Future[Any]:
         """Return a future through which the event loop passes a result to the blocked thread."""
         future = self._background.loop.create_future()
-        self._adopted.put(self._background.adopt(future, self._user, self.resume))
+        self._adopted.put(self._background.adopt(future, self._user))
         return future
 
     def wait(self, connection: Connection) -> Call:
@@ -196,7 +185,7 @@ class _Waiter:
         return self._adopted.get()
 
     def abandon(self, connection: Connection) -> None:
-        # An abandoned put must not be retried, because it could overwrite a later write.
+        """Cancel the operation, whose caller has left."""
         connection.reclaim()
         if not self._adopted.empty():
             self._adopted.get().cancel()

@@ -51,6 +51,7 @@ from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.update_queue import SyncUpdateLock, UpdateLock
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.client.exact import ExactWrite
+from dynamo_ray.core.client.timeouts import overall_s, queueing_s
 from dynamo_ray.core.messages.exact import Kind
 from dynamo_ray.core.versions.expiry import KEEP_TTL
 from dynamo_ray.errors import BadRequestError, ConditionFailedError, DynamoError
@@ -207,8 +208,8 @@ class AsyncExactKeys(ExactWriter, AsyncExactAddOns, Generic[V]):
         check_change(change, "found.version")
         ttl_ms_of(ttl_s)
         shared, _, options = self._prepare(budget.timeout_s)
-        budget.begin(shared.traffic.overall_s(options.timeout_s))
-        with budget.step(shared.traffic.patience_s(options.timeout_s)) as left_s:
+        budget.begin(overall_s(options.timeout_s))
+        with budget.step(queueing_s(options.timeout_s)) as left_s:
             turn = await shared.exact_locks.take(key_bytes(key), left_s)
         try:
             with budget.step() as left_s:

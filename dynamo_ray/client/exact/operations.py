@@ -9,8 +9,9 @@ from typing import Any, NamedTuple
 from dynamo_ray.client.arguments import Columns
 from dynamo_ray.client.results import ExactFound
 from dynamo_ray.client.transport.batching import BatchOptions
+from dynamo_ray.client.transport.failover import Request
 from dynamo_ray.client.transport.flow_control import FlowControl
-from dynamo_ray.client.transport.operations import GetOperations, OperationKind
+from dynamo_ray.client.transport.operations import Driver, GetOperations, OperationKind
 from dynamo_ray.client.transport.reply_errors import MAYBE_APPLIED, error_of_key, error_of_request
 from dynamo_ray.core.client.exact import (
     MAX_KEYS,
@@ -50,7 +51,6 @@ class ForgottenError(OperationTimeoutError):
 
 class ExactGets(GetOperations):
     key_weight = EXACT_KEY_COST * KEY_WEIGHT
-    answer = ExactDone
 
     def message(self, columns: Columns, options: BatchOptions) -> ClientExact:
         return read_request(columns[0])
@@ -89,10 +89,9 @@ class ExactWrites(OperationKind):
 
     is_write = True
     key_weight = EXACT_KEY_COST * KEY_WEIGHT
-    answer = ExactDone
 
-    def __init__(self, traffic: FlowControl) -> None:
-        super().__init__(traffic)
+    def __init__(self, traffic: FlowControl, driver: Driver = Request) -> None:
+        super().__init__(traffic, driver)
         self.client = ExactClient(runtime.random_bytes(CLIENT_BYTES))
         self.generator = self.client.generator
 

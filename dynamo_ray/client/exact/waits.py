@@ -21,6 +21,7 @@ from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.client.transport.channels import Channel
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.client.outage_warnings import OutageWarnings
+from dynamo_ray.core.client.timeouts import DefaultTimeout
 from dynamo_ray.core.client.waits import Waits
 from dynamo_ray.core.membership.levels import Level, published_level
 from dynamo_ray.core.membership.pool import serving
@@ -180,7 +181,7 @@ class SessionWaits:
         self._machine.on_unsubscribed(now)
 
     async def _read(self, key: bytes) -> None:
-        options = BatchOptions(self._session.settings.times.timeout_s)
+        options = BatchOptions(DefaultTimeout(self._session.settings.times.timeout_s))
         try:
             found = found_of(await self._gets.one((key,), options, self))
         except DynamoError as error:

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Mapping
 from typing import Any
 
 from dynamo_ray.client.arguments import Key
 from dynamo_ray.client.coding import BYTES, Coding
 from dynamo_ray.client.exact.operations import ExactResult, ForgottenError, new_result
-from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.client.transport.shared_sessions import SharedSession
 from dynamo_ray.core.client.exact import ExactWrite
@@ -19,12 +17,10 @@ from dynamo_ray.errors import (
     ConditionFailedError,
     DynamoError,
     NotANumberError,
-    OperationTimeoutError,
 )
 from dynamo_ray.process import runtime
 
 FORGOTTEN_TRIES = 5  # with a new id, after the owners refused the last one
-UNKNOWN_TRIES, UNKNOWN_PAUSE_S = 5, 0.1  # with the same id, after a time-out
 
 # Takes a time-out; returns the session, the counter of this client's operations, and the options.
 Prepare = Callable[[float | None], tuple[SharedSession, Any, BatchOptions]]
@@ -50,7 +46,10 @@ class ExactWriter:
         client: Any = in_flight if write.ttl_ms != KEEP_TTL else None
         if write.kind in LATER_KINDS:
             client = in_flight, LATER_KINDS[write.kind]
-        began, tries = runtime.monotonic() if is_repeated else 0.0, 0
+        options, tries = (
+            BatchOptions(options.timeout_s, is_update=True) if is_repeated else options,
+            0,
+        )
         writes, generator = shared.exact_writes, shared.exact_writes.generator
         result: ExactResult | None = None
         with in_flight:
@@ -69,44 +68,12 @@ class ExactWriter:
                     if tries >= FORGOTTEN_TRIES:
                         raise
                     generator.on_refused([error.usable_ms], runtime.wall_ms())
-                except OperationTimeoutError as error:
-                    if not is_repeated or not error.maybe_applied:
-                        raise
-                    result = await self._repeat(shared, row, options, client, error, began)
                 finally:
                     generator.end(ids)
         if result.outcome and (refusal := refusal_of(result, write, write.key)):
             self._coding.decode_error(refusal)
             raise refusal
         return result
-
-    async def _repeat(
-        self,
-        shared: SharedSession,
-        row: tuple[Any, ...],
-        options: BatchOptions,
-        client: Any,
-        first_error: OperationTimeoutError,
-        began: float,
-    ) -> ExactResult:
-        """Resend a timed-out write with the same operation id, and return its outcome.
-
-        `began` is the time of the first attempt. If the retries fail too, raises `first_error`.
-        """
-        limit_s = shared.traffic.overall_s(options.timeout_s)
-        budget = TimeBudget.of(None if limit_s is None else began + limit_s - runtime.monotonic())
-        for _ in range(UNKNOWN_TRIES):
-            if budget.is_exhausted:
-                break
-            with budget.step(options.timeout_s) as left_s:
-                again = options.again()._replace(timeout_s=left_s or options.timeout_s)
-                try:
-                    result: ExactResult = await shared.exact_writes.add(row, again, client)
-                    return result
-                except DynamoError:
-                    # A failed retry says nothing about the first try (rule known-outcomes).
-                    await asyncio.sleep(UNKNOWN_PAUSE_S)
-        raise first_error
 
     async def _write_all(
         self, writes: Mapping[Key, ExactWrite], timeout_s: float | None

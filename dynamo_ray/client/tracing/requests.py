@@ -5,11 +5,10 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable
 from contextvars import copy_context
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
-from math import inf
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -17,19 +16,19 @@ from dynamo_ray.client.arguments import Row
 from dynamo_ray.client.exact.operations import ExactGets, ExactWrites
 from dynamo_ray.client.tracing.spans import SpannedSession, with_spans
 from dynamo_ray.client.tracing.traces import Attempt, Trace, steps_of
-from dynamo_ray.client.transport.batching import BatchOptions, IsAwaited
-from dynamo_ray.client.transport.channels import Channel, IsAlive, OnFailure, OnReply
-from dynamo_ray.client.transport.failover import Request
+from dynamo_ray.client.transport.batching import BatchOptions
+from dynamo_ray.client.transport.channels import Channel, OnReply
+from dynamo_ray.client.transport.failover import Request, encoded
 from dynamo_ray.client.transport.flow_control import FlowControl
 from dynamo_ray.client.transport.operations import GetOperations, OperationKind, PutOperations
 from dynamo_ray.client.transport.reply_errors import error_of_key, error_of_request
-from dynamo_ray.client.transport.session import Session
 from dynamo_ray.client.transport.shared_sessions import SharedSession
-from dynamo_ray.core.client.replies import has_writes
-from dynamo_ray.core.messages.encoding import unknown_kind
+from dynamo_ray.core.client import attempts
+from dynamo_ray.core.client.call import Answer
+from dynamo_ray.core.client.replies import has_writes, is_unknown_kind
 from dynamo_ray.core.messages.exact import ClientExact, Kind
 from dynamo_ray.core.messages.messages import ClientPut, ClientTraced, Code, Refused, Traced
-from dynamo_ray.errors import DynamoError, WrongTypeError
+from dynamo_ray.errors import WrongTypeError
 from dynamo_ray.process import runtime
 from dynamo_ray.wire.errors import Failure
 
@@ -55,11 +54,11 @@ class TracedSession(SharedSession):
     def __init__(self, shared: SharedSession, on_trace: TraceFunction) -> None:
         self.origin: SharedSession = shared.origin if isinstance(shared, TracedSession) else shared
         self.session, self.loop, self.on_trace = shared.session, shared.loop, on_trace
-        session = cast("Session", _RecordingSession(shared.session, on_trace))
-        self.traffic = traffic = FlowControl(session, shared.loop)
+        self.traffic = traffic = FlowControl(shared.session, shared.loop)
         self.add_on_state = shared.add_on_state
-        self.puts, self.gets = _Puts(traffic), _Gets(traffic)
-        self.exact_gets, self.exact_writes = _ExactGets(traffic), _ExactWrites(traffic)
+        terms = traffic, partial(_TracedRequest, on_trace)
+        self.puts, self.gets = _Puts(*terms), _Gets(*terms)
+        self.exact_gets, self.exact_writes = _ExactGets(*terms), _ExactWrites(*terms)
         self.turns, self.exact_locks = shared.turns, shared.exact_locks
         self.waits = shared.waits
         self.single_requests = cast("Any", SimpleNamespace(sender=None))  # no fast path
@@ -74,8 +73,7 @@ class _Unbatched(OperationKind):
         self.check(row)
         loop = self._traffic.loop
         future: asyncio.Future[Any] = loop.create_future()
-        settle = partial(self._settle_one, future)
-        self.send(tuple(zip(row)), options, loop.time(), settle, lambda row: not future.done())
+        self.request_for(row, options, future, loop.time()).send()
         return future
 
 
@@ -95,120 +93,35 @@ class _ExactWrites(_Unbatched, ExactWrites):
     pass
 
 
-@dataclass
-class _RecordingSession:
-    session: Session
-    on_trace: TraceFunction
+class _TracedRequest(Request):
+    """The driver of a traced call. `attempts` has the record of each attempt in `_sent`."""
 
-    @property
-    def settings(self) -> Any:
-        return self.session.settings
-
-    def explained(self, error: DynamoError) -> DynamoError:
-        return self.session.explained(error)
-
-    def ask(
-        self, message: Any, timeout_s: float, on_answer: Callable[[Any], None], awaits: IsAwaited
-    ) -> None:
-        recorder = _Recorder(self.session, message, self.on_trace, on_answer)
-        Request(recorder, message, timeout_s, recorder.end, awaits)  # type: ignore[arg-type]
-
-
-@dataclass(eq=False)
-class _Recorder:
-    """A proxy of the Session for one traced request, which records each attempt to send it."""
-
-    session: Session
-    message: Any
-    on_trace: TraceFunction
-    on_answer: Callable[[Any], None]
-
-    def __post_init__(self) -> None:
-        self._traced: dict[Channel, _TracedChannel] = {}
+    def __init__(self, on_trace: TraceFunction, *terms: Any) -> None:
+        super().__init__(*terms)
+        self.call.is_traced = True
+        self.session, self.message, self._on_trace = (
+            self.traffic.session,
+            self.call.message,
+            on_trace,
+        )
         self._began, self._at_ms = runtime.monotonic(), round(runtime.wall_s() * 1000, 3)
         self._context = copy_context()
+        self._sent: list[attempts.Attempt[Channel]] = []
         self.attempts: list[Attempt] = []
-        self.timer = self.session.channels.timer
 
     def now_ms(self) -> float:
         return round(1000 * (runtime.monotonic() - self._began), 3)
 
-    def end(self, reply: Any) -> None:
-        try:
-            self._context.run(self.on_trace, self._trace(reply))
-        except Exception:
-            _log.exception("a client's trace callback raised an exception")
-        self.on_answer(reply)
-
-    # ---- the Pool protocol (transport/failover.py)
-
-    @property
-    def channels(self) -> _Recorder:
-        # This class also implements the methods of Channels that a request uses.
-        return self
-
-    def ordered(self, keys: Sequence[bytes] = ()) -> list[Channel]:
-        return [self._traced_channel(channel) for channel in self.session.ordered(keys)]
-
-    def ping_after_s(self, traced: _TracedChannel, size: int) -> float:
-        return self.session.channels.ping_after_s(traced.channel, size)
-
-    def hedge_after_s(self, traced: _TracedChannel) -> float:
-        return self.session.channels.hedge_after_s(traced.channel)
-
-    def overdue_s(self, traced: _TracedChannel, request: Any, timeout_s: float) -> float:
-        """Return infinity, because a traced request waits for slow nodes by design."""
-        return inf
-
-    leave_after_s = overdue_s
-
-    @property
-    def settings(self) -> Any:
-        return self.session.settings
-
-    def on_lacking_owners(
-        self, traced: _TracedChannel, is_retry: bool, is_usual: bool
-    ) -> list[Channel]:
-        others = self.session.channels.on_lacking_owners(traced.channel, is_retry, is_usual)
-        return list(map(self._traced_channel, others))
-
-    def on_latency(self, traced: _TracedChannel, request: Any, took_s: float) -> None:
-        """Ignore a traced request's latency, because its reply waits for the end of the trace."""
-
-    def listen_to_others(self, traced: _TracedChannel) -> IsAlive:
-        return self.session.channels.listen_to_others(traced.channel)
-
-    def try_hedge(self, traced: _TracedChannel, keys: int) -> bool:
-        return self.session.channels.try_hedge(traced.channel, keys)
-
-    def _traced_channel(self, channel: Channel) -> Channel:
-        traced = self._traced.get(channel)
-        if traced is None:
-            named = self.session.channels.named()
-            name = next((name for name, one in named.items() if one is channel), "coordinator")
-            traced = self._traced[channel] = _TracedChannel(channel, name, self)
-        return traced
-
-    def mark_silent(self, traced: _TracedChannel, is_alive: IsAlive) -> None:
-        traced.note("no sign of life")
-        self.session.mark_silent(traced.channel, is_alive)
-
-    def mark_failed(self, traced: _TracedChannel) -> None:
-        self.session.mark_failed(traced.channel)
-
-    def begun(self, traced: _TracedChannel | None = None, work: int = 0) -> None:
-        if traced is None:
-            self.session.begun()
-        else:
-            self.session.channels.begun(traced.channel, work)
-
-    def ended(self, traced: _TracedChannel | None = None, work: int = 0) -> None:
-        if traced is None:
-            self.session.ended()
-        else:
-            self.session.channels.ended(traced.channel, work)
-
-    # ---- the trace
+    def _answer(self, answer: Answer) -> None:
+        if not answer.open_rows:
+            for at, sent in enumerate(self._sent):
+                if sent.is_given_up and self.attempts[at].until_ms is None:
+                    self.attempts[at] = replace(self.attempts[at], said="no sign of life")
+            try:
+                self._context.run(self._on_trace, self._trace(answer.reply))
+            except Exception:
+                _log.exception("a client's trace callback raised an exception")
+        super()._answer(answer)
 
     def _trace(self, reply: Any) -> Trace:
         message, settings = self.message, self.session.settings
@@ -243,37 +156,23 @@ class _Recorder:
         count = len(reply.failures)
         return first if count == 1 else f"{count} of {len(self.message.keys)} keys: {first}"
 
-
-class _TracedChannel:
-    def __init__(self, channel: Channel, name: str, record: _Recorder) -> None:
-        self.channel = channel
-        self._name = name
-        self._record = record
-        self.listen = channel.listen
-        self.remote_expiry = channel.remote_expiry
-        self.set_address = channel.set_address
-        self.close = channel.close
-
-    @property
-    def connected(self) -> bool:
-        return self.channel.connected
-
-    def call(
-        self,
-        kind: int,
-        fields: Sequence[Any],
-        on_reply: OnReply,
-        on_failure: OnFailure,
-        timeout_s: float | None = None,
-    ) -> int:
-        expires, *arguments = fields
-        at, from_ms = len(self._record.attempts), self._record.now_ms()
-        self._record.attempts.append(Attempt(self._name, from_ms))
+    def _send(self, attempt: attempts.Attempt[Channel]) -> None:
+        channel, named = attempt.coordinator, self.session.channels.named()
+        name = next((name for name, one in named.items() if one is channel), "coordinator")
+        (kind, fields), (on_reply, on_failure, timeout_s) = (
+            encoded(attempt),
+            self._awaiting(attempt),
+        )
+        at, (expires, *arguments) = len(self._sent), fields
+        self._sent.append(attempt)
+        self.attempts.append(Attempt(name, self.now_ms()))
 
         def replied(kind_of_reply: int, reply: list[Any]) -> None:
-            if kind_of_reply == Refused.KIND and reply[1:] == [unknown_kind(ClientTraced.KIND)]:
+            if kind_of_reply == Refused.KIND and is_unknown_kind(
+                Refused(*reply), ClientTraced.KIND
+            ):
                 without_steps = partial(self._replied, at, on_reply, NO_STEPS)
-                self.channel.call(kind, fields, without_steps, failed, timeout_s)
+                channel.call(kind, fields, without_steps, failed, timeout_s)
             elif kind_of_reply == Traced.KIND:
                 inner, answer, steps = reply
                 said = f"refused: {answer[1]}" if inner == Refused.KIND else "answered"
@@ -287,13 +186,7 @@ class _TracedChannel:
             on_failure(failure)
 
         message = (expires, kind, arguments)
-        return self.channel.call(ClientTraced.KIND, message, replied, failed, timeout_s)
-
-    def note(self, outcome: str) -> None:
-        attempts = self._record.attempts
-        for index in range(len(attempts)):
-            if attempts[index].coordinator == self._name and attempts[index].until_ms is None:
-                attempts[index] = replace(attempts[index], said=outcome)
+        channel.call(ClientTraced.KIND, message, replied, failed, timeout_s)
 
     def _replied(
         self, index: int, on_reply: OnReply, outcome: str, kind: int, fields: list[Any]
@@ -304,13 +197,14 @@ class _TracedChannel:
         on_reply(kind, fields)
 
     def _end(self, index: int, outcome: str, **more: Any) -> None:
-        attempts = self._record.attempts
-        until_ms = self._record.now_ms()
-        attempts[index] = replace(attempts[index], until_ms=until_ms, said=outcome, **more)
+        until_ms = self.now_ms()
+        self.attempts[index] = replace(
+            self.attempts[index], until_ms=until_ms, said=outcome, **more
+        )
 
     def _record_steps(self, index: int, outcome: str, report: dict[str, Any]) -> None:
         # Convert the coordinator's times to the client's, assuming equal delay in both directions.
-        one, now_ms = self._record.attempts[index], self._record.now_ms()
+        one, now_ms = self.attempts[index], self.now_ms()
         network_ms = max(0.0, now_ms - one.from_ms - report["ended_ms"])
         begun_ms = one.from_ms + network_ms / 2
         self._end(

@@ -4,34 +4,35 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple, Protocol
 
 from dynamo_ray.client.arguments import KEYS_PER_REQUEST, Columns, bool_of, quorum_of, timeout_of
 from dynamo_ray.client.transport.expiry_timer import ExpiryTimer
+from dynamo_ray.client.transport.shared_timer import SharedTimer
+from dynamo_ray.core.client.attempts import Reason
 from dynamo_ray.core.client.batching import BatchPolicy, BatchQueue, SentBatch
+from dynamo_ray.core.client.call import Answer
+from dynamo_ray.core.client.timeouts import DefaultTimeout
 from dynamo_ray.core.messages.messages import Refused
 from dynamo_ray.core.messages.options import NO_OPTIONS, RequestOptions
 from dynamo_ray.wire.flush_scheduler import scheduler_for
 
 MAX_IN_FLIGHT = 4
+SIMILAR_TIMEOUTS = 0.1  # time-outs that differ by less than this share can be in one batch
 
 Rows = Sequence[tuple[Any, ...]]
-# Called with a reply and a flag `is_last`, which is False while overloaded keys are being retried.
-OnAnswer = Callable[[Any, bool], None]
+OnAnswer = Callable[[Answer], None]
 # Returns whether a caller still waits for the row at this index. Abandoned rows are not sent.
 IsAwaited = Callable[[int], bool]
-
-
-class DefaultTimeout(float):
-    """The type of a default time-out, which distinguishes it from one that the user passed."""
 
 
 class BatchOptions(NamedTuple):
     timeout_s: float
     request: RequestOptions = NO_OPTIONS
+    is_update: bool = False  # the write is resent after a time-out
 
     def again(self) -> BatchOptions:
         return self._replace(request=self.request._replace(again=True))
@@ -42,14 +43,25 @@ class BatchOptions(NamedTuple):
         """Return these options with overrides applied. `name` ("r" or "w") appears in errors."""
         if quorum is None and strict is None and timeout_s is None:
             return self
-        request = RequestOptions(
-            self.request.quorum if quorum is None else quorum_of(name, quorum),
-            self.request.strict if strict is None else bool_of("strict", strict),
-        )
-        return BatchOptions(self.timeout_s if timeout_s is None else timeout_of(timeout_s), request)
+        request = self.request
+        if quorum is not None or strict is not None:
+            quorum = request.quorum if quorum is None else quorum_of(name, quorum)
+            strict = request.strict if strict is None else bool_of("strict", strict)
+            request = RequestOptions(quorum, strict)
+        timeout_s = self.timeout_s if timeout_s is None else timeout_of(timeout_s)
+        return tuple.__new__(BatchOptions, (timeout_s, request, self.is_update))  # a call less
+
+    @property
+    def batch_key(self) -> Hashable:
+        """The value that is equal for options whose operations can share a request."""
+        timeout_s, request, is_update = self
+        # A caller with a deadline of its own has another time-out in each call.
+        return type(timeout_s), math.log(timeout_s) // SIMILAR_TIMEOUTS, request, is_update
 
 
 class BatchSender(Protocol):
+    timer: SharedTimer
+
     @property
     def is_used(self) -> bool:
         """True if the client has other operations in flight, so more may soon join this batch."""
@@ -88,9 +100,6 @@ class BatchSender(Protocol):
     def unsent(self, since: float) -> Refused:
         """Return the error for operations that were queued at `since` and timed out unsent."""
 
-    def left_s(self, since: float, timeout_s: float) -> float:
-        """Return the remaining time-out, in seconds, of an operation submitted at time `since`."""
-
     def ends_at(self, since: float, timeout_s: float) -> float:
         """Return the time at which an operation submitted at `since` times out in the queue."""
 
@@ -103,7 +112,7 @@ class Batch:
     def __init__(
         self,
         sender: BatchSender,
-        settle: Callable[[Any, Sequence[asyncio.Future[Any]], bool], None],
+        settle: Callable[[Sequence[asyncio.Future[Any]], Answer], None],
         options: BatchOptions,
     ) -> None:
         self._sender = sender
@@ -119,8 +128,10 @@ class Batch:
         self._held = 0  # operations at the head of the queue whose memory is already counted
         self._timer: ExpiryTimer | None = None
 
-    def add(self, row: tuple[Any, ...]) -> asyncio.Future[Any]:
+    def add(self, row: tuple[Any, ...], options: BatchOptions) -> asyncio.Future[Any]:
         loop = self._loop
+        if options is not self._options and (not self._waiting or options < self._options):
+            self._options = options  # the shortest time-out counts
         future: asyncio.Future[Any] = loop.create_future()
         self._waiting.append((row, future, loop.time()))
         if not (self._waking or self._scheduled):
@@ -186,13 +197,13 @@ class Batch:
         batch = list(islice(waiting, KEYS_PER_REQUEST))
         if not batch or batch[-1][2] - batch[0][2] <= timeout_s / 4:
             return batch
-        if self._sender.left_s(batch[0][2], timeout_s) >= timeout_s:
+        if type(timeout_s) is DefaultTimeout:  # it starts only now
             return batch
         last = batch[0][2] + timeout_s / 4
         return [one for one in batch if one[2] <= last]
 
     def _set_timer(self) -> None:
-        self._timer = ExpiryTimer(self._loop, self._first_ends_at, self._expire)
+        self._timer = ExpiryTimer(self._sender.timer, self._first_ends_at, self._expire)
 
     def _first_ends_at(self) -> float:
         if not self._waiting:
@@ -200,21 +211,22 @@ class Batch:
         return self._sender.ends_at(self._waiting[0][2], self._options.timeout_s)
 
     def _expire(self) -> None:
-        waiting, now, late = self._waiting, self._loop.time(), 0
+        waiting, now, late = self._waiting, self._sender.timer.now(), 0
         self._timer = None
         for _, _, since in waiting:
             if self._sender.ends_at(since, self._options.timeout_s) > now:
                 break
             late += 1
         if late:
-            answer = self._sender.unsent(waiting[0][2])
-            self._settle(answer, [future for _, future, _ in self._take(late)], True)
+            answer = Answer(self._sender.unsent(waiting[0][2]))
+            self._settle([future for _, future, _ in self._take(late)], answer)
         if waiting:
             self._set_timer()
 
-    def _on_answer(self, batch: SentBatch[_Waiting], reply: Any, is_last: bool) -> None:
-        self._settle(reply, [future for _, future, _ in batch.rows], is_last)
-        if not is_last:
+    def _on_answer(self, batch: SentBatch[_Waiting], answer: Answer) -> None:
+        self._settle([future for _, future, _ in batch.rows], answer)
+        # Only overload is a reason to hold back further batches while some keys are sent anew.
+        if answer.reason is Reason.OVERLOAD or batch not in self._queue.in_flight:
             return
         self._queue.on_reply(batch, self._loop.time())
         if self._waiting:

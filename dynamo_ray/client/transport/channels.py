@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from itertools import islice
-from math import inf
 from typing import Any, Protocol, cast
 
-from dynamo_ray.client.transport.shared_timer import SharedTimer
-from dynamo_ray.core.client.hedging import Hedging, leave_after_s
+from dynamo_ray.core.client.coordinators import SILENT_S, Coordinators
 from dynamo_ray.core.client.key_routing import routing_table
 from dynamo_ray.core.client.locality import Choice, Locality, are_spread
 from dynamo_ray.core.membership.membership import MemberRecord, View
-from dynamo_ray.core.membership.pool import serving, try_order
+from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.core.membership.ring import Ring, partition_of
 from dynamo_ray.core.messages.messages import Refused
 from dynamo_ray.process import runtime
@@ -25,10 +22,7 @@ from dynamo_ray.wire.peers import Peer
 # The time between pings to coordinators on several machines, each of which may have thousands of
 # clients. A request that is late sends a ping of its own.
 SPREAD_PING_S = 2.0
-SILENT_S = 0.5  # a coordinator that has been unhealthy this long is exchanged for another
 REACH_S = 1.0  # how long to wait for a connection to one particular coordinator
-
-IsAlive = Callable[[], bool]
 
 
 async def call_channel(
@@ -76,19 +70,12 @@ class Channels:
         self._open = dict(first)
         self._names = {channel: name for name, channel in first.items()}
         self._opens = opens
-        self._turn = turn
         self._ring = ring
-        self._outstanding: dict[Channel, int] = dict.fromkeys(self._open.values(), 0)
-        self._unhealthy: dict[Channel, IsAlive] = {}
-        self._unhealthy_since: dict[str, float] = {}
-        self._hedging = Hedging[Channel]()
-        self.timer = SharedTimer(self._hedging.earliest_ping_s)
-        self._avoided: frozenset[Channel] = frozenset()  # unhealthy or slow
+        self.coordinators = Coordinators[Channel](turn)
+        self.coordinators.use(first.values())
         self._view: View | None = None
         self._records: dict[str, MemberRecord] = {}
         self._locality = Locality(b"%d" % turn)
-        self._near: list[Channel] = list(first.values())
-        self._far: list[Channel] = []
         self._table: list[str] = []  # a coordinator for each partition, while routing by key
         self._table_zone: str | None = None
         only = next(iter(first.values())) if len(first) == 1 and opens is None else None
@@ -129,27 +116,28 @@ class Channels:
         near, far, extra = self._choose() if self.is_spread else Choice([*self._records], [], [])
         before, self._open = self._open, {}
         for name in dict.fromkeys([*near, *far, *extra]):
-            self._open[name] = channel = before.pop(name, None) or self._opens(self._records[name])
-            self._outstanding.setdefault(channel, 0)
+            channel = before.pop(name, None)
+            self._open[name] = channel or self._opens(self._records[name])
         self._names = {channel: name for name, channel in self._open.items()}
-        self._near, self._far = ([self._open[name] for name in names] for names in (near, far))
+        self.coordinators.use(*([self._open[name] for name in some] for some in (near, far, extra)))
         self._update_table()
         # These steps come last, because a closed connection makes its requests choose again.
         for channel, name in self._names.items():
             channel.set_address((self._records[name].host, self._records[name].port))
             if self.is_spread and isinstance(channel, Peer):
                 channel.ping_every(SPREAD_PING_S)
-        self._hedging.forget(before.values())
         for channel in before.values():
-            self._unhealthy.pop(channel, None)
             self._close_if_idle(channel)
+
+    @property
+    def has_one_to_exchange(self) -> bool:
+        avoided = self.coordinators.avoided
+        return self.is_spread and any(self.is_unhealthy(one, SILENT_S) for one in avoided)
 
     def _choose(self) -> Choice:
         now, locality = runtime.monotonic(), self._locality
         for name, channel in self._open.items():
-            is_silent = channel in self._unhealthy and not self._unhealthy[channel]()
-            is_silent = is_silent and self._unhealthy_since[name] + SILENT_S <= now
-            if is_silent or getattr(channel, "problem", None) is not None:
+            if self.is_unhealthy(channel, SILENT_S) or getattr(channel, "problem", None):
                 locality.on_unreachable(name, now)
         choice = locality.choose(now)
         connected = [name for name, one in self._open.items() if one.connected]
@@ -174,7 +162,8 @@ class Channels:
     def on_heard(self, name: str, at: float) -> None:
         channel = self._open.get(name)
         if isinstance(channel, Peer) and (took_s := channel.round_trip_s) is not None:
-            self._hedging.on_ping(channel, took_s, at)
+            self.coordinators.on_heard(channel, self.now() - (runtime.monotonic() - at))
+            self.coordinators.lateness.on_round_trip(channel, took_s)
             if self.is_spread and self._locality.on_round_trip(name, took_s):
                 self.update()
 
@@ -199,86 +188,8 @@ class Channels:
         """Return (is unreachable, is unhealthy) for the coordinator called `name`."""
         channel = self._open.get(name)
         if channel is not None and (channel.connected or not self.is_spread):
-            return not channel.connected, channel in self._unhealthy
+            return not channel.connected, self.is_unhealthy(channel)
         return self._locality.is_avoided(name) or bool(getattr(channel, "problem", None)), False
-
-    # ---- when a request is late
-
-    def ping_after_s(self, channel: Channel, size: int = 0) -> float:
-        return self._hedging.ping_after_s(channel, size)
-
-    def hedge_after_s(self, channel: Channel) -> float:
-        return self._hedging.hedge_after_s(channel, sum(self._outstanding.values()))
-
-    def overdue_s(self, channel: Channel, request: Any, timeout_s: float) -> float:
-        if not isinstance(channel, Peer):  # without pings, it could stay avoided for good
-            return inf
-        return self._hedging.overdue_s(channel, request, timeout_s, sum(self._outstanding.values()))
-
-    def leave_after_s(self, channel: Channel, request: Any, timeout_s: float) -> float:
-        return leave_after_s(request, timeout_s) if isinstance(channel, Peer) else inf
-
-    def on_answers(self, channel: Channel, count: int, quickest_s: float, slowest_s: float) -> None:
-        """Record `count` answers to small requests, and the range of their latencies."""
-        self._hedging.on_answers(channel, count, quickest_s, slowest_s, runtime.monotonic())
-
-    def on_latency(self, channel: Channel, request: Any, took_s: float) -> None:
-        self._hedging.on_answer(channel, request, took_s, runtime.monotonic())
-
-    def listen_to_others(self, late: Channel) -> IsAlive:
-        """Ping other coordinators. The function returned is true if one answers or none exists."""
-        by_load = self._by_load(self._near, self._turn) + self._far
-        healthy = (one for one in by_load if one.connected and one not in self._unhealthy)
-        others = [one.listen() for one in self._hedging.to_compare(late, healthy)]
-        return lambda: not others or any(is_alive() for is_alive in others)
-
-    def try_hedge(self, late: Channel, keys: int) -> bool:
-        """Return whether a request may also go to another coordinator, and count it if so."""
-        self._update_avoided()
-        healthy = [one for one in self._names if one.connected and one not in self._unhealthy]
-        now = runtime.monotonic()
-        return late in self._names and self._hedging.try_hedge(late, healthy, now, keys)
-
-    def _others(self, channel: Channel) -> list[Channel]:
-        """Return the other healthy channels, first those least likely to share a cut with it."""
-        self._update_avoided()
-        healthy = (one for one in self._names if one.connected and one not in self._unhealthy)
-        is_far = channel in self._far
-        return sorted(
-            (one for one in healthy if one is not channel),
-            key=lambda one: (one in self._avoided, (one in self._far) == is_far),
-        )
-
-    @property
-    def stays(self) -> bool:
-        """Whether `try_leave` would be in vain, because no coordinator has done better of late."""
-        return self._hedging.stays(runtime.monotonic())
-
-    @property
-    def takes_degraded_reads(self) -> bool:
-        return self._hedging.takes_degraded_reads(runtime.monotonic())
-
-    def on_lacking_owners(self, channel: Channel, is_retry: bool, is_usual: bool) -> list[Channel]:
-        """Note a degraded or unavailable key. Return the channels that are worth asking for it."""
-        if not is_usual:  # a larger quorum can fail at a coordinator that is good for other calls
-            return self._others(channel)
-        self.try_leave(channel)
-        others = self._others(channel)
-        if is_retry or not others:
-            self._hedging.on_none_better(runtime.monotonic())
-        return [] if self.takes_degraded_reads else others
-
-    def try_leave(self, channel: Channel) -> bool:
-        """Avoid a coordinator that seems cut off from nodes. Return False if none is better."""
-        if not self._hedging.try_leave(channel, self._others(channel), runtime.monotonic()):
-            return False
-        self._avoided |= {channel}
-        return True
-
-    def _update_avoided(self) -> None:
-        if self._avoided:
-            self._unhealthy = {c: alive for c, alive in self._unhealthy.items() if not alive()}
-            self._avoided = self._hedging.slow(runtime.monotonic()).union(self._unhealthy)
 
     # ---- which channel a request takes
 
@@ -300,86 +211,45 @@ class Channels:
         Returns None if none is found, or if the client is not currently routing requests by key.
         """
         best = self.for_key(key)
-        if best is not None and (best in self._avoided or not best.connected):
-            best = self.ordered((key,))[0]
-        return None if best in self._unhealthy else best
-
-    def first(self) -> Channel | None:
-        """Pick a connection to a lightly loaded coordinator, for the client's fast path.
-
-        Returns None if all are unhealthy or slow, which leaves the choice to the slow path.
-        """
-        self._update_avoided()
-        for tier in self._near, self._far:
-            if channels := [one for one in tier if one.connected and one not in self._avoided]:
-                return self._by_load(channels, self._turn + 1)[0]
-        return None
-
-    def rotate(self) -> None:
-        self._turn += 1
+        if best is None or (best.connected and best not in self.coordinators.avoided):
+            return best
+        best = next(iter(self.ordered((key,))), None)
+        return None if best is None or self.is_unhealthy(best) else best
 
     def ordered(self, keys: Sequence[bytes] = ()) -> list[Channel]:
-        """Return the coordinators' channels in failover order: healthy, slow, unhealthy, lost."""
-        self._turn += 1
-        self._update_avoided()
-        near, far, avoided = self._near, self._far, self._avoided
-        if not avoided and all([channel.connected for channel in near + far]):
-            ordered = self._by_load(near, self._turn) + far
-        else:
-            ranked: dict[tuple[bool, ...], list[Channel]] = {}
-            for channel in dict.fromkeys([*near, *far, *self._spare_channels()]):
-                faults = not channel.connected, channel in self._unhealthy, channel in avoided
-                ranked.setdefault((*faults, channel not in near), []).append(channel)
-            ranks = [ranked[rank] for rank in sorted(ranked)]
-            ordered = [one for rank in ranks for one in self._by_load(rank, self._turn)]
+        """Return the channels in failover order, if possible one near `keys` first."""
+        ordered = self.coordinators.ordered(self.now())
         best = self.for_key(keys[0]) if self._table and keys else None
-        if best is None or not best.connected or best in avoided:
+        if best is None or not best.connected or best in self.coordinators.avoided:
             return ordered
         if len(keys) > 1 and self.for_key(keys[-1]) is not best:  # a multi-key call is not split
             return ordered
         return [best, *[one for one in ordered if one is not best]]
 
-    def _spare_channels(self) -> list[Channel]:
-        """Return up to two healthy, connected channels to fail over to.
-
-        Channels to the client's default coordinators come before those opened for routing by key.
-        """
-        healthy = (one for one in self._names if one.connected and one not in self._avoided)
-        return list(islice(healthy, 2))  # the usual channels come first in `_names`
-
-    def _by_load(self, channels: list[Channel], turn: int) -> list[Channel]:
-        outstanding = self._outstanding
-        order = try_order([outstanding[channel] for channel in channels], turn)
-        return [channels[index] for index in order]
-
     def begun(self, channel: Channel, work: int) -> None:
-        self._outstanding[channel] = self._outstanding.get(channel, 0) + work
+        load = self.coordinators.load
+        load[channel] = load.get(channel, 0) + work
 
     def ended(self, channel: Channel, work: int) -> None:
-        self._outstanding[channel] -= work
+        self.coordinators.load[channel] -= work
         if channel not in self._names:
             self._close_if_idle(channel)
 
-    def is_unhealthy(self, channel: Channel) -> bool:
-        return channel in self._unhealthy
+    def is_unhealthy(self, channel: Channel, for_s: float = 0.0) -> bool:
+        return self.coordinators.is_unhealthy(channel, self.now(), for_s)
 
-    def deprioritize(self, channel: Channel, until: IsAlive) -> None:
-        """Make requests try this coordinator last, until the callback `until` returns True."""
-        if channel in self._names:
-            now = runtime.monotonic()
-            if channel not in self._unhealthy:
-                self._unhealthy_since[self._names[channel]] = now
-            self._unhealthy[channel] = until
-            self._avoided |= {channel}
-            if self.is_spread and self._unhealthy_since[self._names[channel]] + SILENT_S <= now:
-                asyncio.get_running_loop().call_soon(self.update)
+    @staticmethod
+    def now() -> float:
+        """Return the time on the clock that `coordinators` uses."""
+        return asyncio.get_running_loop().time()
 
     def close(self) -> None:
         self._opens = None
-        for channel in tuple(self._outstanding):
+        self.coordinators.use(())  # so that calls give up at once
+        for channel in tuple(self.coordinators.load):
             channel.close()
 
     def _close_if_idle(self, channel: Channel) -> None:
-        if not self._outstanding.get(channel):
-            self._outstanding.pop(channel, None)
+        if not self.coordinators.load.get(channel):
+            self.coordinators.load.pop(channel, None)
             channel.close()

@@ -8,11 +8,10 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Hashable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, cast
+from typing import Any
 
 from dynamo_ray.client.arguments import (
     BYTES_PER_REQUEST,
@@ -28,18 +27,16 @@ from dynamo_ray.client.arguments import (
 from dynamo_ray.client.results import DegradedWritten, Found
 from dynamo_ray.client.transport.batching import Batch, BatchOptions, IsAwaited, OnAnswer, Rows
 from dynamo_ray.client.transport.channels import Channel
-from dynamo_ray.client.transport.expiry_timer import STALL_GRACE_S, STALL_S
+from dynamo_ray.client.transport.expiry_timer import ExpiryTimer
 from dynamo_ray.client.transport.failover import Request
-from dynamo_ray.client.transport.flow_control import FlowControl, TrackedRequest
+from dynamo_ray.client.transport.flow_control import FlowControl
 from dynamo_ray.client.transport.reply_errors import error_of_key, error_of_request
-from dynamo_ray.core.client.misdated_puts import without_misdated
+from dynamo_ray.core.client.call import Answer, Call
 from dynamo_ray.core.client.replies import columns_of, with_columns
-from dynamo_ray.core.client.second_puts import finished, second_put, still_open
 from dynamo_ray.core.client.window import KEY_WEIGHT
 from dynamo_ray.core.messages.messages import (
     ClientGet,
     ClientPut,
-    Code,
     Failure,
     GetDone,
     PutDone,
@@ -50,7 +47,6 @@ from dynamo_ray.errors import (
     AnswerTooLongError,
     DynamoError,
     KeyTooLargeError,
-    OverloadedError,
     ValueTooLargeError,
 )
 from dynamo_ray.resolvers import Resolver
@@ -67,6 +63,7 @@ EXEMPT_CALLS = 100
 
 # Returns a list with one result per operation in a reply.
 ResultsOf = Callable[[Any], list[Any]]
+Driver = Callable[[FlowControl, Call[Channel], int, OnAnswer], Request]
 
 
 class OperationKind(ABC):
@@ -74,13 +71,12 @@ class OperationKind(ABC):
 
     is_write: bool
     key_weight = KEY_WEIGHT
-    answer: type  # the reply type, unless the whole request was refused
 
-    def __init__(self, traffic: FlowControl) -> None:
-        self._traffic = traffic
-        self._batches: dict[tuple[Hashable, BatchOptions], Batch] = {}
+    def __init__(self, traffic: FlowControl, driver: Driver = Request) -> None:
+        self._traffic, self._driver = traffic, driver
+        self._batches: dict[Hashable, Batch] = {}
         self._last: tuple[Hashable, BatchOptions, Batch] | None = None  # saves hashing the options
-        self.left_s, self.ends_at, self.unsent = traffic.left_s, traffic.ends_at, traffic.unsent
+        self.timer, self.ends_at, self.unsent = traffic.timer, traffic.ends_at, traffic.unsent
         self.begin_burst, self.end_burst = traffic.begin_burst, traffic.end_burst
 
     @abstractmethod
@@ -106,21 +102,21 @@ class OperationKind(ABC):
         if self._traffic.is_full:
             raise self._traffic.full()
         channels = self._traffic.channels
-        if channels is not None and channels.is_spread:
+        if channels.is_spread:
             channels.on_operations(1)
-            return self._batch(options, (client, channels.for_key(row[0]))).add(row)
+            return self._batch(options, (client, channels.for_key(row[0]))).add(row, options)
         last = self._last
         if last is None or last[0] is not client or last[1] is not options:
             last = self._last = client, options, self._batch(options, client)
-        return last[2].add(row)
+        return last[2].add(row, options)
 
     def _batch(self, options: BatchOptions, client: Hashable) -> Batch:
         """Return the batch queue for this `client` and these `options`, creating it if needed."""
-        batch = self._batches.get((client, options))
+        batch = self._batches.get(key := (client, options.batch_key))
         if batch is None:
             if len(self._batches) >= MAX_BATCHES:
                 self._batches.clear()
-            batch = self._batches[client, options] = Batch(self, self._settle, options)
+            batch = self._batches[key] = Batch(self, self._settle, options)
         return batch
 
     def check(self, row: Row) -> None:
@@ -151,7 +147,7 @@ class OperationKind(ABC):
     @property
     def is_used(self) -> bool:
         traffic = self._traffic
-        if traffic.channels is not None and traffic.channels.routes_by_key and traffic.is_busy:
+        if traffic.channels.routes_by_key and traffic.is_busy:
             return True
         sender = traffic.single_sender
         return sender is not None and sender.waiting > 0
@@ -170,34 +166,28 @@ class OperationKind(ABC):
         awaits: IsAwaited,
         weight: int = 0,
     ) -> None:
-        message, weight = self.message(columns, options), weight or self.weight(columns)
-        self._tracked(message, weight, options.timeout_s, since, on_answer, awaits).send()
+        self._request(columns, options, since, on_answer, awaits, weight).send()
 
-    def _tracked(
+    def request_for(
+        self, row: Row, options: BatchOptions, future: asyncio.Future[Any], since: float
+    ) -> Request:
+        """Return the request for one operation that joins no batch."""
+        settle = partial(self._settle, (future,))
+        return self._request(tuple(zip(row)), options, since, settle, lambda _: not future.done())
+
+    def _request(
         self,
-        message: Any,
-        weight: int,
-        timeout_s: float,
+        columns: Columns,
+        options: BatchOptions,
         since: float,
         on_answer: OnAnswer,
         awaits: IsAwaited,
-    ) -> TrackedRequest:
-        return TrackedRequest(self._traffic, message, weight, timeout_s, since, on_answer, awaits)
-
-    def resume(
-        self,
-        channel: Channel,
-        row: Row,
-        options: BatchOptions,
-        future: asyncio.Future[Any],
-        sent_at: float,
+        weight: int = 0,
     ) -> Request:
-        columns = tuple(zip(row))
-        message, weight = self.message(columns, options), self.weight(columns)
-        settle = partial(self._settle_one, future)
-        return self._tracked(
-            message, weight, options.timeout_s, sent_at, settle, lambda _: not future.done()
-        ).resume(channel)
+        traffic, message = self._traffic, self.message(columns, options)
+        terms = options.timeout_s, since, awaits, options.is_update
+        call = Call(traffic.channels.coordinators, traffic.timeouts, message, *terms)
+        return self._driver(traffic, call, weight or self.weight(columns), on_answer)
 
     def hold(self, rows: Rows) -> None:
         self._traffic.hold(self._size(rows))
@@ -209,18 +199,17 @@ class OperationKind(ABC):
         size = sum([len(row[0]) for row in rows]) + OPERATION_BYTES * len(rows)
         return size + sum([len(row[1] or b"") for row in rows]) if self.is_write else size
 
-    def _settle_one(self, future: asyncio.Future[Any], reply: Any, is_last: bool) -> None:
-        self._settle(reply, (future,), is_last)
-
-    def _settle(self, reply: Any, futures: Sequence[asyncio.Future[Any]], is_last: bool) -> None:
-        results = self.settled(reply, len(futures))
-        is_good = not getattr(reply, "failures", True)
-        for result, future in zip(results, futures, strict=True):
+    def _settle(self, futures: Sequence[asyncio.Future[Any]], answer: Answer) -> None:
+        results: Iterable[Any] = zip(self.settled(answer.reply, len(futures)), futures, strict=True)
+        if answer.open_rows:
+            results = [one for row, one in enumerate(results) if row not in answer.open_rows]
+        is_good = not getattr(answer.reply, "failures", True)
+        for result, future in results:
             if future.done():
                 continue
             if is_good or not isinstance(result, DynamoError):
                 future.set_result(result)
-            elif is_last or not isinstance(result, OverloadedError):
+            else:
                 future.set_exception(result)
 
     # ---- multi-key calls
@@ -257,7 +246,7 @@ class OperationKind(ABC):
                 if len(parts) >= PARTS_IN_FLIGHT:
                     await parts[-PARTS_IN_FLIGHT].results
                 count = self._fit_count(columns, at)
-                since = traffic.since(since, options.timeout_s)
+                since = traffic.timeouts.since(since, options.timeout_s)
                 part = _Part(self, rows_from(columns, at, count), options, since, results_of)
                 parts.append(part)
                 if part.is_late or traffic.has_room(part.weight, part.send):
@@ -276,23 +265,13 @@ class OperationKind(ABC):
             traffic.hold(-held)
 
     def settled(self, reply: Any, count: int, results_of: ResultsOf | None = None) -> list[Any]:
-        if not isinstance(reply, self.answer):
-            if not isinstance(reply, Refused):
-                reply = Refused(
-                    Code.UNKNOWN,
-                    "internal error: the coordinator sent a reply of an unexpected type, "
-                    f"{type(reply).__name__} instead of {self.answer.__name__}",
-                )
-            return [self._explained(self.error_of_request(reply)) for _ in range(count)]
+        if isinstance(reply, Refused):
+            explained = self._traffic.session.explained
+            return [explained(self.error_of_request(reply)) for _ in range(count)]
         results = (results_of or self.results)(reply)
-        for failure in reply.failures:  # type: ignore[attr-defined]
-            results[failure.index] = self._explained(self.error_of(failure))
+        for failure in reply.failures:
+            results[failure.index] = self._traffic.session.explained(self.error_of(failure))
         return results
-
-    def _explained(self, error: DynamoError) -> DynamoError:
-        # Batching needs only `settings` and `ask` of a session.
-        explained = getattr(self._traffic.session, "explained", None)
-        return error if explained is None else cast("DynamoError", explained(error))
 
     def error_of(self, failure: Failure) -> DynamoError:
         return error_of_key(
@@ -342,19 +321,15 @@ class _Part:
         self._is_sent = asyncio.Event()
 
     async def wait(self) -> None:
-        while not self._is_sent.is_set():
-            due = self._ends_at()
-            with suppress(TimeoutError):
-                async with asyncio.timeout_at(due):
-                    await self._is_sent.wait()
-            if asyncio.get_running_loop().time() > due + STALL_S:
-                await asyncio.sleep(STALL_GRACE_S)  # the loop was blocked; read replies first
-            if not self._is_sent.is_set() and self.is_late:
-                self.send()
+        timer = ExpiryTimer(self.kind.timer, self._ends_at, self.send)
+        try:
+            await self._is_sent.wait()
+        finally:
+            timer.cancel()
 
     @property
     def is_late(self) -> bool:
-        return asyncio.get_running_loop().time() >= self._ends_at()
+        return self.kind.timer.now() >= self._ends_at()
 
     def _ends_at(self) -> float:
         return self.kind.ends_at(self.since, self.options.timeout_s)
@@ -364,7 +339,7 @@ class _Part:
         if self.results.done():
             return
         if self.is_late:
-            self._on_answer(self.kind.unsent(self.since), True)
+            self._on_answer(Answer(self.kind.unsent(self.since)))
         else:
             awaits: IsAwaited = lambda row: not self.results.done()  # noqa: E731
             # Skip the deduplication in GetOperations.send: these keys are already distinct.
@@ -373,17 +348,16 @@ class _Part:
                 kind, self.columns, self.options, self.since, self._on_answer, awaits, weight
             )
 
-    def _on_answer(self, reply: Any, is_last: bool) -> None:
-        if is_last and not self.results.done():
+    def _on_answer(self, answer: Answer) -> None:
+        if not answer.open_rows and not self.results.done():
             count = len(self.columns[0])
-            self.results.set_result(self.kind.settled(reply, count, self.results_of))
+            self.results.set_result(self.kind.settled(answer.reply, count, self.results_of))
 
 
 class PutOperations(OperationKind):
     """Sends puts and deletes, each given as a tuple (key, value, context, put id, TTL in ms)."""
 
     is_write = True
-    answer: type = PutDone
 
     def message(self, columns: Columns, options: BatchOptions) -> ClientPut:
         keys, values, contexts, put_ids, ttls_ms = columns
@@ -395,58 +369,11 @@ class PutOperations(OperationKind):
             results[row] = DegradedWritten(results[row])
         return results
 
-    def _tracked(
-        self,
-        message: Any,
-        weight: int,
-        timeout_s: float,
-        since: float,
-        on_answer: OnAnswer,
-        awaits: IsAwaited,
-    ) -> TrackedRequest:
-        def on_first(reply: Any, is_last: bool) -> None:
-            if isinstance(reply, PutDone) and reply.ages_ms:
-                reply = self._checked(message, reply, since)
-            if not isinstance(reply, PutDone) or not reply.unfinished:
-                on_answer(reply, is_last)
-            else:  # the other callers of a batch need not wait
-                on_answer(still_open(reply), False)
-                if is_last:
-                    finish(reply)
-
-        def finish(reply: PutDone) -> None:
-            # A cancelled put must not be made again, because it could overwrite a later write.
-            rows = [row for row in reply.unfinished if awaits(row)]
-            if not rows:
-                on_answer(reply, True)
-                return
-            second = second_put(message, reply, rows)
-
-            def on_second(second_reply: Any, is_last: bool) -> None:
-                if is_last:
-                    if isinstance(second_reply, PutDone):
-                        second_reply = self._checked(second, second_reply, since)
-                    on_answer(finished(reply, rows, second, second_reply), True)
-
-            share = weight * len(rows) // len(message.keys)
-            is_awaited: IsAwaited = lambda at: awaits(rows[at])  # noqa: E731
-            TrackedRequest(traffic, second, share, timeout_s, since, on_second, is_awaited).send()
-
-        traffic = self._traffic
-        return TrackedRequest(traffic, message, weight, timeout_s, since, on_first, awaits)
-
-    def _checked(self, message: ClientPut, reply: PutDone, since: float) -> PutDone:
-        now, first_sent, ids = self._traffic.loop.time(), self._traffic.first_sent, message.put_ids
-        return without_misdated(reply, lambda row: now - first_sent.get(ids[row], since))
-
 
 class GetOperations(OperationKind):
     is_write = False
-    answer: type = GetDone
 
-    def __init__(self, traffic: FlowControl) -> None:
-        super().__init__(traffic)
-        self._bytes_per_key = 0.0  # moving average of the reply size per key
+    _bytes_per_key = 0.0  # moving average of the reply size per key
 
     def message(self, columns: Columns, options: BatchOptions) -> Any:
         return ClientGet(columns[0], options.request)
@@ -468,8 +395,9 @@ class GetOperations(OperationKind):
         place = {key: at for at, key in enumerate(once)}
         places = [place[key] for key in requested]
 
-        def spread(reply: Any, is_last: bool) -> None:
-            on_answer(_spread(reply, places), is_last)
+        def spread(answer: Answer) -> None:
+            open_rows = {row for row, at in enumerate(places) if at in answer.open_rows}
+            on_answer(Answer(_spread(answer.reply, places), open_rows, answer.reason))
 
         super().send((once,), options, since, spread, lambda row: True)
 

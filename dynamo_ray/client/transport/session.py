@@ -12,9 +12,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from dynamo_ray.client.transport.batching import IsAwaited
 from dynamo_ray.client.transport.channels import Channel, Channels, OpenChannel, call_channel
-from dynamo_ray.client.transport.failover import Request, ask_local
 from dynamo_ray.client.transport.own_faults import (
     REFUSED,
     Outcomes,
@@ -50,7 +48,6 @@ MIN_REFRESH_S = 0.5
 LOST_S = 0.05
 FIND_S = 3.0
 VIEW_TIMEOUT_S = 0.5
-AVOID_S = 0.2
 ANSWER_S, ASKED_MEMBERS = 0.05, 3  # the patience of `is_answered`, beyond the network's delay
 CONNECT_WAIT_S = 0.05
 SHOWN_ADDRESSES = 8
@@ -247,7 +244,9 @@ class Session:
                 if answer:  # it is empty if the view is unchanged
                     self.learn(answer)
                 return True
-            self.mark_silent(one, one.listen())
+            one.listen()
+            self.channels.coordinators.on_silent(one, self.channels.now() - timeout_s)
+            self.refresh_if_unhealthy(one)
         return False
 
     async def connect_again(self, coordinator: Peer, timeout_s: float) -> Peer | None:
@@ -266,15 +265,6 @@ class Session:
             self._idle.clear()
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._idle.wait(), timeout_s)
-
-    def ask(
-        self, message: Any, timeout_s: float, on_answer: Callable[[Any], None], awaits: IsAwaited
-    ) -> None:
-        here = self.channels.here
-        if here is None:
-            Request(self, message, timeout_s, on_answer, awaits)
-        else:
-            ask_local(self, here, message, timeout_s, on_answer, awaits)
 
     async def request(self, kind: int, fields: Sequence[Any], timeout_s: float) -> list[Any]:
         for channel in self.ordered():
@@ -483,16 +473,12 @@ class Session:
             self._lost.set()
         self.on_lost()
 
-    def mark_silent(self, channel: Channel, is_alive: Callable[[], bool]) -> None:
-        self.channels.deprioritize(channel, is_alive)
-        self._lost.set()
-
-    def mark_failed(self, channel: Channel) -> None:
-        # A coordinator that fails fast appears lightly loaded, so it would otherwise attract most
-        # requests. It may also have left the cluster.
-        loop = asyncio.get_running_loop()
-        avoid_until = loop.time() + AVOID_S
-        self.mark_silent(channel, lambda: loop.time() > avoid_until)
+    def refresh_if_unhealthy(self, channel: Channel) -> None:
+        """Look for other coordinators soon if this one is unhealthy, since it may have left."""
+        if self.channels.is_unhealthy(channel) or not channel.connected:
+            self._lost.set()
+            if self.channels.has_one_to_exchange:  # the refresh may wait long for silent ones
+                asyncio.get_running_loop().call_soon(self.channels.update)
 
     def begun(self) -> None:
         self._pending += 1

@@ -1,49 +1,57 @@
-"""One timer for all requests of a session, until they have waited long enough to need their own.
+"""One timer for all calls of a session.
 
-Nearly all requests end before that, and starting and cancelling a timer is a large part of their
-cost.
+Nearly all calls end before their first wake-up, and starting and cancelling a timer would be a
+large part of their cost.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Hashable
 from contextvars import Context
+from math import inf
 from typing import Protocol
 
-MAX_WAIT_S = 0.05
-EARLY = 0.5  # a request that has waited this share of the time leaves too, which saves wake-ups
+from dynamo_ray.core.deadlines import Deadlines
 
 
-class Timed(Protocol):
-    sent_at: float
-
-    def start_timer(self) -> None: ...
+class Timed(Hashable, Protocol):
+    def on_wake(self, now: float) -> None: ...
 
 
 class SharedTimer:
-    """Calls `start_timer` of each request that is still here after at most `wait_s()` seconds."""
+    """Calls each item's `on_wake` once, at the loop's time that was last set for it."""
 
-    def __init__(self, wait_s: Callable[[], float]) -> None:
-        self._wait_s = wait_s
-        self._requests: dict[Timed, None] = {}  # the oldest first
-        self._is_running = False
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._due = Deadlines[Timed]()
+        self._handle: asyncio.TimerHandle | None = None
+        self._at = inf  # when `_handle` fires
+        self._woken_at = -inf
+        self.discard = self._due.discard
 
-    def add(self, request: Timed) -> None:
-        self._requests[request] = None
-        if not self._is_running:
-            self._check()
+    def now(self) -> float:
+        """Return the loop's time, or that of the last wake-up, which can come a little early."""
+        return max(self._woken_at, self._loop.time())
 
-    def remove(self, request: Timed) -> None:
-        del self._requests[request]
+    def set(self, item: Timed, at: float) -> None:
+        self._due.set(item, at)
+        if at < self._at:
+            self._start(at)
 
-    def _check(self) -> None:
-        loop, wait_s = asyncio.get_running_loop(), min(MAX_WAIT_S, self._wait_s())
-        now, self._is_running = loop.time(), False
-        for request in tuple(self._requests):
-            if now < request.sent_at + EARLY * wait_s:
-                self._is_running = True
-                loop.call_later(request.sent_at + wait_s - now, self._check, context=Context())
-                return
-            self.remove(request)
-            request.start_timer()
+    def _start(self, at: float) -> None:
+        if self._handle is not None:
+            self._handle.cancel()
+        # An empty context, so that the timer does not keep a caller's context variables alive.
+        self._at, self._handle = at, self._loop.call_at(at, self._wake, context=Context())
+
+    def _wake(self) -> None:
+        self._woken_at, self._at = self._at, -inf  # `set` starts no timer meanwhile
+        now = self.now()
+        try:
+            while due := self._due.pop_due(now, 1):  # one may end another
+                due[0].on_wake(now)
+        finally:
+            self._at = inf
+            if self._due:
+                self._start(self._due.earliest)

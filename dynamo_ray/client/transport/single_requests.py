@@ -10,16 +10,14 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable
-from contextvars import Context
 from functools import partial
 from typing import Any
 
 from dynamo_ray.client.transport.channels import Channel
-from dynamo_ray.client.transport.failover import HEDGE_S, LATE_REPLY_S
 from dynamo_ray.client.transport.flow_control import FlowControl
 from dynamo_ray.client.transport.keyed_senders import KeyedSenders
 from dynamo_ray.client.transport.operations import OperationKind
-from dynamo_ray.client.transport.session import Session
+from dynamo_ray.core.client.attempts import MAX_PATIENCE_S, MIN_PATIENCE_S
 from dynamo_ray.core.messages.exact import ClientExact, Operate
 from dynamo_ray.core.messages.messages import ClientGet, ClientPut
 from dynamo_ray.native import module
@@ -27,9 +25,8 @@ from dynamo_ray.process import runtime
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.event_loop import InlineLoop
 
-POLL_S = HEDGE_S / 4
+POLL_S = MIN_PATIENCE_S  # so a request with the shortest time-out is found in time
 MIN_CHECK_S = 0.001  # uvloop rounds shorter waits down to none
-MIN_TIMEOUT_S = 4 * HEDGE_S  # operations with a shorter time-out take the slow path
 # Many concurrent exact writes are more efficient in batches. So if too many threads wanted to send
 # one at the same time, the connection is not lent again for this long.
 CONTENDED_S = 0.1
@@ -50,7 +47,7 @@ class SingleRequests:
         self.sender: Any = None
         self.wants_socket = False  # a blocking caller is likely to use a lent connection
         self._used_at = -math.inf
-        self._traffic = traffic
+        self._traffic, self._coordinators = traffic, traffic.channels.coordinators
         self._kinds = {
             ClientGet.KIND: gets,
             ClientPut.KIND: puts,
@@ -60,12 +57,11 @@ class SingleRequests:
         self._channels: dict[Connection, Channel] = {}  # for connections that have a sender
         self._keyed = KeyedSenders(traffic, self._open_sender)
         self._polled: dict[Connection, Channel] = {}  # those whose sender is in use
-        self._is_polling = self._is_checking = False
+        self._polls_at = math.inf  # when their latencies are collected next
         self._compiled: Any = getattr(module(), "Sender", None)
-        session = traffic.session
-        if self._compiled is not None and isinstance(session, Session):
+        if self._compiled is not None:
             traffic.on_busy = self._on_busy
-            session.on_lost = self._on_lost
+            traffic.session.on_lost = self._on_lost
 
     def lend(self) -> None:
         """Lend idle sockets to the threads of blocking calls, which bypass the event loop."""
@@ -126,7 +122,7 @@ class SingleRequests:
             self._used_at = now
         self.wants_socket = now < self._used_at + UNUSED_S
         self._resume(connection)
-        self._schedule_check()
+        self._schedule()
         return unread, is_closed
 
     def _on_busy(self, is_busy: bool) -> None:
@@ -136,7 +132,8 @@ class SingleRequests:
         if channels.routes_by_key:
             self.sender = self._keyed
             return
-        self.sender = None if is_busy else self._open_sender(channels.first())
+        first = None if is_busy else self._coordinators.first(self._traffic.loop.time())
+        self.sender = first and self._open_sender(first)
         if self.sender is not None:
             self._traffic.single_sender = self.sender
 
@@ -151,11 +148,11 @@ class SingleRequests:
         return sender
 
     def _set_timeouts(self, sender: Any, channel: Channel) -> None:
-        sender.late_s = min(HEDGE_S, self._traffic.session.channels.ping_after_s(channel))
-        sender.takes_degraded_gets = self._traffic.session.channels.takes_degraded_reads
-        sender.takes_degraded_puts = self._traffic.session.channels.stays
-        sender.default_s = usual_s = self._traffic.usual_s
-        sender.extended_s = self._traffic.left_s(0.0, usual_s)
+        coordinators, now = self._coordinators, self._traffic.loop.time()
+        sender.late_s = coordinators.ping_after_s(channel)
+        sender.takes_degraded_gets = now < coordinators.settled_until
+        sender.takes_degraded_puts = now < coordinators.stays_until
+        sender.default_s = self._traffic.timeouts.default_s(now)
 
     def _create_sender(self, connection: Connection, channel: Any) -> Any:
         loop = self._traffic.loop
@@ -167,7 +164,6 @@ class SingleRequests:
             partial(self._begin, connection, channel),
             partial(self._fall_back, connection),
         )
-        sender.min_timeout_s = MIN_TIMEOUT_S
         # A coordinator closes the connection if a frame exceeds its limit.
         sender.max_bytes = connection.max_frame_bytes // 2
         connection.interceptor = sender
@@ -176,60 +172,58 @@ class SingleRequests:
     def _begin(self, connection: Connection, channel: Channel) -> None:
         # Mark the channel as busy, so that it stays open even if its coordinator leaves.
         self._traffic.session.channels.begun(channel, 1)
+        if not self._polled:
+            self._polls_at = self._traffic.loop.time() + POLL_S
         self._polled[connection] = channel
-        self._schedule_poll()
-        self._schedule_check()
+        self._schedule()
 
-    def _watched(self) -> list[Any]:
-        """Return the senders whose late requests no blocking caller or local coordinator finds."""
-        senders: list[Any] = [
-            one.interceptor for one in self._polled if isinstance(one, Connection)
-        ]
-        return [one for one in senders if not one.has_socket]
+    def _late_in_s(self, connection: Connection) -> float:
+        """Return how soon the event loop may have to take over a request on this connection."""
+        sender: Any = connection.interceptor
+        # A blocking caller times its own request, and a local coordinator needs no pings.
+        is_watched = isinstance(connection, Connection) and not sender.has_socket
+        if not sender.waiting:
+            return float(sender.late_s) if is_watched else math.inf
+        late_at: float = sender.late_at if is_watched else sender.sent_at + MAX_PATIENCE_S
+        return late_at - runtime.monotonic()
 
-    def _schedule_check(self) -> None:
-        # One timer serves all requests, because a timer for each would cost more than sending it.
-        if not self._is_checking and (senders := self._watched()):
-            self._is_checking, now = True, runtime.monotonic()
-            late_at = min(one.late_s + (one.sent_at if one.waiting else now) for one in senders)
-            wait_s = max(MIN_CHECK_S, late_at - now)
-            self._traffic.loop.call_later(wait_s, self._check_late, context=Context())
+    def _schedule(self) -> None:
+        if self._polled:
+            wait_s, timer = (
+                max(MIN_CHECK_S, min(map(self._late_in_s, self._polled))),
+                self._traffic.timer,
+            )
+            timer.set(self, min(self._polls_at, timer.now() + wait_s))
 
-    def _check_late(self) -> None:
-        for sender in self._watched():
-            if sender.waiting and sender.sent_at + sender.late_s <= runtime.monotonic():
-                self._fall_back(sender.connection)
-        self._is_checking = False
-        self._schedule_check()
+    def on_wake(self, now: float) -> None:
+        for connection in tuple(self._polled):
+            if self._late_in_s(connection) <= 0:
+                self._fall_back(connection)
+        if now >= self._polls_at:
+            self._polls_at = now + POLL_S
+            self._poll(now)
+        self._schedule()
 
-    def _schedule_poll(self) -> None:
-        if self._polled and not self._is_polling:
-            self._is_polling = True
-            self._traffic.loop.call_later(POLL_S, self._poll, context=Context())
-
-    def _poll(self) -> None:
-        self._is_polling = False
+    def _poll(self, now: float) -> None:
         for connection, channel in tuple(self._polled.items()):
-            self._poll_sender(connection, channel)
-        self._schedule_poll()
+            self._poll_sender(connection, channel, now)
         sender = self.sender
         if sender is not None and sender is not self._keyed and not sender.waiting:
-            self._traffic.session.channels.rotate()
+            self._coordinators.turn += 1
             # Choose again, to rotate among coordinators. If all senders are idle and the time-out
             # was extended, that time-out will be stale by the next operation: use the slow path.
-            self._on_busy(not self._polled and sender.extended_s > sender.default_s)
+            self._on_busy(not self._polled and sender.default_s > self._traffic.usual_s)
 
-    def _poll_sender(self, connection: Connection, channel: Channel) -> None:
+    def _poll_sender(self, connection: Connection, channel: Channel, now: float) -> None:
         session = self._traffic.session
         sender: Any = connection.interceptor
         count, quickest_s, slowest_s = sender.latencies()
         if count:
             self._traffic.on_latencies(quickest_s, slowest_s)
-            session.channels.on_answers(channel, count, quickest_s, slowest_s)
+            self._coordinators.budget.requests += count
+            self._coordinators.on_answers(channel, count, quickest_s, slowest_s, now)
             self._set_timeouts(sender, channel)
             session.channels.on_operations(count)
-        if sender.waiting and sender.sent_at + HEDGE_S <= runtime.monotonic():
-            self._fall_back(connection)
         sender.is_used = bool(count or sender.waiting or sender.has_socket)
         if not sender.is_used:
             del self._polled[connection]
@@ -260,14 +254,8 @@ class SingleRequests:
         kind, row, options, waiter, call, sent_at = pending
         sent_at += self._traffic.loop.time() - runtime.monotonic()  # the two clocks may differ
         future = waiter if isinstance(waiter, asyncio.Future) else waiter()
-        request = self._kinds[kind].resume(channel, row, options, future, sent_at)
-        left_s = max(0.0, self._traffic.left_s(sent_at, options.timeout_s))
-        connection.await_call(
-            call,
-            partial(request.on_reply, channel),
-            partial(request.on_failure, channel),
-            left_s + LATE_REPLY_S,
-        )
+        request = self._kinds[kind].request_for(row, options, future, sent_at)
+        connection.await_call(call, *request.resume(channel))
 
 
 def _is_free(sender: Any) -> bool:

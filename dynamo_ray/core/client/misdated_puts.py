@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 
 from dynamo_ray.core.messages.messages import Code, Failure, PutDone
@@ -11,10 +10,11 @@ from dynamo_ray.core.versions.dates import SKEW_MS
 MISDATED = "the value may expire early, because the node that dated it was behind another's time"
 
 
-def without_misdated(reply: PutDone, lasted_s: Callable[[int], float]) -> PutDone:
-    """Fail the puts in `reply` that are older than their calls. `lasted_s` times a row's call."""
+def without_misdated(reply: PutDone, lasted_s: float) -> PutDone:
+    """Fail the puts in `reply` that are older than their call, which has taken `lasted_s`."""
     ages = enumerate(reply.ages_ms)
-    rows = {row for row, age_ms in ages if age_ms > lasted_s(row) * 1000 + SKEW_MS}
+    rows = {row for row, age_ms in ages if age_ms > lasted_s * 1000 + SKEW_MS}
+    rows -= {failure.index for failure in reply.failures}
     if not rows:
         return reply
     # Rule known-outcomes: these puts were applied.

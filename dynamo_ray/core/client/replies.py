@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, TypeGuard
+from typing import Any
 
 from dynamo_ray.core.client.exact import failures_of
 from dynamo_ray.core.messages.encoding import unknown_kind
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind, Outcome, level_of
 from dynamo_ray.core.messages.messages import (
-    ALWAYS_REFUSED,
     ClientGet,
     ClientPut,
     Code,
@@ -22,10 +21,9 @@ from dynamo_ray.core.messages.messages import (
     with_rows,
 )
 from dynamo_ray.core.messages.unions import ClientReply, ClientRequest
+from dynamo_ray.core.settings import Settings
 
-# The answer of a coordinator whose release has no exact keys. Another one may be newer.
-UNKNOWN_KIND = Refused(Code.BAD_REQUEST, unknown_kind(ClientExact.KIND))
-
+REPLIES: Mapping[type, type] = {ClientPut: PutDone, ClientGet: GetDone, ClientExact: ExactDone}
 COLUMNS: Mapping[type, tuple[str, ...]] = {
     ClientPut: ("keys", "values", "contexts", "put_ids", "ttls_ms"),
     ClientGet: ("keys",),
@@ -39,11 +37,16 @@ DERIVED_COLUMNS = "flags", "ages", "degraded_flags"  # properties of a reply, no
 NO_QUORUM = frozenset({Code.UNAVAILABLE, Code.NO_MEMORY})
 
 
+def is_unknown_kind(refusal: Refused, kind: int) -> bool:
+    """Return whether the coordinator's release lacks this kind of request."""
+    return refusal.text == unknown_kind(kind)  # released members have no code for that
+
+
 def is_unsupported(message: ClientExact, reply: ClientReply) -> bool:
     """True if `reply` may mean that the coordinator's release lacks an operation in `message`."""
     if not isinstance(reply, Refused) or reply.code != Code.BAD_REQUEST:
         return False
-    return reply == UNKNOWN_KIND or bool(level_of(message.kinds))
+    return is_unknown_kind(reply, message.KIND) or bool(level_of(message.kinds))
 
 
 def has_writes(message: ClientRequest) -> bool:
@@ -54,6 +57,23 @@ def has_writes(message: ClientRequest) -> bool:
 
 def is_strict(message: ClientRequest) -> bool:
     return isinstance(message, ClientExact) or message.options.strict
+
+
+def is_again(message: ClientRequest) -> bool:
+    return message.again if isinstance(message, ClientExact) else message.options.again
+
+
+def resent(message: ClientRequest, again: bool, known_options: int) -> ClientRequest:
+    """Return `message`, flagged as a retry if `again`, and with only its first `known_options`."""
+    again = again or is_again(message)
+    if isinstance(message, ClientExact):
+        return replace(message, again=again)
+    return replace(message, options=message.options._replace(again=again).first(known_options))
+
+
+def has_usual_quorum(request: ClientGet | ClientPut, settings: Settings) -> bool:
+    """Return whether a request needs no more owners than one with default options."""
+    return request.options.quorum <= (settings.r if type(request) is ClientGet else settings.w)
 
 
 def columns_of(reply: Any) -> dict[str, Sequence[Any]]:
@@ -91,47 +111,20 @@ def mask_rejections(reply: ExactDone) -> ExactDone:
     return replace(reply, failures=tuple(sorted([*reply.failures, *uncertain])))
 
 
-def is_stored(reply: ClientReply) -> TypeGuard[PutDone]:
-    """True if `reply` confirms at least one put, and reports no failure worth retrying."""
-    return isinstance(reply, PutDone) and is_final(reply) and any(reply.contexts)
+def is_plain(reply: Any) -> bool:
+    """Return whether every key has succeeded, and `reply` leaves nothing to decide."""
+    if type(reply) is Refused or reply.failures:
+        return False
+    if type(reply) is PutDone:
+        return not (reply.degraded or reply.unfinished or reply.ages_ms)
+    return type(reply) is ExactDone or not reply.degraded
 
 
-def failed_rows(reply: PutDone) -> set[int]:
-    return {failure.index for failure in reply.failures}
-
-
-def is_final(reply: ClientReply) -> bool:
+def codes_of(reply: Any, count: int) -> dict[int, int]:
+    """Return the code of each row that has failed, of `count` in all."""
     if isinstance(reply, Refused):
-        return reply.code in ALWAYS_REFUSED
-    return not reply.failures or all(f.code in ALWAYS_REFUSED for f in reply.failures)
-
-
-def merge_replies(first: Any, second: Any) -> Any:
-    """Combine two answers to the same request. A key succeeds if it succeeded in either."""
-    if isinstance(first, Refused) or isinstance(second, Refused):
-        return second if isinstance(first, Refused) else first
-    failed = {failure.index for failure in first.failures}
-    failures = tuple(failure for failure in second.failures if failure.index in failed)
-    only_first = {failure.index for failure in second.failures} - failed
-    only_first |= set(degraded_reads(second)) - failed
-    second_columns, columns = columns_of(second), {}
-    for name, column in columns_of(first).items():
-        pairs = enumerate(zip(column, second_columns[name], strict=True))
-        columns[name] = [a if row in only_first else b for row, (a, b) in pairs]
-    clock = {"clock": max(first.clock, second.clock)} if isinstance(second, ExactDone) else {}
-    return with_columns(second, failures, columns, **clock)
-
-
-def unavailable_rows(reply: ClientReply) -> list[int]:
-    if isinstance(reply, Refused):
-        return []
-    return [failure.index for failure in reply.failures if failure.code in NO_QUORUM]
-
-
-def unknown_puts(reply: ClientReply) -> list[int]:
-    """Return the rows of ordinary writes that may have been applied, but lack a quorum."""
-    failures = reply.failures if isinstance(reply, PutDone) else ()
-    return [failure.index for failure in failures if failure.code == Code.UNKNOWN]
+        return dict.fromkeys(range(count), reply.code)
+    return {failure.index: failure.code for failure in reply.failures}
 
 
 def degraded_reads(reply: ClientReply) -> list[int]:
@@ -154,60 +147,50 @@ def select_rows(message: Any, rows: Sequence[int]) -> Any:
     return with_rows(message, COLUMNS[type(message)], rows)
 
 
-def with_retried(reply: Any, rows: Sequence[int], retry_reply: Any, strict: bool) -> Any:
-    """Return `reply` with the results at the indexes `rows` replaced by those in `retry_reply`.
-
-    Pass `strict=True` if the request used a strict quorum: such a read is never marked as degraded.
-    """
-    affected = set(rows)
-    failures = [failure for failure in reply.failures if failure.index not in affected]
-    failures += [failure._replace(index=rows[failure.index]) for failure in retry_reply.failures]
-    if strict and isinstance(reply, GetDone):
-        # Earlier releases flag the whole reply as degraded if any key failed.
-        reply = replace(reply, degraded=False)
-    columns = {name: list(column) for name, column in columns_of(reply).items()}
-    for name, cells in columns_of(retry_reply).items():
-        for row, cell in zip(rows, cells, strict=True):
-            columns[name][row] = cell
-    clock = {"clock": max(reply.clock, retry_reply.clock)} if isinstance(reply, ExactDone) else {}
-    return with_columns(reply, tuple(sorted(failures)), columns, **clock)
-
-
-def mark_unknown(reply: ClientReply, rows: Sequence[int]) -> ClientReply:
-    return _with_failures(reply, rows, code=Code.UNKNOWN)
-
-
-def refused(reply: Any, rows: Sequence[int], refusal: Refused) -> Any:
-    return _with_failures(reply, rows, code=refusal.code, text=refusal.text)
-
-
-def refused_reply(message: ClientRequest, refusal: Refused) -> Any:
-    return _blank_reply(message, tuple(failures_of(refusal, len(message.keys))))
+def with_results(message: ClientRequest, old: Any, new: Any, places: Mapping[int, int]) -> Any:
+    """Return the reply `old` to `message`, with the result `places[row]` of `new` in those rows."""
+    if not places:
+        return old
+    if isinstance(old, Refused) and len(places) == len(message.keys):
+        return new
+    if isinstance(old, Refused):
+        old = _by_key(message, old)
+    failures = {failure.index: failure for failure in old.failures}
+    if isinstance(new, Refused):
+        for row in places:
+            failure = failures.get(row) or Failure(row, new.code, 0, 0)
+            failures[row] = failure._replace(code=new.code, text=new.text)
+        return replace(old, failures=tuple(sorted(failures.values())))
+    failed = {failure.index: failure for failure in new.failures}
+    kept = [failure for row, failure in failures.items() if row not in places]
+    kept += [failed[at]._replace(index=row) for row, at in places.items() if at in failed]
+    if isinstance(old, GetDone) and is_strict(message):
+        old = replace(old, degraded=False)  # earlier releases flag the reply if any key failed
+    columns = {name: list(column) for name, column in columns_of(old).items()}
+    for name, cells in columns_of(new).items():
+        for row, at in places.items():
+            columns[name][row] = cells[at]
+    clock = {"clock": max(old.clock, new.clock)} if isinstance(old, ExactDone) else {}
+    return with_columns(old, tuple(sorted(kept)), columns, **clock)
 
 
-def _blank_reply(message: ClientRequest, failures: Sequence[Failure]) -> Any:
+def mark_unknown(reply: Any, rows: Collection[int], but: Collection[int]) -> ClientReply:
+    """Turn the failures in `rows` into unknown outcomes, unless their codes are in `but`."""
+    if isinstance(reply, Refused):
+        return Refused(Code.UNKNOWN, reply.text) if rows and reply.code not in but else reply
+    failures = [
+        one._replace(code=Code.UNKNOWN) if one.index in rows and one.code not in but else one
+        for one in reply.failures
+    ]
+    marked: ClientReply = replace(reply, failures=tuple(failures))
+    return marked
+
+
+def _by_key(message: ClientRequest, refusal: Refused) -> Any:
     count = len(message.keys)
+    failures, zeros = tuple(failures_of(refusal, count)), [0] * count
     if isinstance(message, ClientPut):
         return PutDone([None] * count, failures)
     if isinstance(message, ClientExact):
-        zeros = [0] * count
         return ExactDone(zeros, zeros, [None] * count, zeros, 0, failures)
     return GetDone([None] * count, [b""] * count, False, failures)
-
-
-def widened(message: ClientRequest, rows: Sequence[int], reply: Any) -> Any:
-    """Convert a reply to only `rows` of `message` into one to all rows. The others are blank."""
-    if isinstance(reply, Refused):
-        return reply
-    return with_retried(_blank_reply(message, ()), rows, reply, is_strict(message))
-
-
-def overloaded_rows(reply: Any) -> list[int]:
-    return [failure.index for failure in reply.failures if failure.code == Code.OVERLOADED]
-
-
-def _with_failures(reply: Any, rows: Sequence[int], **how: Any) -> ClientReply:
-    affected = set(rows)
-    failures = [f._replace(**how) if f.index in affected else f for f in reply.failures]
-    changed: ClientReply = replace(reply, failures=tuple(failures))
-    return changed

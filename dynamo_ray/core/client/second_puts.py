@@ -7,37 +7,28 @@ delayed attempt, and would replace what was written since (rule overwrites).
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import replace
 
-from dynamo_ray.core.client.replies import mark_unknown, refused_reply, select_rows, with_retried
-from dynamo_ray.core.messages.messages import ClientPut, Code, Failure, PutDone, Refused
+from dynamo_ray.core.messages.messages import ClientPut, Code, PutDone, Refused
+from dynamo_ray.core.messages.unions import ClientReply, ClientRequest
 
-UNFINISHED = "the write was applied, but an older value could not be replaced in time"
-
-
-def second_put(first: ClientPut, reply: PutDone, rows: Sequence[int]) -> ClientPut:
-    """Return the request that repeats these `rows` of `first`, with the contexts of its `reply`."""
-    message: ClientPut = select_rows(replace(first, contexts=reply.contexts), rows)
-    return message
+UNFINISHED = Refused(
+    Code.UNKNOWN, "the write was applied, but an older value could not be replaced in time"
+)
 
 
-def still_open(reply: PutDone) -> PutDone:
-    """Return a partial reply whose unfinished rows look like those that are being retried."""
-    waiting = [Failure(row, Code.OVERLOADED, 0, 0) for row in reply.unfinished]
-    return replace(reply, failures=(*reply.failures, *waiting), unfinished=())
+def second_put(first: ClientRequest, reply: PutDone) -> ClientPut:
+    """Return the request `first` with the contexts of its `reply`."""
+    assert isinstance(first, ClientPut)
+    return replace(first, contexts=reply.contexts)
 
 
-def finished(
-    reply: PutDone, rows: Sequence[int], second: ClientPut, second_reply: PutDone | Refused
-) -> PutDone:
-    """Return the first put's `reply`, with the results of the `second` put in these `rows`."""
-    if isinstance(second_reply, Refused):
-        second_reply = refused_reply(second, second_reply)
-    assert isinstance(second_reply, PutDone)
+def finished(first: PutDone, second: ClientReply) -> PutDone:
+    """Return the results after the `second` put, corrected by those of the `first`."""
+    assert isinstance(second, PutDone)
     # Rule known-outcomes: whatever has stopped the second put, the first one was applied.
-    failures = [failure._replace(text=UNFINISHED) for failure in second_reply.failures]
-    unknown = mark_unknown(replace(second_reply, failures=failures), range(len(rows)))
-    whole: PutDone = with_retried(reply, rows, unknown, strict=False)
+    rows, code, text = set(first.unfinished), UNFINISHED.code, UNFINISHED.text
+    failures = [f._replace(code=code, text=text) if f.index in rows else f for f in second.failures]
     # Only the first put has asked the owners for older values.
-    return replace(whole, degraded=tuple(sorted({*reply.degraded, *whole.degraded})))
+    degraded = sorted({*first.degraded, *second.degraded})
+    return replace(second, failures=tuple(failures), degraded=tuple(degraded))

@@ -3,7 +3,7 @@
  * The event loop lends its connection (`borrow`), and can reclaim it at any moment (`give_back`).
  * A caller touches the socket only while it holds the GIL, and releases the GIL only to wait
  * (callers.h). After each wait it checks whether it has been dismissed. If a reply is unusual, or
- * has not come after `late_s`, the event loop takes over all operations in flight.
+ * has not come by `late_at`, the event loop takes over all operations in flight.
  *
  * If the coordinator is in this process, the caller uses its inline server instead
  * (loop/caller_thread.h). */
@@ -168,7 +168,7 @@ static void pass_lead(Sender *sender) {
 static void await_reply(Sender *sender, Caller *caller, double now) {
     Callers *callers = &sender->callers;
     struct pollfd fds[MAX_SOCKETS + 1];
-    double late_at = now + sender->late_s + (double)sender->out.size * LATE_S_PER_BYTE;
+    double late_at = sender->requests[sender->waiting - 1].late_at;
     do {
         int count = sockets_of(sender, fds);
         if (count < 0) return;

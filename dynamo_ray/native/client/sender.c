@@ -20,6 +20,17 @@ enum { MAX_EXACT_BYTES = 1 << 16 }; /* a longer exact write needs the slow path'
 /* The row of an exact write: the fields of ExactWrite, its id, and ClientExact.settled_ms. */
 enum { ROW_KEY, ROW_VALUE, ROW_KIND, ROW_CONDITION, ROW_TTL, ROW_ID, ROW_SETTLED, EXACT_ROW_SIZE };
 
+/* Return how long an operation waits for its reply before a ping, as Attempt._ping does. */
+static double ping_after_s(const Sender *sender, const Operation *operation) {
+    if (isinf(sender->late_s)) return INFINITY; /* nobody would take it over */
+    PyObject *row = operation->row;
+    PyObject *value = PyTuple_GET_SIZE(row) > 1 ? PyTuple_GET_ITEM(row, ROW_VALUE) : Py_None;
+    double size = KEY_COST + (value == Py_None ? 0 : (double)PyBytes_GET_SIZE(value));
+    double quarter_s = (double)operation->timeout_ms / 4000;
+    return fmin(sender->late_s + PING_SHARE * size * LATE_S_PER_BYTE,
+                fmin(MAX_PATIENCE_S, fmax(MIN_PATIENCE_S, quarter_s)));
+}
+
 void track_request(Sender *sender, const Operation *operation, PyObject *waiter, double now) {
     CHECK(sender->waiting < MAX_CALLERS);
     sender->requests[sender->waiting++] = (SentRequest){operation->kind,
@@ -28,6 +39,7 @@ void track_request(Sender *sender, const Operation *operation, PyObject *waiter,
                                                         Py_NewRef(operation->row),
                                                         Py_NewRef(operation->options),
                                                         now,
+                                                        now + ping_after_s(sender, operation),
                                                         NULL};
 }
 
@@ -164,7 +176,7 @@ int read_operation(const Sender *sender, PyObject *row, PyObject *options, bool 
                    Operation *operation) {
     uint64_t kind = kind_of(row, is_exact);
     if (kind == 0 || bytes_in(row) > sender->max_bytes) return 0;
-    PyObject *request = PyTuple_Check(options) && PyTuple_GET_SIZE(options) == 2
+    PyObject *request = PyTuple_Check(options) && PyTuple_GET_SIZE(options) == 3
                             ? PyTuple_GET_ITEM(options, 1)
                             : Py_None;
     if (!PyTuple_Check(request) || PyTuple_GET_SIZE(request) < BASIC_OPTIONS) {
@@ -174,14 +186,14 @@ int read_operation(const Sender *sender, PyObject *row, PyObject *options, bool 
     for (Py_ssize_t i = BASIC_OPTIONS; i < PyTuple_GET_SIZE(request); i++)
         if (PyObject_IsTrue(PyTuple_GET_ITEM(request, i))) return PyErr_Occurred() ? -1 : 0;
     double timeout_s = PyFloat_AsDouble(PyTuple_GET_ITEM(options, 0));
-    if (!(timeout_s >= sender->min_timeout_s)) return PyErr_Occurred() ? -1 : 0;
+    if (!(timeout_s > 0)) return PyErr_Occurred() ? -1 : 0;
     bool is_default = !PyFloat_CheckExact(PyTuple_GET_ITEM(options, 0)) &&
                       PyFloat_Check(PyTuple_GET_ITEM(options, 0)); /* a DefaultTimeout */
-    if (is_default || timeout_s == sender->default_s) timeout_s = sender->extended_s;
+    if (is_default) timeout_s = sender->default_s;
     *operation = (Operation){.row = row,
                              .options = options,
                              .kind = kind,
-                             .timeout_ms = (uint64_t)(timeout_s * 1000),
+                             .timeout_ms = (uint64_t)(fmax(timeout_s, MIN_TIMEOUT_S) * 1000 + 0.5),
                              .is_strict = PyTuple_GET_ITEM(request, 1) == Py_True};
     operation->quorum = (uint32_t)PyLong_AsUnsignedLong(PyTuple_GET_ITEM(request, 0));
     if (kind == CLIENT_PUT && !PyErr_Occurred())
@@ -374,6 +386,13 @@ static PyObject *sender_latencies(Sender *sender, PyObject *Py_UNUSED(unused)) {
     return latencies;
 }
 
+static PyObject *sender_late_at(Sender *sender, void *Py_UNUSED(closure)) {
+    double late_at = INFINITY;
+    for (size_t at = 0; at < sender->waiting; at++)
+        late_at = fmin(late_at, sender->requests[at].late_at);
+    return PyFloat_FromDouble(late_at);
+}
+
 static PyObject *sender_new(PyTypeObject *type, PyObject *args, PyObject *kwargs) {
     Sender *sender = (Sender *)PyType_GenericNew(type, args, kwargs);
     if (sender == NULL) return NULL;
@@ -459,7 +478,7 @@ static PyMemberDef sender_members[] = {
     {"has_socket", T_BOOL, offsetof(Sender, sock.is_active), READONLY,
      "True between `borrow` and `give_back`."},
     {"late_s", T_DOUBLE, offsetof(Sender, late_s), 0,
-     "How long `call` waits for a reply before it leaves the operation to the event loop."},
+     "How long an operation waits for a reply before a ping, apart from its size and time-out."},
     {"contended_at", T_DOUBLE, offsetof(Sender, contended_at), READONLY,
      "When too many threads last wanted to write exact keys at the same time."},
     {"is_open", T_BOOL, offsetof(Sender, is_open), 0, "False if it must accept no operation."},
@@ -476,14 +495,17 @@ static PyMemberDef sender_members[] = {
      "The number of operations in flight."},
     {"sent_at", T_DOUBLE, offsetof(Sender, requests[0].sent_at), READONLY,
      "When the oldest operation in flight was sent."},
-    {"default_s", T_DOUBLE, offsetof(Sender, default_s), 0, "The client's default time-out."},
-    {"extended_s", T_DOUBLE, offsetof(Sender, extended_s), 0,
+    {"default_s", T_DOUBLE, offsetof(Sender, default_s), 0,
      "The time-out that is sent for operations with the default time-out."},
-    {"min_timeout_s", T_DOUBLE, offsetof(Sender, min_timeout_s), 0,
-     "Operations with a time-out below this take the slow path."},
     {"max_bytes", T_PYSSIZET, offsetof(Sender, max_bytes), 0,
      "Operations with more bytes than this take the slow path."},
     {NULL, 0, 0, 0, NULL},
+};
+
+static PyGetSetDef sender_properties[] = {
+    {"late_at", (getter)sender_late_at, NULL, "When the first operation in flight needs a ping.",
+     NULL},
+    {NULL, NULL, NULL, NULL, NULL},
 };
 
 static PyTypeObject SenderType = {
@@ -499,6 +521,7 @@ static PyTypeObject SenderType = {
     .tp_clear = (inquiry)sender_clear,
     .tp_methods = sender_methods,
     .tp_members = sender_members,
+    .tp_getset = sender_properties,
 };
 
 int add_sender(PyObject *module) {

@@ -24,8 +24,8 @@ typedef struct {
     uint64_t kind, call;
     PyObject *waiter; /* a future, or the object that a blocking caller passed */
     PyObject *row, *options;
-    double sent_at;
-    Caller *caller; /* the thread that waits for it inside `call`, or NULL */
+    double sent_at, late_at; /* at `late_at`, a ping is due and the slow path takes over */
+    Caller *caller;          /* the thread that waits for it inside `call`, or NULL */
 } SentRequest;
 
 /* With more operations in flight on one connection, the slow path's batches are cheaper. */
@@ -37,9 +37,9 @@ typedef struct {
     PyObject_HEAD
     PyObject *connection, *loop, *clock;
     PyObject *on_first, *on_fallback; /* callbacks for the first use and for an unusual reply */
-    double default_s, extended_s;     /* the default time-out, and the one sent in its place */
-    double min_timeout_s;             /* operations with a shorter time-out take the slow path */
-    Py_ssize_t max_bytes;             /* so do operations with more bytes */
+    double default_s;                 /* the time-out that is sent in place of a DefaultTimeout */
+    double late_s;                    /* Coordinators.ping_after_s, without a request's size */
+    Py_ssize_t max_bytes;             /* operations with more bytes take the slow path */
     char is_open;                     /* false while operations must take the slow path */
     char is_pipelined;                /* true if several operations may be in flight */
     char takes_degraded_gets, takes_degraded_puts; /* true if they need no fallback */
@@ -58,7 +58,6 @@ typedef struct {
     Callers callers;
     int led_sockets; /* with `local`, the number of sockets that the leader waits for */
     unsigned long loop_thread;
-    double late_s; /* how long a caller waits for its reply before the event loop takes over */
     double contended_at; /* when an exact write last found too many others in flight */
 } Sender;
 

@@ -16,6 +16,7 @@ from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.results import Written
 from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.client.transport.session import Session
+from dynamo_ray.core.client.timeouts import DefaultTimeout
 from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.errors import (
     ClusterNotFoundError,
@@ -105,7 +106,9 @@ class Worker:
         for write in writes:
             write.invoked = self.now_us
             self.history.add_write(write)
-        options = BatchOptions(self.timeout_s, RequestOptions(first.w, first.strict))
+        options = BatchOptions(
+            DefaultTimeout(self.timeout_s), RequestOptions(first.w, first.strict)
+        )
         while writes:
             results = await self._send_writes(writes, options)
             for write, result in zip(writes, results, strict=True):

@@ -21,8 +21,8 @@ from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.blocking.client import Client
 from dynamo_ray.client.results import ExactFound
 from dynamo_ray.client.transport import single_requests
-from dynamo_ray.client.transport.failover import HEDGE_S
 from dynamo_ray.client.transport.session import Session
+from dynamo_ray.core.client.attempts import MAX_PATIENCE_S
 from dynamo_ray.core.messages.encoding import to_fields
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone
 from dynamo_ray.core.messages.messages import Code, Failure, GetDone, PutDone, Refused
@@ -128,7 +128,7 @@ def make_callers_patient(monkeypatch):
         sender.late_s = math.inf
 
     monkeypatch.setattr(requests, "_set_timeouts", set_timeouts)
-    monkeypatch.setattr(requests, "_poll", lambda self: None)
+    monkeypatch.setattr(requests, "on_wake", lambda self, now: None)
 
 
 def answer_with_key(message):
@@ -288,7 +288,7 @@ def test_refused_put_is_retried_with_same_id(setup):
 
 
 def test_put_is_retried_at_once_after_connection_loss(setup, monkeypatch):
-    monkeypatch.setattr(single_requests, "HEDGE_S", 1000)
+    monkeypatch.setattr(single_requests, "MAX_PATIENCE_S", 1000)
     one = setup.coordinator
 
     def lose(message):
@@ -316,7 +316,7 @@ def test_caller_thread_sends_nothing_on_a_connection_that_has_closed(setup, call
 @pytest.mark.extended
 def test_put_waits_for_a_slow_reply_without_resending_and_times_out_if_none_comes(setup):
     setup.coordinator.answer = lambda message: None
-    threading.Timer(3 * HEDGE_S, setup.reply).start()
+    threading.Timer(3 * MAX_PATIENCE_S, setup.reply).start()
     assert setup.client.put("key", b"value").context == b"context"
     assert len(setup.coordinator.asked) == 1
     setup.borrow()

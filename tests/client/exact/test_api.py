@@ -12,7 +12,7 @@ import pytest
 
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.exact.api import UPDATE_TRIES, AsyncExactKeys
-from dynamo_ray.client.exact.writer import FORGOTTEN_TRIES, UNKNOWN_TRIES
+from dynamo_ray.client.exact.writer import FORGOTTEN_TRIES
 from dynamo_ray.client.results import ExactFound, ExactWritten
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.core.client.exact import OUTCOME_UNKNOWN, may_retry
@@ -229,7 +229,7 @@ def test_update_raises_maybe_applied_if_no_retry_reveals_its_outcome(
         with pytest.raises(OperationTimeoutError) as caught:
             await exact.update("k", lambda value: b"v")
         assert caught.value.maybe_applied
-        assert len(owned.ids) == 1 + UNKNOWN_TRIES and len(set(owned.ids)) == 1
+        assert len(owned.ids) == 5 and len(set(owned.ids)) == 1
 
     run_scenario(owned, scenario)
 

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
 
 from dynamo_ray.client.transport.batching import MAX_IN_FLIGHT, Batch, BatchOptions
+from dynamo_ray.client.transport.shared_timer import SharedTimer
+from dynamo_ray.core.client.call import Answer
+from dynamo_ray.core.client.timeouts import DefaultTimeout
 from dynamo_ray.core.messages.messages import Code, Refused
 from tests.client.test_many import run_scenario
 from tests.support.loopback import rest
@@ -27,7 +31,9 @@ class FakeSender:
         self.waiting: list[Any] = []
         self.answered_at = 0.0
         self.patient = patient
-        self.batch = Batch(self, self.settle, BatchOptions(timeout_s))
+        self.timer = SharedTimer(asyncio.get_running_loop())
+        options = BatchOptions(DefaultTimeout(timeout_s) if patient else timeout_s)
+        self.add = partial(Batch(self, self.settle, options).add, options=options)
 
     is_used = False
 
@@ -41,13 +47,13 @@ class FakeSender:
         columns: Any,
         options: BatchOptions,
         since: float,
-        answer: Callable[[Any, bool], None],
+        answer: Callable[[Answer], None],
         awaits: Any,
         weight: int,
     ) -> None:
         left_s = self.left_s(since, options.timeout_s)
         rows = list(zip(*columns, strict=True))
-        self.sent.append((rows, left_s, lambda reply, is_last=True: answer(reply, is_last)))
+        self.sent.append((rows, left_s, lambda reply: answer(Answer(reply))))
 
     def left_s(self, since: float, timeout_s: float) -> float:
         return timeout_s if self.patient else since + timeout_s - now()
@@ -71,15 +77,15 @@ class FakeSender:
     def unsent(self, since: float) -> Refused:
         return Refused(Code.OVERLOADED, "not sent")
 
-    def settle(self, reply: Any, futures: Any, is_last: bool) -> None:
+    def settle(self, futures: Any, answer: Answer) -> None:
         for future in futures:
-            if not future.done() and (is_last or future is futures[0]):
-                future.set_result(reply)
+            if not future.done():
+                future.set_result(answer.reply)
 
     async def fill(self) -> None:
         """Send single operations until the maximum number of requests is in flight."""
         for number in range(MAX_IN_FLIGHT):
-            self.batch.add((number,))
+            self.add((number,))
             await asyncio.sleep(0)
             await asyncio.sleep(0)
 
@@ -99,10 +105,10 @@ def now() -> float:
 def test_first_operation_is_sent_at_once_and_next_ones_as_batch() -> None:
     async def scenario() -> None:
         line = FakeSender()
-        line.batch.add((b"first",))
+        line.add((b"first",))
         assert line.sizes == [1], "the first operation should be sent at once"
         for number in range(9):
-            line.batch.add((number,))
+            line.add((number,))
         assert line.sizes == [1]
         await asyncio.sleep(0)
         await asyncio.sleep(0)
@@ -116,7 +122,7 @@ def test_operations_wait_for_reply_if_too_many_are_in_flight() -> None:
         line = FakeSender()
         futures = []
         for number in range(20):
-            futures.append(line.batch.add((number,)))
+            futures.append(line.add((number,)))
             await asyncio.sleep(0.001)
         assert line.sizes == [1] * MAX_IN_FLIGHT
         line.sent[1][2]("answer")
@@ -132,9 +138,9 @@ def test_batch_timeout_is_remaining_time_of_oldest_operation() -> None:
         line = FakeSender(timeout_s=10.0)
         await line.fill()
         assert all(left_s == pytest.approx(10.0, abs=1.0) for _, left_s, _ in line.sent)
-        line.batch.add(("waits",))
+        line.add(("waits",))
         await asyncio.sleep(0.1)
-        line.batch.add(("waits less",))
+        line.add(("waits less",))
         await asyncio.sleep(0.2)
         line.sent[0][2]("answer")
         await asyncio.sleep(0.01)
@@ -149,9 +155,9 @@ def test_operation_near_its_deadline_is_not_batched_with_newer_operations() -> N
     async def scenario() -> None:
         line = FakeSender(timeout_s=1.0)
         await line.fill()
-        line.batch.add(("old",))
+        line.add(("old",))
         await asyncio.sleep(0.5)
-        line.batch.add(("fresh",))
+        line.add(("fresh",))
         for _, _, answer in line.sent[:2]:
             answer("answer")
         await asyncio.sleep(0.01)
@@ -168,10 +174,10 @@ def test_operation_that_cannot_be_sent_in_time_is_refused(later: bool) -> None:
     async def scenario() -> None:
         line = FakeSender(timeout_s=1.0 if later else 0.1)
         await line.fill()
-        waiting = line.batch.add(("waits",))
+        waiting = line.add(("waits",))
         if later:
             await asyncio.sleep(0.9)
-            after = line.batch.add(("comes later",))
+            after = line.add(("comes later",))
         begun = asyncio.get_running_loop().time()
         reply = await waiting
         assert isinstance(reply, Refused) and reply.code == Code.OVERLOADED
@@ -192,7 +198,7 @@ def test_default_timeout_does_not_expire_a_queued_operation_while_other_replies_
     async def scenario() -> None:
         line = FakeSender(timeout_s=0.2, patient=True)
         await line.fill()
-        waiting = [line.batch.add((number,)) for number in range(3)]
+        waiting = [line.add((number,)) for number in range(3)]
         for _ in range(4):
             await asyncio.sleep(0.1)
             line.answered_at = now()
@@ -209,7 +215,7 @@ def test_operations_held_by_flow_control_are_sent_later_in_order() -> None:
     async def scenario() -> None:
         line = FakeSender()
         line.room = False
-        futures = [line.batch.add((number,)) for number in range(5)]
+        futures = [line.add((number,)) for number in range(5)]
         await asyncio.sleep(0.01)
         assert not line.sent and len(line.held) == 1
         futures[0].cancel()  # a cancelled operation is not sent
@@ -226,7 +232,7 @@ def test_blocked_event_loop_does_not_time_out_waiting_operation() -> None:
     async def scenario() -> None:
         line = FakeSender(timeout_s=0.1, patient=True)
         await line.fill()
-        waiting = line.batch.add(("waits",))
+        waiting = line.add(("waits",))
         await asyncio.sleep(0.01)
         rest(0.3)
         asyncio.get_running_loop().call_later(0.1, line.answer, "answer")
@@ -240,7 +246,7 @@ def test_constant_event_loop_lag_does_not_keep_an_operation_queued_forever() -> 
     async def scenario() -> None:
         line = FakeSender(timeout_s=0.1)
         await line.fill()
-        waiting = line.batch.add(("waits",))
+        waiting = line.add(("waits",))
         for _ in range(100):
             await asyncio.sleep(0)
             rest(0.08)

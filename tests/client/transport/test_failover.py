@@ -8,12 +8,14 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.client.transport.channels import Channels
 from dynamo_ray.client.transport.failover import Request
+from dynamo_ray.client.transport.flow_control import FlowControl
+from dynamo_ray.client.transport.session import Session
+from dynamo_ray.client.transport.shared_timer import SharedTimer
+from dynamo_ray.core.client.call import Call
 from dynamo_ray.core.messages.encoding import to_fields
 from dynamo_ray.core.messages.messages import ClientPut, Code, PutDone, Refused
 from dynamo_ray.core.messages.messages import Failure as KeyFailure
-from dynamo_ray.core.settings import Settings
 from dynamo_ray.wire.errors import Failure
 from tests.client.test_many import run_scenario
 from tests.support.loopback import rest
@@ -25,7 +27,7 @@ DONE = PutDone([b"context"])
 class Coordinator:
     """A fake channel to a coordinator that replies when the test calls `answer`."""
 
-    connected = True
+    connected, has_pings = True, False
 
     def __init__(self) -> None:
         self.asked: list[Callable[[int, Sequence[Any]], None]] = []
@@ -47,19 +49,19 @@ class Coordinator:
         return timeout_ms
 
 
-class Coordinators:
-    """A fake pool of coordinators."""
+def traffic_to(*some):
+    return FlowControl(Session([], None, {f"c{at}": one for at, one in enumerate(some)}))
 
-    def __init__(self, *some: Any) -> None:
-        self.channels = Channels({f"c{at}": one for at, one in enumerate(some)}, None, 0)
-        self.ordered, self.settings = self.channels.ordered, Settings()
-        self.begun = self.ended = lambda: None
-        self.mark_failed = self.mark_silent = lambda *_: None
+
+def send(traffic, message, timeout_s, on_reply, awaits):
+    terms = message, timeout_s, traffic.loop.time(), awaits
+    call = Call(traffic.channels.coordinators, traffic.timeouts, *terms)
+    Request(traffic, call, 1, lambda answer: answer.open_rows or on_reply(answer.reply)).send()
 
 
 def send_put(one: Coordinator, timeout_s: float) -> list[Any]:
     replies: list[Any] = []
-    Request(Coordinators(one), PUT, timeout_s, replies.append, lambda row: True)
+    send(traffic_to(one), PUT, timeout_s, replies.append, lambda row: True)
     return replies
 
 
@@ -142,9 +144,9 @@ def test_failover_resends_only_the_puts_of_a_batch_that_are_still_awaited(
         return PutDone([b"a", None, None, None], failures)
 
     async def scenario() -> None:
-        pool, reply = Coordinators(Scripted(script), Scripted(script)), asyncio.Future[Any]()
-        Request(pool, batch, 5.0, reply.set_result, lambda row: row != 2)
-        assert await reply == PutDone([b"a", b"b", None, b"d"])
+        pool, reply = traffic_to(Scripted(script), Scripted(script)), asyncio.Future[Any]()
+        send(pool, batch, 5.0, reply.set_result, lambda row: row != 2)
+        assert (await reply).contexts == [b"a", b"b", None, b"d"]
         assert sent == [keys, [b"b", b"d"] if is_first_stored else [b"a", b"b", b"d"]]
 
     run_scenario(scenario)
@@ -155,7 +157,7 @@ def test_stored_put_is_flagged_as_retried_even_if_its_caller_has_cancelled_it() 
 
     async def scenario() -> None:
         both, awaited = [Coordinator(), Coordinator()], [True]
-        Request(Coordinators(*both), PUT, 5.0, lambda _: None, awaited.__getitem__)
+        send(traffic_to(*both), PUT, 5.0, lambda _: None, awaited.__getitem__)
         other, silent = sorted(both, key=lambda one: len(one.asked))
         silent.listen = lambda: lambda: False
         while not other.asked:
@@ -167,20 +169,23 @@ def test_stored_put_is_flagged_as_retried_even_if_its_caller_has_cancelled_it() 
     run_scenario(scenario)
 
 
-def test_only_a_request_that_waits_gets_a_timer_of_its_own(monkeypatch) -> None:
-    timed, usual = [], Request.start_timer
-    monkeypatch.setattr(Request, "start_timer", lambda self: timed.append(self) or usual(self))
+def test_requests_share_a_timer_and_only_one_that_waits_causes_a_ping(monkeypatch) -> None:
+    timers, usual = [], SharedTimer._start
+    monkeypatch.setattr(
+        SharedTimer, "_start", lambda self, at: timers.append(at) or usual(self, at)
+    )
 
     async def scenario() -> None:
         one, replies = Coordinator(), []
-        pool = Coordinators(one)
+        traffic = traffic_to(one)
         for _ in range(100):
-            Request(pool, PUT, 5.0, replies.append, lambda row: True)
+            send(traffic, PUT, 5.0, replies.append, lambda row: True)
             await asyncio.sleep(0.001)
             one.answer(DONE)
-        waiting = Request(pool, PUT, 5.0, replies.append, lambda row: True)
-        await asyncio.sleep(pool.channels.ping_after_s(one) + 0.001)
-        assert (timed, one.listened) == ([waiting], 1)
+        assert len(timers) < 20 and not one.listened
+        send(traffic, PUT, 5.0, replies.append, lambda row: True)
+        await asyncio.sleep(0.01)
+        assert one.listened == 1
         one.answer(DONE)
         assert replies == [DONE] * 101
 
@@ -191,7 +196,7 @@ def test_request_is_never_overdue_on_a_channel_without_pings() -> None:
     async def scenario() -> None:
         both = Coordinator(), Coordinator()
         replies: list[Any] = []
-        Request(Coordinators(*both), PUT, 2.0, replies.append, lambda row: True)
+        send(traffic_to(*both), PUT, 2.0, replies.append, lambda row: True)
         await asyncio.sleep(1.5)
         [asked] = [one for one in both if one.asked]
         asked.answer(DONE)

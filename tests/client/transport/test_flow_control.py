@@ -10,6 +10,7 @@ import pytest
 
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.transport import flow_control, operations
+from dynamo_ray.core.client import timeouts as client_timeouts
 from dynamo_ray.core.messages.messages import ClientGet, Code, Failure, GetDone, PutDone, Refused
 from dynamo_ray.core.settings import Settings, Times
 from dynamo_ray.errors import (
@@ -20,17 +21,18 @@ from dynamo_ray.errors import (
     UnavailableError,
 )
 from tests.client.test_many import ScriptedSession, run_scenario
+from tests.support.fake_sessions import FakeSession
 from tests.support.loopback import run
 
 BUSY = Refused(Code.OVERLOADED, "busy")
 ONE_BUSY = Failure(0, Code.OVERLOADED, 2, 0, "busy")
 
 
-class Slow:
+class Slow(FakeSession):
     """A fake session that writes `pace` bytes a second and accepts up to `most` bytes at once."""
 
     def __init__(self, pace: float, most: int = 1 << 30, timeout_s: float = 0.2) -> None:
-        self.settings = Settings(times=Times(timeout_s=timeout_s, timeout_max_s=5 * timeout_s))
+        super().__init__(Settings(times=Times(timeout_s=timeout_s, timeout_max_s=5 * timeout_s)))
         self.order: list[bytes] = []
         self.refused = 0
         self._pace, self._most = pace, most
@@ -155,7 +157,7 @@ def test_default_timeout_grows_while_replies_are_slow() -> None:
         await client.put(b"second", bytes(300_000))
         await client.put(b"third", b"small", timeout_s=0.3)
         assert (
-            timeouts[0] == 0.2
+            timeouts[0] == pytest.approx(0.2)
             and timeouts[1] >= 0.6
             and timeouts[2] == pytest.approx(0.3, abs=1e-5)
         )
@@ -179,7 +181,7 @@ def test_puts_to_a_hung_cluster_all_fail_as_timed_out_or_overloaded_within_secon
 
 
 def test_puts_queued_for_too_long_fail_as_overloaded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(flow_control, "MAX_WAIT_S", 0.4)
+    monkeypatch.setattr(client_timeouts, "MAX_WAIT_S", 0.4)
 
     async def scenario() -> None:
         client = AsyncClient(Slow(pace=5e6))  # type: ignore[arg-type]
@@ -213,17 +215,12 @@ def test_client_used_from_another_event_loop_raises_and_sends_nothing() -> None:
 def test_closed_client_raises_closed_error() -> None:
     async def scenario() -> None:
         session = Slow(pace=1e6)
-        vars(session).update(drain=_soon, close=lambda: None, cluster_key=None)
         client = AsyncClient(session)  # type: ignore[arg-type]
         await client.close()
         with pytest.raises(ClosedError):
             await client.put(b"k", b"v")
 
     run(scenario())
-
-
-async def _soon(timeout_s: float) -> None:
-    await asyncio.sleep(0)
 
 
 def test_write_with_unknown_outcome_is_not_retried() -> None:
@@ -270,11 +267,11 @@ def test_batch_call_may_exceed_the_default_timeout_while_it_makes_progress() -> 
     run(scenario())
 
 
-class PartlyBusySession:
+class PartlyBusySession(FakeSession):
     """A fake session that refuses the keys in `busy` as overloaded and accepts all others."""
 
     def __init__(self, busy: set[bytes], then: Any = None, timeout_s: float = 2.0) -> None:
-        self.settings = Settings(times=Times(timeout_s=timeout_s, timeout_max_s=5 * timeout_s))
+        super().__init__(Settings(times=Times(timeout_s=timeout_s, timeout_max_s=5 * timeout_s)))
         self.busy = busy
         self.asked: list[Any] = []
         self._then = then
@@ -388,7 +385,7 @@ def test_error_of_resent_key_does_not_affect_other_keys(then: Any, kind: type[Ex
 def test_overload_rejections_extend_the_default_timeout_but_not_an_explicit_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(flow_control, "OVERLOAD_GRACE_S", 1.6)
+    monkeypatch.setattr(client_timeouts, "OVERLOAD_GRACE_S", 1.6)
 
     async def scenario() -> None:
         loop = asyncio.get_running_loop()

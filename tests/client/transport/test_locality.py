@@ -11,7 +11,7 @@ from benchmarks.questions.throughput_by_machines.cores import new_model
 from benchmarks.questions.throughput_by_machines.load import Load
 from dynamo_ray.client.transport.failover import Request
 from dynamo_ray.core.client import locality
-from dynamo_ray.core.client.attempts import Attempts
+from dynamo_ray.core.client.call import Call
 from dynamo_ray.core.coordination.coordinator import Coordinator
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.errors import InvalidContextError
@@ -144,7 +144,7 @@ def test_no_request_is_hedged_while_all_coordinators_stall(monkeypatch):
     with cluster_of(3) as cluster:
         make_busy(cluster)
         Load(cluster, callers=90)
-        with counting(monkeypatch, Attempts, "on_silence") as resent:
+        with counting(monkeypatch, Call, "_resend") as resent:
             for core in cluster.coordinators:
                 core.pause()
             cluster.model.wait(0.19)

@@ -18,10 +18,10 @@ import pytest
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.transport import failover, single_requests
 from dynamo_ray.client.transport.batching import BatchOptions
-from dynamo_ray.client.transport.channels import Channels
-from dynamo_ray.client.transport.failover import HEDGE_S
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.client.transport.single_requests import POLL_S
+from dynamo_ray.core.client.attempts import MAX_PATIENCE_S, Attempt
+from dynamo_ray.core.client.timeouts import DefaultTimeout
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
@@ -50,6 +50,7 @@ from dynamo_ray.wire.keys import client_credentials, client_token
 from dynamo_ray.wire.listener import ListenerConfig, serve
 from dynamo_ray.wire.options import ignore
 from dynamo_ray.wire.peers import Hooks, Peer
+from tests.core.client.test_coordinators import client_at
 from tests.server.coordinator.test_embedded_restarts import start_at_new_ports
 from tests.support.loopback import Loopback, until
 from tests.support.loopback import run_for_real as run
@@ -234,7 +235,7 @@ def test_put_waits_for_a_slow_reply_but_times_out_if_none_comes(is_fast: bool) -
         async with connected(is_fast) as (one, client):
             one.answer = lambda message: None
             slow = asyncio.create_task(client.put("key", b"value"))
-            await asyncio.sleep(HEDGE_S + 4 * POLL_S)
+            await asyncio.sleep(MAX_PATIENCE_S + 4 * POLL_S)
             assert not slow.done() and len(one.asked) == 1
             one.connection.reply(one.call, PUT_DONE.KIND, to_fields(PUT_DONE))
             assert (await slow).context == b"context"
@@ -250,15 +251,14 @@ def test_put_waits_for_a_slow_reply_but_times_out_if_none_comes(is_fast: bool) -
 def test_timeout_is_extended_while_replies_are_slow(
     is_fast: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module_of in (single_requests, failover):
-        monkeypatch.setattr(module_of, "LATE_REPLY_S", 0.0)
+    monkeypatch.setattr(failover, "LATE_REPLY_S", 0.0)
 
     async def scenario() -> None:
         async with connected(is_fast) as (one, client):
             client._shared.traffic._window._patience_s = 3 * client.timeout_s
             one.answer = lambda message: None
             put = asyncio.create_task(client.put("key", b"value"))
-            await asyncio.sleep(client.timeout_s + HEDGE_S + 4 * POLL_S)
+            await asyncio.sleep(client.timeout_s + MAX_PATIENCE_S + 4 * POLL_S)
             assert len(one.asked) == 1
             one.connection.reply(one.call, PUT_DONE.KIND, to_fields(PUT_DONE))
             assert (await put).context == b"context"
@@ -270,15 +270,15 @@ def test_timeout_is_extended_while_replies_are_slow(
 def test_c_request_sender_uses_the_adaptive_timeout_unless_the_caller_sets_a_timeout() -> None:
     async def scenario() -> None:
         async with connected(is_fast=True) as (one, client):
-            line, named = client._shared, client.with_options(timeout_s=3.0)
+            line, named = client._shared, client.with_options(timeout_s=client.timeout_s)
             connection = one_connection(client)
             vars(connection)["open_now"] = lambda: (connection._calls.last, 1000)
-            vars(line.traffic)["left_s"] = lambda since, timeout_s: 7.0
+            line.traffic.timeouts.default_s = lambda now: 7.0
             line.single_requests._on_busy(False)
             one.expires_ms.clear()
             await client.put("key", b"value")
             await named.put("key", b"value")
-            assert one.expires_ms == [8000, 4000]
+            assert one.expires_ms == [8000, 3000]
 
     run_scenario(scenario)
 
@@ -290,28 +290,11 @@ def test_fast_path_closes_when_idle_and_reopens_even_if_overload_raised_request_
             line = client._shared
             line.traffic._window._patience_s = 1000.0
             line.single_requests._on_busy(False)
-            assert line.single_requests.sender.extended_s > 2.0
+            assert line.single_requests.sender.default_s > 2.0
             await client.put("key", b"value")
             await until(lambda: line.single_requests.sender is None)
             await client.put("key", b"value")
             assert line.single_requests.sender is not None
-
-    run_scenario(scenario)
-
-
-@needs_fast_path
-def test_operation_with_short_timeout_avoids_fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The fast path detects a lost reply late, which would leave no time for a retry."""
-    monkeypatch.setattr(single_requests, "MIN_TIMEOUT_S", 5.0)
-    monkeypatch.setattr(single_requests, "POLL_S", 1000)
-
-    async def scenario() -> None:
-        async with connected(is_fast=True) as (_, client):
-            sender, carried = client._shared.single_requests.sender, []
-            for timeout_s in (4.0, 6.0):
-                await client.with_options(timeout_s=timeout_s).put("key", b"value")
-                carried.append(sender.latencies()[0])
-            assert carried == [0, 1]
 
     run_scenario(scenario)
 
@@ -490,10 +473,10 @@ def test_fast_path_encodes_and_decodes_exactly_like_python() -> None:
         loop, compiled = asyncio.get_running_loop(), module()
         on_odd = lambda: odd.append(sender.detach())  # noqa: E731
         sender = compiled.Sender(line, loop, time.monotonic, ignore, on_odd)
-        sender.default_s, sender.extended_s, sender.is_open = 2.0, 3.0, True
+        sender.default_s, sender.is_open = 3.0, True
         good = 0
         for _ in range(20_000):
-            timeout_s = rng.choice((2.0, 1.0))
+            timeout_s = rng.choice((DefaultTimeout(2.0), 1.0))
             request = RequestOptions(rng.choice((0, 3, 200)), rng.random() < 0.5)
             options = BatchOptions(timeout_s, request)
             key, is_put = rng.randbytes(rng.choice((1, 16, 300))), rng.random() < 0.5
@@ -593,28 +576,6 @@ def test_embedded_coordinator_reconnects_after_cluster_restart(
     run(scenario())
 
 
-class FakeChannel:
-    """A fake channel to a coordinator."""
-
-    def __init__(self, connected: bool) -> None:
-        self.connected = connected
-
-
-def test_client_picks_among_connected_coordinators_round_robin() -> None:
-    ways: Any = {name: FakeChannel(name != "c3") for name in ("c1", "c2", "c3")}
-    channels = Channels(ways, None, 0)
-    firsts = []
-    for _ in range(4):
-        firsts.append(channels.first())
-        assert channels.ordered()[0] is firsts[-1], "the slow path should choose the same one"
-    assert firsts == [ways["c2"], ways["c1"]] * 2
-    channels.deprioritize(ways["c1"], lambda: False)
-    for _ in range(2):
-        assert channels.first() is channels.ordered()[0] is ways["c2"]
-    channels.deprioritize(ways["c2"], lambda: False)
-    assert channels.first() is None, "the slow path should choose among unhealthy coordinators"
-
-
 @needs_fast_path
 def test_fast_path_keeps_an_operation_pending_if_resolving_its_future_raises() -> None:
 
@@ -643,3 +604,24 @@ def test_unknown_request_option_bypasses_fast_path(later: str) -> None:
     options = RequestOptions(0, False)
     assert sender.submit((b"key",), BatchOptions(1.0, options._replace(**{later: 1}))) is None
     assert sender.submit((b"key",), BatchOptions(1.0, options)) is not None
+
+
+@needs_fast_path
+@pytest.mark.parametrize("timeout_s", [0.005, 0.2, 0.79, DefaultTimeout(2), 9.0])
+@pytest.mark.parametrize("answer_s", [0.001, 0.06, 0.5])
+@pytest.mark.parametrize("size", [None, 10, 500_000])
+def test_fast_path_takes_any_timeout_and_hands_over_just_when_python_would_ping(
+    timeout_s, answer_s, size
+):
+    record, one, _ = client_at(0.002, 0.002, answer_s=answer_s)
+    row = (b"key",) if size is None else (b"key", bytes(size), None, bytes(16), 0)
+    message = (ClientGet if size is None else ClientPut)(*zip(row))
+    attempt = Attempt(record, one, message, 100.0, timeout_s, [0], is_first=True)
+    while not attempt.pinged:
+        attempt.on_wake((), now := attempt.wake_at)
+    connection = SimpleNamespace(open_now=lambda: (0, 5), send_now=ignore)
+    loop = SimpleNamespace(create_future=SimpleNamespace)
+    sender = module().Sender(connection, loop, lambda: 100.0, ignore, ignore)
+    sender.is_open, sender.default_s, sender.late_s = True, 2.0, record.ping_after_s(one)
+    assert sender.submit(row, BatchOptions(timeout_s)) is not None
+    assert sender.late_at == pytest.approx(now, abs=1e-9)

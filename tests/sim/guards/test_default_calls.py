@@ -49,7 +49,7 @@ BUGS = {
     "a failed second put says that nothing was applied": (
         "values_written",
         second_puts.finished,
-        "range(len(rows))",
+        "set(first.unfinished)",
         "()",
     ),
     "no write while any node is suspected": (

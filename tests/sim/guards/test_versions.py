@@ -7,7 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from dynamo_ray.core.client.attempts import Attempts
+from dynamo_ray.core.client import replies
+from dynamo_ray.core.client.call import Call
 from dynamo_ray.core.coordination import digest_replies, get, minted_keys, put
 from dynamo_ray.core.messages.effects import Reply
 from dynamo_ray.core.messages.messages import Code, Mint, Refused
@@ -233,18 +234,15 @@ def unknown_is_failed(patch: Patch) -> None:
 
 
 def later_refusal_believed(patch: Patch) -> None:
-    patch.setattr(Attempts, "_mask_failures", lambda self, reply: reply)
+    patch.setattr(replies, "mark_unknown", lambda reply, *_: reply)
 
 
 def unanswered_attempt_ignored(patch: Patch) -> None:
-    def careless(self: Attempts, silent: object, known: Sequence[object] = ()) -> object:
-        before = self._maybe_applied
-        effects = original(self, silent, known)
-        self._maybe_applied = before
-        return effects
+    def careless(self, attempt, maybe_applied=False):
+        return original(self, attempt, maybe_applied and not attempt.is_given_up)
 
-    original = Attempts.on_silence
-    patch.setattr(Attempts, "on_silence", careless)
+    original = Call._end
+    patch.setattr(Call, "_end", careless)
 
 
 GUARDS = (

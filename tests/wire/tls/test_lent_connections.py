@@ -197,7 +197,7 @@ class TestBlockingClient:
         assert setup.client.put("key", b"value").context == context
 
     def test_put_is_retried_at_once_after_a_damaged_reply(self, setup, monkeypatch):
-        monkeypatch.setattr(single_requests, "HEDGE_S", 1000)
+        monkeypatch.setattr(single_requests, "MAX_PATIENCE_S", 1000)
         one = setup.coordinator
 
         def damage(message):
