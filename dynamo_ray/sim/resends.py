@@ -11,6 +11,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from dynamo_ray.core.client.attempts import Reason
+from dynamo_ray.core.client.call import Call
 from dynamo_ray.core.coordination.coordinator import Coordinator
 from dynamo_ray.core.coordination.exact_requests import ExactRequests
 from dynamo_ray.core.coordination.get import Get
@@ -31,7 +33,7 @@ COORDINATOR_WAYS = (
     *("exact hedge", "overdue proposer", "next proposer", "exact reroute", "another pass"),
     "read at proposer",
 )
-WAYS = COORDINATOR_WAYS
+WAYS = (*(reason.value for reason in Reason), *COORDINATOR_WAYS)
 UNLISTED = "unlisted"
 """The counter of a coordinator's messages that are neither first ones nor explained by a way."""
 FIRST = ""  # in place of a way, for a message that every request may need
@@ -44,6 +46,12 @@ def count_resends(patches: Patches, counts: Counter[str]) -> None:
     _count_messages(patches, counts)
     _count_operations(patches, counts)
     _count_exact(patches, counts)
+
+    @patches.wrap(Call, "_attempt")
+    def attempt(original: Any, *args: Any) -> Any:
+        if (sent := original(*args)).reason is not None:
+            counts[sent.reason.value] += 1
+        return sent
 
 
 def _after_refusal(send: Send[Any], machine: Put | Get, node: bytes, code: int, *_: Any) -> str:

@@ -14,6 +14,7 @@ import pytest
 
 from dynamo_ray.sim.resends import UNLISTED, WAYS, count_resends
 from dynamo_ray.sim.virtual.patching import Patches
+from tests.scenarios.client_stage import ClientStage
 from tests.scenarios.stage import Stage
 
 SCENARIOS = sorted(Path(__file__).parent.rglob("*.txt"))
@@ -22,7 +23,7 @@ LINE = "----"
 AGAIN = "sent again: "
 
 
-def output_of(stage: Stage, command: str) -> list[str]:
+def output_of(stage: Stage | ClientStage, command: str) -> list[str]:
     """Run a command. Return its output, and a line for each way in which it has sent again."""
     counts = Counter[str]()
     with Patches() as patches:
@@ -34,7 +35,7 @@ def output_of(stage: Stage, command: str) -> list[str]:
 
 def play(text: str) -> str:
     """Run a scenario and return its text with the actual output under each command."""
-    stage, blocks = Stage(), []
+    stage, blocks = ClientStage() if "\nclient coordinators=" in text else Stage(), []
     for block in text.strip().split("\n\n"):
         lines = block.splitlines()
         output = lines[: lines.index(LINE)] if LINE in lines else lines
