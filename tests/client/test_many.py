@@ -153,7 +153,7 @@ def test_batch_get_size_adapts_to_value_size() -> None:
         client = AsyncClient(session)  # type: ignore[arg-type]
         keys = [b"%d" % i for i in range(400)]
         assert len(await client.get_many(keys)) == 400
-        assert session.sizes[0] == 400
+        assert session.sizes[:6] == [2, 2, 2, 2, 26, 26]
         await client.get_many(keys)
         sizes = session.sizes
         assert max(sizes) * 40_000 <= BYTES_PER_REQUEST and len(sizes) < 20, sizes
@@ -333,4 +333,37 @@ def test_concurrent_calls_with_similar_timeouts_share_a_request_that_has_the_sho
         assert sorted(sent) == [(1, 0.2), (1, 1.02), (3, 1.01)]
 
     sent = []
+    run_scenario(scenario)
+
+
+class Busy(ScriptedSession):
+    """A fake session that sends 30 MiB a second, and drops what it cannot send in time."""
+
+    free_at = 0.0
+
+    def ask(self, message, timeout_s, on_answer):
+        self.asked.append(message)
+        loop, count = asyncio.get_running_loop(), len(message.keys)
+        values = [LARGE if key.startswith(b"large") else state_of(b"") for key in message.keys]
+        reply = GetDone(values, [b""] * count)
+        if isinstance(message, ClientExact):
+            reply = ExactDone([0] * count, [1] * count, values, [0] * count)
+        done_at = max(self.free_at, loop.time()) + sum(map(len, values)) / (30 << 20)
+        self.free_at = min(done_at, loop.time() + timeout_s)
+        loop.call_at(self.free_at, on_answer, reply if done_at == self.free_at else UNKNOWN)
+
+
+LARGE = state_of(bytes(1 << 20))
+
+
+@pytest.mark.parametrize("is_exact", [False, True])
+@pytest.mark.parametrize("small_before, times_asked", [(0, 1), (1, 1), (50, 2)])
+def test_get_many_of_large_values_succeeds_on_a_busy_machine(is_exact, small_before, times_asked):
+    async def scenario() -> None:
+        client = AsyncClient(session := Busy(None))
+        keys = client.exact if is_exact else client
+        await keys.get_many([f"small{n}" for n in range(small_before)])
+        assert len(await keys.get_many([f"large{n}" for n in range(80)])) == 80
+        assert sum(session.sizes) == small_before + 80 * times_asked
+
     run_scenario(scenario)

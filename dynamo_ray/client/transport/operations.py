@@ -33,6 +33,7 @@ from dynamo_ray.client.transport.flow_control import FlowControl
 from dynamo_ray.client.transport.reply_errors import error_of_key, error_of_request
 from dynamo_ray.core.client.call import Answer, Call
 from dynamo_ray.core.client.replies import columns_of, with_columns
+from dynamo_ray.core.client.timeouts import DefaultTimeout
 from dynamo_ray.core.client.window import KEY_WEIGHT
 from dynamo_ray.core.messages.messages import (
     ClientGet,
@@ -47,6 +48,8 @@ from dynamo_ray.errors import (
     AnswerTooLongError,
     DynamoError,
     KeyTooLargeError,
+    OperationTimeoutError,
+    OverloadedError,
     ValueTooLargeError,
 )
 from dynamo_ray.resolvers import Resolver
@@ -60,6 +63,8 @@ PARTS_IN_FLIGHT = 6
 OPERATION_BYTES = 1500
 # This many concurrent multi-key calls are exempt from the memory limit for queued operations.
 EXEMPT_CALLS = 100
+SAMPLE_KEYS = 8  # so many answers show the size of the values; so few keys are read in one request
+TOO_LARGE = AnswerTooLongError, OperationTimeoutError  # the errors that a request's size can cause
 
 # Returns a list with one result per operation in a reply.
 ResultsOf = Callable[[Any], list[Any]]
@@ -240,15 +245,17 @@ class OperationKind(ABC):
         traffic.calls += 1
         traffic.hold(held)
         parts: list[_Part] = []
+        open_: list[asyncio.Future[list[Any]]] = []
         try:
             at, turn = 0, scheduler_for(traffic.loop)
             while at < len(columns[0]):
-                if len(parts) >= PARTS_IN_FLIGHT:
-                    await parts[-PARTS_IN_FLIGHT].results
+                if len(open_ := [one for one in open_ if not one.done()]) >= PARTS_IN_FLIGHT:
+                    await asyncio.wait(open_, return_when=asyncio.FIRST_COMPLETED)
                 count = self._fit_count(columns, at)
                 since = traffic.timeouts.since(since, options.timeout_s)
                 part = _Part(self, rows_from(columns, at, count), options, since, results_of)
                 parts.append(part)
+                open_.append(part.results)
                 if part.is_late or traffic.has_room(part.weight, part.send):
                     turn.now(part.send)  # the cluster processes it while we build the next one
                 else:
@@ -371,9 +378,16 @@ class PutOperations(OperationKind):
 
 
 class GetOperations(OperationKind):
+    """Sends gets of ordinary or exact keys, in requests whose replies have about `request_bytes`.
+
+    Until a sample of keys has been answered, each value counts as the largest that is allowed.
+    A reply that is too long, or a time-out of many keys, calls for a new sample.
+    """
+
     is_write = False
 
     _bytes_per_key = 0.0  # moving average of the reply size per key
+    _unsampled = SAMPLE_KEYS
 
     def message(self, columns: Columns, options: BatchOptions) -> Any:
         return ClientGet(columns[0], options.request)
@@ -404,7 +418,13 @@ class GetOperations(OperationKind):
     def measure(self, found: Sequence[bytes | None], answered: int) -> None:
         if answered:
             size = size_of((found,)) / answered
-            self._bytes_per_key = (self._bytes_per_key + size) / 2 if self._bytes_per_key else size
+            self._bytes_per_key = max(size, (self._bytes_per_key + size) / 2)
+
+    def settled(self, reply: Any, count: int, results_of: ResultsOf | None = None) -> list[Any]:
+        results = super().settled(reply, count, results_of)
+        if self._unsampled > 0:  # an outage counts too, or small requests would report it slowly
+            self._unsampled -= sum(type(one) not in TOO_LARGE for one in results)
+        return results
 
     def results(self, reply: Any) -> list[Any]:
         self.measure(reply.states, len(reply.states) - len(reply.failures))
@@ -432,7 +452,9 @@ class GetOperations(OperationKind):
     def _fit_count(self, columns: Columns, start: int) -> int:
         # Duplicates of keys in the request are free, because each key is fetched only once.
         (requested,) = columns
-        end = start + super()._fit_count(columns, start)
+        end, limits = start + super()._fit_count(columns, start), self._settings.limits
+        if self._unsampled > 0 and len(set(requested[:KEYS_PER_REQUEST])) > SAMPLE_KEYS:
+            end = min(end, start + max(1, limits.batch_bytes // limits.value_bytes))
         if end < len(requested) and requested[end] in (taken := set(requested[start:end])):
             while end < len(requested) and requested[end] in taken:
                 end += 1
@@ -454,20 +476,31 @@ class GetOperations(OperationKind):
         since: float | None = None,
         results_of: ResultsOf | None = None,
     ) -> list[Any]:
-        since = self._traffic.loop.time() if since is None else since
         (keys,) = columns
+        may_resample = since is None and self._unsampled <= 0
+        since = self._traffic.loop.time() if since is None else since
         most = min(len(keys), self.max_keys, KEYS_PER_REQUEST)
         results = await super().many(columns, options, since, results_of)
-        if AnswerTooLongError not in types_of(results):
+        if types_of(results).isdisjoint(TOO_LARGE):
             return results
-        long = [i for i, one in enumerate(results) if isinstance(one, AnswerTooLongError)]
-        if len(long) > 1:
+
+        async def read_again(rows: list[int], since: float) -> None:
+            again = await self.many(([keys[row] for row in rows],), options, since, results_of)
+            for row, result in zip(rows, again, strict=True):
+                if type(result) is not OverloadedError or type(results[row]) is AnswerTooLongError:
+                    results[row] = result
+
+        failed = [
+            at for at, one in enumerate(results) if type(one) in (*TOO_LARGE, OverloadedError)
+        ]
+        if len(failed) > SAMPLE_KEYS and may_resample:
+            self._unsampled = SAMPLE_KEYS
+            is_default = type(options.timeout_s) is DefaultTimeout
+            await read_again(failed, self._traffic.loop.time() if is_default else since)
+        elif len(long := [at for at in failed if type(results[at]) is AnswerTooLongError]) > 1:
             half = (min(len(long), most) + 1) // 2
             for at in range(0, len(long), half):
-                some = long[at : at + half]
-                again = await self.many(([keys[i] for i in some],), options, since, results_of)
-                for i, result in zip(some, again, strict=True):
-                    results[i] = result
+                await read_again(long[at : at + half], since)
         return results
 
 
