@@ -42,7 +42,7 @@ from dynamo_ray.first_seen.logic.messages import (
 )
 from dynamo_ray.first_seen.logic.segments import digests_that_fit
 from dynamo_ray.first_seen.ray_task import current_run, warn
-from dynamo_ray.first_seen.stored_sets import RawExactKeys, StoredSet
+from dynamo_ray.first_seen.stored_sets import DamagedSetError, RawExactKeys, StoredSet
 from dynamo_ray.process import runtime
 
 TIME_OUTS = 5  # how many default time-outs a request may take, with its retries
@@ -203,7 +203,7 @@ class SeenSet:
             BadRequestError,
             AuthenticationError,
         ) as error:
-            if not self._may_have_added or _is_damage(error):
+            if not self._may_have_added or isinstance(error, DamagedSetError):
                 raise
             if error.retryable or isinstance(error, AuthenticationError):
                 cause = str(error).partition("; ")[0]  # its advice would deny that
@@ -223,9 +223,7 @@ class SeenSet:
             id_ = await stored.open()
             try:
                 flags = await self._add_all(id_, caller, digests, usual_s)
-            except BadRequestError as error:
-                if not _is_damage(error):
-                    raise
+            except DamagedSetError:
                 if await stored.is_current(id_):  # or else the log is being deleted
                     if await stored.accept_rollback(id_):
                         continue
@@ -268,6 +266,8 @@ class SeenSet:
                 if left_s is None:
                     ends_at = runtime.monotonic() + TIME_OUTS * usual_s
                 continue
+            if reply == DAMAGED:  # released coordinators have no code for it
+                raise DamagedSetError(DAMAGED.text)
             if isinstance(reply, Refused):
                 problem = reply.text or NO_MAJORITY
                 if not may_have_run and len(too_old) >= len(session.channels.all_names()):
@@ -277,7 +277,3 @@ class SeenSet:
             self._may_have_added |= may_have_run
             await asyncio.sleep(PAUSE_S)
         raise OperationTimeoutError(0, 0, True, problem, REPEAT)
-
-
-def _is_damage(error: Exception) -> bool:
-    return DAMAGED.text in str(error)

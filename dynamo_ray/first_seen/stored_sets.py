@@ -54,6 +54,10 @@ class RawExactKeys(Protocol):
     def _with_timeout(self, timeout_s: float | None) -> RawExactKeys: ...
 
 
+class DamagedSetError(BadRequestError):
+    """The error for a set whose exact keys are missing or were changed."""
+
+
 class StoredSet:
     def __init__(self, exact: RawExactKeys, name: bytes, budget: TimeBudget) -> None:
         self._exact, self._name, self._budget = exact, name, budget
@@ -68,7 +72,7 @@ class StoredSet:
             id_ = await self._get(self._id_key)
             if await self._is_damaged(id_):
                 if await self.is_current(id_):
-                    raise BadRequestError(DAMAGED.text)
+                    raise DamagedSetError(DAMAGED.text)
             elif id_.value is not None:
                 return id_
             elif created := await self._create():
