@@ -53,7 +53,8 @@ class RayChannel(Channel):
             return 0
         self._last += 1
         request = msgpack.packb((self._last, kind, *fields))
-        self._spawn(self._call(self._handle, request, on_reply, on_failure, timeout_s or CALL_S))
+        work = self._call(self._handle, request, on_reply, on_failure, timeout_s or CALL_S)
+        self._spawn(work).add_done_callback(partial(_fail_if_cancelled, on_failure))
         return self._last
 
     def start(self) -> None:
@@ -74,10 +75,11 @@ class RayChannel(Channel):
         reading = handle.reading.remote().future()
         self.take_reading(await asyncio.wait_for(asyncio.wrap_future(reading), READ_S))
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.get_running_loop().create_task(work)
         self._waiting.add(task)
         task.add_done_callback(self._waiting.discard)
+        return task
 
     def remote_expiry(self, timeout_ms: int) -> int:
         """Return the deadline `timeout_ms` from now, in ms on the coordinator's monotonic clock."""
@@ -120,8 +122,14 @@ class RayChannel(Channel):
         self.start()
 
     def close(self) -> None:
+        self._handle = None
         for task in tuple(self._waiting):
             task.cancel()
+
+
+def _fail_if_cancelled(on_failure: OnFailure, task: asyncio.Task[None]) -> None:
+    if task.cancelled():
+        on_failure(Failure.LOST)
 
 
 def ray_channels(name: str) -> dict[str, Any]:

@@ -58,6 +58,7 @@ from dynamo_ray.wire.errors import FrameError
 from dynamo_ray.wire.flush_scheduler import FlushScheduler, scheduler_for
 from dynamo_ray.wire.handshake import Identity
 from dynamo_ray.wire.keys import PEER, READER, rotation_ids
+from dynamo_ray.wire.lasting_task import LastingTask
 from dynamo_ray.wire.listener import Listener, ListenerConfig, serve
 from dynamo_ray.wire.options import Options, ignore
 from dynamo_ray.wire.peers import Hooks, Peer
@@ -129,6 +130,7 @@ class Member:
         self._status = MemberStatus(self, self._stalls)
         self._process_metrics = ProcessMetrics()
         self._tasks = BackgroundTasks()
+        self._ticks: LastingTask | None = None  # only inside a client, whose loop is a program's
         self._closing = False
         self._flusher: FlushScheduler | None = None
 
@@ -196,7 +198,7 @@ class Member:
     def start_embedded(self) -> None:
         """Start this member without a listening port, as a coordinator inside a client does."""
         self._follow_view()
-        self.spawn(self._tick_loop())
+        self._ticks = LastingTask(lambda: self.spawn(self._tick_loop()), self._peer_driver.pause)
 
     async def wait_for_nodes(self, timeout_s: float, at_least: int | None = None) -> None:
         self._follow_view()
@@ -205,6 +207,8 @@ class Member:
     async def close(self) -> None:
         self._closing = True
         self._gossip.close()
+        if self._ticks is not None:
+            self._ticks.cancel()
         self._tasks.cancel()
         self._peer_driver.close()
         if self.listener is not None:
@@ -322,6 +326,7 @@ class Member:
         self.time.ask(node)  # first, so that the time is known before any other answer arrives
         self._on_heard(node, runtime.monotonic())
         self._gossip.on_connected(node)
+        self._peer_driver.on_connected()
 
     def _on_down(self, node: bytes) -> None:
         self._report_suspicion(self.detector.on_down(node, runtime.monotonic()))
@@ -422,12 +427,7 @@ class Member:
                 _log.exception("unexpected error in the periodic tick; retrying at the next tick")
             wait_s = self._schedule.wait_s(tick_s)
             due = runtime.monotonic() + wait_s
-            try:
-                await asyncio.sleep(wait_s)
-            except asyncio.CancelledError:  # the loop of a client that coordinates may be ending
-                for peer in self.peers.values():
-                    peer.pause()
-                raise
+            await asyncio.sleep(wait_s)
             self._stalls.on_tick(runtime.monotonic(), due)
 
     def _run_tick(self, now: float) -> None:

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 
 from dynamo_ray.core.membership.detector import FailureDetector
 from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.process import runtime
 from dynamo_ray.wire.keys import Credentials
 from dynamo_ray.wire.peers import Peer
-
-CONNECT_POLL_S = 0.005
 
 
 class PeerDriver:
@@ -24,12 +23,14 @@ class PeerDriver:
         self._me = me
         self._detector = detector
         self._new_peer = new_peer
+        self._changed = asyncio.Event()  # a peer has connected, or `peers` has changed
         self._followed: object = None  # the membership records from which `peers` was made
 
     def on_view(self, view: View) -> None:
         if view.records is self._followed:
             return
         self._followed = view.records
+        self._changed.set()
         for node in self.peers.keys() & view.removals.keys():
             self.peers.pop(node).close()
         for node, record in view.nodes().items():
@@ -50,13 +51,21 @@ class PeerDriver:
 
     async def wait(self, timeout_s: float, at_least: int | None) -> None:
         """Wait until `at_least` nodes are connected, or all if it is None, or for `timeout_s`."""
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + timeout_s
-        while loop.time() < deadline:
-            wanted = len(self.peers) if at_least is None else at_least
-            if sum(peer.connected for peer in self.peers.values()) >= wanted:
-                break
-            await asyncio.sleep(CONNECT_POLL_S)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while self._count_connected() < (len(self.peers) if at_least is None else at_least):
+                    self._changed.clear()
+                    await self._changed.wait()
+
+    def _count_connected(self) -> int:
+        return sum(peer.connected for peer in self.peers.values())
+
+    def on_connected(self) -> None:
+        self._changed.set()
+
+    def pause(self) -> None:
+        for peer in self.peers.values():
+            peer.pause()
 
     def close(self) -> None:
         for peer in self.peers.values():

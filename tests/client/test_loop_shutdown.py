@@ -129,3 +129,48 @@ def test_cancelled_start_of_a_coordinator_in_the_client_leaves_nothing_running(t
         assert not attempts and asyncio.all_tasks() <= before
 
     run(scenario())
+
+
+def test_client_still_learns_of_new_coordinators_after_each_cancellation(tmp_path):
+    async def scenario():
+        async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
+            spared = asyncio.all_tasks()
+            client = await cluster.connect()
+            for _ in range(3):  # the first one comes before the task has begun
+                await cancel_tasks(spared)
+                await asyncio.sleep(2)
+            await cluster.start_coordinator("c2")
+            await cluster.kill_coordinator("c1")
+            await asyncio.sleep(10)
+            await client.put("key", b"value")
+
+    run(scenario())
+
+
+def test_coordinator_in_the_client_still_detects_failures_after_the_cancellation(tmp_path):
+    async def scenario():
+        async with Loopback(tmp_path, nodes=5) as cluster:
+            spared = asyncio.all_tasks()
+            client = await open_client(cluster, "client")
+            await cancel_tasks(spared)
+            await asyncio.sleep(2)
+            for name in cluster.owners_of(b"key")[:2]:
+                cluster.hang(name)
+            assert (await client.put("key", b"value")).degraded
+
+    run(scenario())
+
+
+@in_both_modes
+def test_closed_client_starts_no_task_after_the_cancellation(tmp_path, coordination):
+    async def scenario():
+        async with Loopback(tmp_path, nodes=3) as cluster:
+            spared = asyncio.all_tasks()
+            client = await open_client(cluster, coordination)
+            await cancel_tasks(spared)
+            await client.close()
+            await cluster.kill_all()
+            await asyncio.sleep(5)
+            assert asyncio.all_tasks() <= spared
+
+    run(scenario())

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import json
 import logging
-import math
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -39,6 +38,7 @@ from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.deployments import ClientsDeployment
 from dynamo_ray.wire.errors import RefusalCode
 from dynamo_ray.wire.keys import Credentials, key_id
+from dynamo_ray.wire.lasting_task import LastingTask
 from dynamo_ray.wire.options import Options, ignore
 from dynamo_ray.wire.peers import Hooks, Peer
 from dynamo_ray.wire.send_queue import CLOSED_HERE
@@ -110,10 +110,9 @@ class Session:
         self._idle = asyncio.Event()
         self._lost = asyncio.Event()
         self._connected = asyncio.Event()
-        self._refreshing: asyncio.Task[None] | None = None
+        self._refreshing: LastingTask | None = None
         self._find = find
         self._finding: asyncio.Task[None] | None = None
-        self._find_at = 0.0
 
     @property
     def is_connected(self) -> bool:
@@ -191,9 +190,8 @@ class Session:
             self.close()
             raise
         if self._follows:
-            self._refreshing = asyncio.get_running_loop().create_task(self._refresh_loop())
-            # Other than `close`, the usual end of this task is the shutdown of the event loop.
-            self._refreshing.add_done_callback(lambda _: self._pause_peers())
+            start = asyncio.get_running_loop().create_task
+            self._refreshing = LastingTask(lambda: start(self._refresh_loop()), self._pause_peers)
 
     async def _connect(self, timeout_s: float, members_only: bool) -> None:
         assert self._credentials is not None
@@ -263,8 +261,7 @@ class Session:
     async def drain(self, timeout_s: float) -> None:
         if self._pending:
             self._idle.clear()
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._idle.wait(), timeout_s)
+            await _wait_for(self._idle, timeout_s)
 
     async def request(self, kind: int, fields: Sequence[Any], timeout_s: float) -> list[Any]:
         for channel in self.ordered():
@@ -287,7 +284,8 @@ class Session:
                     f"the cluster at {self._seed_addresses()} answers, but no coordinator can be "
                     "reached; check with `dynamo-ray status` that the coordinators are up"
                 )
-            await asyncio.sleep(0.005)
+            self._connected.clear()
+            await _wait_for(self._connected, CONNECT_WAIT_S)
             if not len(self.channels):
                 await self._refresh()
             self.channels.update()
@@ -309,10 +307,7 @@ class Session:
         while True:
             if not all(channel.connected for channel in self.channels.values()):
                 backoff.reset()
-            # Avoid wait_for: in Python 3.11 it loses a cancellation that races with the event.
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(backoff.next_s()):
-                    await self._lost.wait()
+            await _wait_for(self._lost, backoff.next_s())
             await asyncio.sleep(LOST_S)
             self._lost.clear()
             self.channels.update()  # the refresh may wait long for silent coordinators
@@ -340,7 +335,7 @@ class Session:
         if self.renew is None:
             if is_refused and not self._is_refused:
                 _log.warning(REFUSED)
-        elif (is_refused or self.wanted_token_id) and self._renewing is None:
+        elif (is_refused or self.wanted_token_id) and _has_ended(self._renewing):
             work = self._renew_token(self.renew, b"" if is_refused else self.wanted_token_id)
             self._renewing = asyncio.get_running_loop().create_task(work)
         self._is_refused = is_refused
@@ -357,14 +352,11 @@ class Session:
             _log.debug("failed to look up the cluster's new token: %s", error)
         self._refusal.on_looked_up("token", began_s)
         await asyncio.sleep(FIND_S)
-        self._renewing = None
 
     def _try_nodes(self) -> None:
         nodes = [(record.host, record.port) for record in self.view.nodes().values()]
         self._try([*self._seeds, *nodes])
-        now = asyncio.get_running_loop().time()
-        if self._find is not None and now >= self._find_at:
-            self._find_at = math.inf  # no new lookup until this one finishes
+        if self._find is not None and _has_ended(self._finding):
             self._finding = asyncio.get_running_loop().create_task(self._look_up(self._find))
 
     async def _look_up(self, find: Find) -> None:
@@ -374,7 +366,7 @@ class Session:
         except Exception as error:
             _log.debug("failed to look up the cluster's addresses: %s", error)
         self._refusal.on_looked_up("addresses", began_s)  # Ray's answer has the token too
-        self._find_at = asyncio.get_running_loop().time() + FIND_S
+        await asyncio.sleep(FIND_S)
 
     def _try(self, addresses: Sequence[Address]) -> None:
         self._seed_peers.add(addresses)
@@ -416,9 +408,7 @@ class Session:
         if source := await self._ask_connected(channels):
             return source
         unconnected = [one for one in channels if not one.connected]
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(CONNECT_WAIT_S):
-                await self._connected.wait()
+        await _wait_for(self._connected, CONNECT_WAIT_S)
         return await self._ask_connected(unconnected)
 
     async def _ask_connected(self, channels: Sequence[Channel]) -> Channel | None:
@@ -487,6 +477,17 @@ class Session:
         self._pending -= 1
         if not self._pending:
             self._idle.set()
+
+
+async def _wait_for(event: asyncio.Event, timeout_s: float) -> None:
+    # In Python 3.11, asyncio.wait_for loses a cancellation that races with the event.
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await event.wait()
+
+
+def _has_ended(task: asyncio.Task[None] | None) -> bool:
+    return task is None or task.done()
 
 
 def _outcomes(peers: Sequence[Peer]) -> Outcomes:

@@ -27,6 +27,7 @@ from dynamo_ray.server.coordinator.embedded import EmbeddedChannel, embedded_cha
 from dynamo_ray.server.coordinator.server import CoordinatorServer
 from dynamo_ray.wire.errors import RefusedError
 from dynamo_ray.wire.keys import rotation_ids
+from dynamo_ray.wire.lasting_task import LastingTask
 from dynamo_ray.wire.options import ignore
 from dynamo_ray.wire.peers import Peer
 
@@ -53,7 +54,7 @@ class EmbeddedCoordinator(EmbeddedChannel):
         self._closed = self._looking = False
         self._on_view: Callable[[list[Any]], None] = ignore
         self._new_config: ClusterConfig | None = None
-        self._watching = asyncio.get_running_loop().create_task(self._watch())
+        self._watching = LastingTask(lambda: asyncio.create_task(self._watch()))
 
     @property
     def has_given_up(self) -> bool:
@@ -80,6 +81,7 @@ class EmbeddedCoordinator(EmbeddedChannel):
         self.connection, self._server = channel.connection, channel._server
 
     async def _watch(self) -> None:
+        self._close_draining()  # if this task was cancelled during a switch
         while not self._closed:
             await asyncio.sleep(POLL_S)
             config, self._new_config = self._new_config, None
