@@ -136,7 +136,7 @@ class Call(Generic[C]):
         self._set_deadline(now)
         return [self._attempt(first, self.message, range(len(self.message.keys)), None, now)]
 
-    def on_reply(self, attempt: Attempt[C], reply: Any, now: float) -> Effects[C]:
+    def on_reply(self, attempt: Attempt[C], reply: ClientReply, now: float) -> Effects[C]:
         attempt.on_reply(now)
         if attempt.reason is None and attempt is self._watched and replies.is_plain(reply):
             return self._answer(reply)  # nearly every call ends here
