@@ -23,7 +23,7 @@ _Clock: TypeAlias = Callable[[], float]
 _Histogram: TypeAlias = tuple[Sequence[int], float]  # the count per bucket, and total seconds
 _Results: TypeAlias = tuple[list[Any], list[Any]]  # answers, and requests for the slow path
 _Admit: TypeAlias = Callable[[int, int, int, int], FastPathRequest | None]
-_Route: TypeAlias = tuple[bytes, tuple[int, ...], bytes]
+_Route: TypeAlias = tuple[bytes, tuple[int, ...], bytes, bool]
 _Row: TypeAlias = tuple[Any, ...]
 
 @type_check_only
@@ -220,6 +220,8 @@ class Node:
 class Coordinator:
     in_flight: int
     unanswered: int
+    load: int
+    python_load: int
     waiting: int
     deletes: int
     recent_ms: int

@@ -89,8 +89,6 @@ class Cluster:
         self.server.coordinator._limit.size = 1 << 40
         # The fast path reports latencies only at each tick, so keep the first estimate on both.
         self.server.coordinator.speculation.lateness.on_answer = ignore
-        # Each path only estimates a mint's deadline, for which the hedge of an overwrite waits.
-        self.server.coordinator.speculation.hedge_no_sooner = ignore
         self.suspected: frozenset[bytes] = frozenset()
         self.server.detector = SimpleNamespace(is_long_silent=lambda node, now: False)
         self.answers: list[tuple[int, Any]] = []
@@ -251,6 +249,19 @@ class Cluster:
         self.server.ordinary._wake()
         self.gather_all()
 
+    def pass_a_millisecond(self) -> None:
+        """Advance the time, and fire the timers and the tick if they are due."""
+        self.clock.now = (now_ms := int(self.clock.now * 1000 + 1.5)) / 1000 + 1e-7
+        fast_path = self.server._fast_path
+        if fast_path is not None and fast_path._late._due <= self.clock.now:
+            fast_path._late._on_timer()
+        if now_ms % round(SETTINGS.times.tick_s * 1000) == 0:
+            self.server.on_tick()
+        for runner in self.server.ordinary, self.server.exact:
+            if runner._wakes_at <= self.clock.now:
+                runner._wake()
+        self.gather_all()
+
 
 def request(rng: random.Random, keys: list[bytes], contexts: list[bytes], plain: float) -> Any:
     """Return a random get or put. `plain` is the share of puts without context, TTL or delete."""
@@ -327,10 +338,7 @@ class Expiries(list[int]):
 def outcome(cluster: Cluster) -> tuple[Any, ...]:
     # Encoded, because the paths may differ in their use of lists and tuples.
     answers = sorted((at, one.KIND, pack(to_fields(one))) for at, one in cluster.answers)
-    # A mint's deadline depends on the other requests in progress, which each path only estimates.
-    sent = zip(cluster.said, cluster.expiries, strict=True)
-    others = [ms for (_, said), ms in sent if said[HEADER_BYTES + 1] != Mint.KIND]
-    expiries = Expiries(sorted(others[:20]))
+    expiries = Expiries(sorted(cluster.expiries[:20]))
     return (
         answers,
         sorted(cluster.said),
@@ -372,6 +380,51 @@ def test_coordinator_gives_same_results_with_and_without_fast_path(
         assert left > 20 if plain < 1 else left == 0, "expected fallbacks only with non-simple puts"
 
     asyncio.run(scenario())
+
+
+def messages_during_hang(cluster: Cluster, seed: int, draw: Any) -> list[tuple[Any, ...]]:
+    """Send bursts of `draw(rng)` while a node hangs. Return each (ms, node, message, deadline)."""
+    rng, sent = random.Random(seed), []
+    hung, *others = rng.sample(NODES, len(NODES))
+    for node in NODES:
+        distance_s = rng.choice((0.0003, 0.0043))
+        for speculation in cluster.server._speculations:
+            speculation.lateness.on_answer = ignore
+            speculation.on_heard(node, cluster.clock.now, distance_s, b"")
+    cluster.suspect(frozenset(others[: rng.choice((0, 0, 1, 2))]))
+    bursts = {ms: rng.choice((1, 3, 12)) for ms in (0, *rng.sample(range(150), 2))}
+    for ms in range(700):
+        cluster.pass_a_millisecond()
+        for number in range(bursts.get(ms, 0)):
+            cluster.ask_by_wire([(100 * ms + number, draw(rng))])
+        while due := [at for at, (node, *_) in enumerate(cluster.waiting) if node != hung]:
+            cluster.pass_on(due[:1], "")
+        new = zip(cluster.said[len(sent) :], cluster.expiries[len(sent) :], strict=True)
+        sent += sorted((ms, *said, expires_ms) for said, expires_ms in new)
+    return sent
+
+
+def put_of_new_keys(rng: random.Random) -> ClientPut:
+    count = rng.choice((1, 1, 1, 1, 2, 2, 12, 65))
+    keys, context = [rng.randbytes(16) for _ in range(count)], rng.choice((None, b""))
+    options = RequestOptions(rng.choice((1, 2)), rng.random() < 0.3)
+    return ClientPut(keys, keys, [context] * count, keys, [0] * count, options)
+
+
+@pytest.mark.extended
+@compiled
+def test_both_paths_hedge_a_put_at_the_same_moment_and_node(clock: Clock) -> None:
+    async def mints(seed: int, with_fast_path: bool) -> list[tuple[Any, ...]]:
+        clock.now = NOW_MS / 1000
+        cluster = Cluster(clock, with_fast_path)
+        sent = messages_during_hang(cluster, seed, put_of_new_keys)
+        hedges.append(min(cluster.left, cluster.server.coordinator.speculation.speculated))
+        return [one for one in sent if one[2][HEADER_BYTES + 1] == Mint.KIND]
+
+    hedges: list[int] = []
+    for seed in range(12):
+        assert asyncio.run(mints(seed, True)) == asyncio.run(mints(seed, False)), seed
+    assert sum(hedges) > 24, "too few puts of the fast path were hedged"
 
 
 @compiled

@@ -19,7 +19,13 @@ from dynamo_ray.core.messages.messages import Code, Failure
 from dynamo_ray.core.versions.expiry import KEEP_TTL
 from dynamo_ray.server.coordinator.client_metrics import fast_path_keys
 from dynamo_ray.wire.frames import HEADER, PREFIX, FrameReader, pack
-from tests.native.test_coordinator_fast_path import NODES, Clock, Cluster, outcome
+from tests.native.test_coordinator_fast_path import (
+    NODES,
+    Clock,
+    Cluster,
+    messages_during_hang,
+    outcome,
+)
 from tests.native.test_coordinator_fast_path import clock as clock
 from tests.native.test_node_fast_path import NOW_MS, compiled
 
@@ -123,6 +129,21 @@ def test_coordinator_forwards_linearizable_writes_alike_in_c_and_python(
         assert answered_in_c > 30
 
     asyncio.run(scenario())
+
+
+@pytest.mark.extended
+def test_both_paths_hedge_an_exact_write_at_the_same_moment_and_node(clock: Clock) -> None:
+    async def messages(seed: int, with_fast_path: bool) -> list[tuple[Any, ...]]:
+        cluster = cluster_of(clock, with_fast_path)
+        sent = messages_during_hang(cluster, seed, random_writes)
+        if with_fast_path and any(fast_path_keys(cluster.server._fast_path).values()):
+            hedges.append(cluster.server.exact_requests.speculation.speculated)
+        return sent
+
+    hedges: list[int] = []
+    for seed in range(6):
+        assert asyncio.run(messages(seed, True)) == asyncio.run(messages(seed, False)), seed
+    assert sum(hedges) > 12, "too few writes were hedged"
 
 
 RENEWAL = {"kinds": [int(Kind.RENEW)], "values": [None], "ttls_ms": [900]}

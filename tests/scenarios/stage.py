@@ -502,7 +502,8 @@ class Stage:
 
     def _message(self, message: Any) -> str:
         name = type(message).__name__
-        keys = b",".join(getattr(message, "keys", ())).decode()
+        has_keys = isinstance(message, Mint | Merge | Fetch | EXACT)
+        keys = b",".join(message.keys).decode() if has_keys else ""
         if isinstance(message, Mint):
             value = message.values[0]
             text = f"{name} {keys}"

@@ -6,7 +6,7 @@ machine. These keep running after the client has its answer, to finish replicati
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Mapping, Sequence, Set
+from collections.abc import Callable, Hashable, Mapping, Sequence, Set
 from dataclasses import replace
 from math import inf
 
@@ -58,6 +58,18 @@ REPAIRER = "delayed repair"
 
 
 class Coordinator(BaseCoordinator[Operation, NodeCall]):
+    """The puts and gets in flight. It times and addresses the messages that they decide on.
+
+    repaired         how many keys it has sent as read repairs
+    missed           how many reads have missed a write, and how old those writes were
+    skipped          the partitions of which owners have missed a copy, until they are told
+    delayed_repairs  the keys that it will read again, to repair them
+    _fast_puts       the C code's count of puts, as last reported
+    _removed         the nodes that have left the ring. Their copies and reads no longer count
+    _awaited         the clients' requests that have begun in Python, and have no answer yet
+    _fast_load       returns the number of such requests in C
+    """
+
     def __init__(self, routing: RoutingContext) -> None:
         super().__init__(routing)
         self.repaired = 0
@@ -66,6 +78,17 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         self._fast_puts = 0
         self.delayed_repairs = DelayedRepairs(self._limits.batch_bytes)
         self._removed: frozenset[bytes] = frozenset()
+        self._awaited: set[RowResults] = set()
+        self._fast_load: Callable[[], int] = lambda: 0
+
+    @property
+    def load(self) -> int:
+        """The number of clients' requests that are in progress in Python."""
+        return len(self._awaited)
+
+    def on_fast_path(self, load: Callable[[], int]) -> None:
+        """Add `load()` requests of the C code to those in progress from now on."""
+        self._fast_load = load
 
     def allowance(self, client: Hashable, now: float, exact_weight: int = 0) -> Allowance:
         """Return how many requests, keys and bytes the C fast path may admit from `client`.
@@ -214,7 +237,14 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             results: GetRequest | PutRequest = GetRequest(message, routing, self._slow)
         else:
             results = PutRequest(message, routing, self._slow)
+        if request.client is not REPAIRER:
+            self._awaited.add(results)
         return results, [Operation(request, results, group, routing) for group in results.groups]
+
+    def _answer_if_done(self, request: QueuedRequest, results: RowResults) -> None:
+        if not results.left:
+            self._awaited.discard(results)
+        super()._answer_if_done(request, results)
 
     def _start(self, operation: Operation) -> None:
         operation.begun_ms = self._wall_ms
@@ -328,8 +358,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
 
     def _time_write(self, operation: Operation, call: int, sent: NodeCall) -> float:
         """Measure a mint or merge. Return the time within which the node must begin or drop it."""
-        put, message, speculation = operation.state_machine, sent.part.message, self.speculation
-        assert isinstance(put, Put)
+        message, speculation = sent.part.message, self.speculation
         size, keys = self._size_of(operation.request), len(operation.request.message.keys)
         is_small, lateness = keys <= MAX_KEYS, speculation.lateness
         speculation.on_write(call, sent.node, self._now, size)
@@ -338,19 +367,30 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         if isinstance(message, Merge):
             return inf
         late_s = speculation.start_timer(call) if is_small else lateness.late_s(sent.node, size)
-        # A node that stalls then drops the put, instead of making a duplicate of the hedged one.
-        drop_s = inf
-        if self._replayed is not None and self._replayed.drop_s:
-            drop_s = self._replayed.drop_s
-        elif put.may_drop_if_overdue(sent.send.node):
-            drop_s = late_s + drop_after_s(lateness.overdue_s, operation.deadline - self._now)
-            if is_small and speculation.has_budget and put.may_drop(sent.send.node):
-                drop_s = min(drop_s, late_s + load_s(max(self._unanswered, keys)))  # an estimate
+        in_c = self._sent_in_c.get((sent.node, message.KIND, message.keys[0]))
+        drop_s = in_c.drop_s if in_c else self._drop_s(operation, sent.send.node, late_s)
         # Rule one-event: a put without a context replaces whatever its node holds. If that node
         # could still begin it after the hedge's answer, it would replace later writes.
         if isinstance(message, Mint) and None in message.contexts:
             speculation.hedge_no_sooner(call, self._now + drop_s + 0.001)  # nodes round to ms
         return drop_s
+
+    def _drop_s(self, operation: Operation, node: bytes, late_s: float) -> float:
+        """Return the time within which `node` must begin a mint that is late after `late_s`.
+
+        A node that stalls then drops the put, instead of making a duplicate of the hedged one.
+        `mint_drop_s` in native/coordinator/hedging.c repeats this.
+        """
+        put, speculation = operation.state_machine, self.speculation
+        assert isinstance(put, Put)
+        if not put.may_drop_if_overdue(node):
+            return inf
+        keys = len(operation.request.message.keys)
+        after_s = drop_after_s(speculation.lateness.overdue_s, operation.deadline - self._now)
+        if keys <= MAX_KEYS and put.may_drop(node) and speculation.has_budget:
+            # Other requests count as one key each, or a large batch would delay every hedge.
+            after_s = min(after_s, load_s(max(self.load + self._fast_load(), keys)))
+        return late_s + after_s
 
     def _note_digests(self, operation: Operation, node: bytes, fetched: Fetched) -> None:
         """Learn from a reply's digests, if any, how long the values may take."""

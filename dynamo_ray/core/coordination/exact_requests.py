@@ -51,6 +51,7 @@ class RowGroup(KeyGroup):
     epoch: bytes
     """The epoch of `owners`. The ring may change while the group is queued."""
     read: QuorumRead | None
+    """The attempt to do without a proposer, if all operations are gets."""
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -59,11 +60,11 @@ class OwnerRequest:
 
     group: RowGroup
     rows: Sequence[int]
-    pauses: int = 0
+    pauses: int = 0  # the passes over the owners so far
     # These describe the current pass over the owners.
     tried: frozenset[bytes] = frozenset()
     informed: frozenset[bytes] = frozenset()  # owners with which views were exchanged
-    reason: Failure | None = None
+    reason: Failure | None = None  # the most serious refusal
     may_retry: bool = False  # some owner's refusal was only temporary
     # These are set when the request is sent.
     node: bytes = b""
@@ -86,6 +87,12 @@ def _severity(why: Failure) -> tuple[bool, int, int]:
 
 
 class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
+    """The operations on exact keys in flight. Each passes over its key's owners until one answers.
+
+    _quorum  a majority of a key's owners
+    _paused  the requests that have tried all healthy owners, with the time of their next pass
+    """
+
     def __init__(self, routing: RoutingContext) -> None:
         super().__init__(routing, OVERDUE_FACTOR)
         self.has_quorum_reads = False

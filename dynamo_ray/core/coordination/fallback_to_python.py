@@ -29,7 +29,6 @@ class FastPathRequest:
     wall_ms: int
     weight: int = 0
     slow: frozenset[bytes] = frozenset()  # the owners that it avoided; known after a fallback
-    drop_s: float = 0.0  # the time that it gave nodes to begin its mints; known after a fallback
 
     @property
     def is_write(self) -> bool:
@@ -80,6 +79,7 @@ class SentCall(NamedTuple):
     call: int
     at: float
     reply: NodeReply | None
+    drop_s: float = 0.0  # for a mint, the time that its node was given to begin it
 
 
 # By node, message kind and first key; the groups of a request have no key in common.

@@ -26,6 +26,7 @@ class NodeCall(NamedTuple):
 
     `send` is the request as first planned. `part` has the actual destination and keys, which a ring
     change can alter. If the keys were split among several nodes, `combined` collects their replies.
+    `tries` grows each time that a node refuses it for its epoch.
     """
 
     send: Send[DataRequest]
@@ -39,7 +40,11 @@ class NodeCall(NamedTuple):
 
 
 class Operation(KeyGroup):
-    """A put or get in flight, for those keys of a client request that have the same owners."""
+    """A put or get in flight, for those keys of a client request that have the same owners.
+
+    Its `state_machine` knows only the owners at its start, which `group` has with their epoch. If
+    the ring changes, this class redirects the messages, and passes replies off as the old owners'.
+    """
 
     __slots__ = (
         "begun_ms",
@@ -67,7 +72,7 @@ class Operation(KeyGroup):
         super().__init__(request, results, rows, owners, group.weight, reads, request.deadline)
         self.group = group
         self.state_machine: Put | Get = machine
-        self.begun_ms = 0
+        self.begun_ms = 0  # the wall time at its start, from which a get measures ages
         # After this time no message is sent or takes effect. Otherwise a long-delayed write could
         # bring back a key after its tombstone was removed (rule joint-removal).
         self.end = self.deadline + 2 * routing.settings.times.linger_s

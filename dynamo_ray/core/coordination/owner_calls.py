@@ -64,7 +64,15 @@ CoordinatorEffect = ToNode | ToClient | ExchangeViews
 
 @dataclass(slots=True, eq=False, repr=False)
 class KeyGroup:
-    """Keys of a client's request that are processed together, because they have the same owners."""
+    """Keys of a client's request that are processed together, because they have the same owners.
+
+    results        collects the answer to the whole `request`, in which the keys are at `rows`
+    owners         as they were when the request was split
+    weight         the bytes that count against the concurrency limit while it `is_waited_for`
+    reads          how many of the keys are only read
+    deadline       the client's at first. Once the group is answered, the end of its lingering
+    calls          the records of the awaited calls, by their numbers
+    """
 
     request: QueuedRequest
     results: RowResults
@@ -90,14 +98,31 @@ G = TypeVar("G", bound=KeyGroup)
 
 
 class BaseCoordinator(ABC, Generic[G, S]):
+    """The requests for one kind of keys, each split into groups of keys with the same owners.
+
+        queued in `_fairness` ── `_limit` has room ──► waited for ──► lingering ──► closed
+
+    routing       the ring, settings and suspected nodes for the groups that begin from now on
+    speculation   which calls are late, and which nodes are slow
+    late_replies  how many replies came for calls that were no longer awaited
+    _groups       the groups that are waited for or linger, oldest first
+    _unanswered   how many are waited for, plus the requests that the C code has reported
+    _by_call      the group of each awaited call, by its number. `_last_call` is the highest so far
+    _refused      by node, the calls that it refused for their epoch, until views are exchanged
+    _replayed     the request that `take_over` is starting anew, and `_sent_in_c` its calls so far
+    _now          the time of the present event, as is `_wall_ms`. A replay sets both back
+    _out          the effects of the present event, until `_effects` returns them
+    """
+
     def __init__(self, routing: RoutingContext, overdue_factor: int = 1) -> None:
         self.routing = routing
         self.late_replies = 0
         self.speculation = Speculation(overdue_factor)
         self._replayed: FastPathRequest | None = None
+        self._sent_in_c: SentCalls = {}
         self._limits, self._times = routing.settings.limits, routing.settings.times
         self._groups: dict[G, None] = {}
-        self._unanswered = 0  # groups that a caller waits for
+        self._unanswered = 0
         self._by_call: dict[int, G] = {}
         self._last_call = 0
         self._refused: dict[bytes, list[tuple[G, S]]] = {}
@@ -302,13 +327,13 @@ class BaseCoordinator(ABC, Generic[G, S]):
         assert request.message is not None
         self._now, self._wall_ms = request.began, request.wall_ms
         queued = QueuedRequest(request.client, request.to, request.message, request.deadline)
-        self._replayed = request
+        self._replayed, self._sent_in_c = request, sent
         try:
             queued.waiting = list(reversed(self._split(queued)[1]))
             while queued.waiting:
                 self._start_next(queued)
         finally:
-            self._replayed = None
+            self._replayed, self._sent_in_c = None, {}
 
         def replied_at(effect: CoordinatorEffect) -> float:
             earlier = sent.get(_key_of(effect)) if isinstance(effect, ToNode) else None

@@ -22,6 +22,8 @@ SilenceOf = Callable[[bytes], float]
 
 
 class _Call(NamedTuple):
+    """An open call. It is not hedged before `hedge_from`, because its node could still begin it."""
+
     node: bytes
     sent_at: float
     size: int
@@ -45,9 +47,15 @@ def _longest_waits_s(
 class Speculation:
     """The timing of a coordinator's calls for one kind of keys.
 
-    overdue  the nodes that were overdue at the last tick, after `overdue_factor` times the wait
-    _open    the small calls, whose answers show what is usual. `_timers` says when they are late
-    _writes  the open writes of any size. Those in `_dropping` are at suspected nodes
+    lateness      what is late, and which nodes are slow
+    budget        how many late calls may be hedged now. `speculated` counts the hedges so far
+    overdue       the nodes that were overdue at the last tick, at `overdue_factor` times the wait
+    _behind       the nodes that may lack writes, which are asked last like the slow ones
+    _open         the small calls, whose answers show what is usual
+    _timers       a heap of (time, call), for when those are late. Ended calls are skipped
+    _writes       the open writes of any size, for which a node can become overdue
+    _dropping     those that will be given to another node as soon as theirs would drop them
+    _compared_at  when the waits of the open calls last went into `lateness`
     """
 
     def __init__(self, overdue_factor: int = 1) -> None:

@@ -145,6 +145,7 @@ bool answer(Coordinator *coord, Pending *req) {
     req->is_answered = true;
     req->answered_at = coord->now;
     coord->unanswered--;
+    coord->load -= !is_exact(req);
     count_answer(coord, req);
     return true;
 }

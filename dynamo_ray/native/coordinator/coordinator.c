@@ -39,10 +39,9 @@ static PyObject *coord_end(Coordinator *coord, PyObject *Py_UNUSED(unused)) {
     bool ok = fresh != NULL && fallback != NULL;
     for (Pending *req = coord->fallback.first; ok && req != NULL; req = req->next) {
         if (!(ok = report_request(coord, req))) break;
-        PyObject *item =
-            Py_BuildValue("OONy#Od", req->handle, req->is_answered ? Py_True : Py_False,
-                          messages_of(req), req->payload.ptr, (Py_ssize_t)req->payload.size,
-                          req->slow ? req->slow : Py_None, req->drop_s);
+        PyObject *item = Py_BuildValue(
+            "OONy#O", req->handle, req->is_answered ? Py_True : Py_False, messages_of(req),
+            req->payload.ptr, (Py_ssize_t)req->payload.size, req->slow ? req->slow : Py_None);
         ok = append_new(fallback, item);
     }
     PyObject *result = ok ? PyTuple_Pack(2, coord->answers, fallback) : NULL;
@@ -257,6 +256,10 @@ static PyMemberDef coord_members[] = {
      "The number of requests that still await a node's reply."},
     {"unanswered", T_PYSSIZET, offsetof(Coordinator, unanswered), READONLY,
      "The number of requests whose client has no answer yet."},
+    {"load", T_PYSSIZET, offsetof(Coordinator, load), READONLY,
+     "The number of puts and gets of ordinary keys whose client has no answer yet."},
+    {"python_load", T_PYSSIZET, offsetof(Coordinator, python_load), 0,
+     "The number of such requests on the slow path."},
     {"waiting", T_PYSSIZET, offsetof(Coordinator, backlog.count), READONLY,
      "The number of requests in the backlog."},
     {"min_timeout_to_wait_s", T_DOUBLE, offsetof(Coordinator, min_timeout_to_wait_s), 0,

@@ -20,6 +20,7 @@ typedef struct {
     uint32_t owners, copies;    /* the number of healthy owners; the same with the stand-ins */
     uint32_t nodes[MAX_COPIES]; /* indexes into Coordinator.peers; the first one mints */
     uint8_t hint_for[MAX_COPIES][NODE_ID_SIZE]; /* for a stand-in, the owner that it replaces */
+    bool has_candidate; /* a stand-in could mint in place of the only healthy owner */
 } Route;
 
 /* The connection to one node. Messages are buffered, and sent together by `end`. */
@@ -81,6 +82,7 @@ struct Group {
     uint32_t nearest; /* the index in the route of the owner that sends a get's large values */
     uint32_t doubted; /* the replies to a get from owners that may lack writes */
     double held_at;   /* since when digests have waited for the nearest owner's values, or 0 */
+    double drop_s; /* the time that the first owner has to begin the mint; 0 if there is no mint */
     bool has_digests, has_quorum;
     bool overwrites;    /* as in Mint */
     bool lacks_context; /* a put has no context, and the nodes report what it has left */
@@ -103,7 +105,6 @@ struct Pending {
     Slice payload;             /* the request's encoded payload, if it came as a frame */
     double start_time, deadline, answered_at;
     double size_s; /* the time that is allowed for the size of its values */
-    double drop_s; /* the longest time that a node has to begin one of its mints; 0 if none */
     uint64_t kind; /* as in ClientRequest */
     struct {
         Slice kinds;
@@ -111,7 +112,7 @@ struct Pending {
         ExactResult *results;       /* one for each row; NULL until the first reply */
         size_t value_bytes;         /* in `results` */
     } exact;                        /* only for exact writes */
-    bool is_answered, has_fallen_back;
+    bool is_strict, is_answered, has_fallen_back;
     Py_ssize_t lingering_weight; /* 0 unless it has lingered */
     bool has_stale_copies;       /* the owners' replies to a get differ */
     Buffer missed_ms;            /* the ages of writes that the answer has missed, as int64_t */
@@ -235,6 +236,7 @@ typedef struct {
     unsigned char has_timer;   /* Python will call `late_at` before a new request can be late */
     unsigned char needs_timer; /* a request that can be late has begun since Python cleared this */
     size_t in_flight, unanswered;
+    size_t load, python_load; /* the unanswered puts and gets here, and on the slow path */
     OpStats stats[REQUEST_KINDS];
     unsigned long long deletes; /* those of the keys counted as puts that were deletes */
     unsigned long long degraded_puts, degraded_deletes;   /* likewise */
@@ -274,12 +276,11 @@ bool avoid_slow(Coordinator *coord, Pending *req);
 /* Return the index in a route of the owner at which a get reads large values. */
 uint32_t nearest_owner(const Coordinator *coord, const Route *route);
 
-/* Begin to time a group's mint or exact writes. Returns the seconds after which they are late, or
- * infinity if they cannot be hedged. */
-double time_write(Coordinator *coord, Group *group);
+/* Count a group's first write for the budget and ask for a timer, if it can be hedged. */
+void time_write(Coordinator *coord, Group *group);
 
-/* Return the seconds after which a group's mint is overdue, or infinity without a second node. */
-double mint_overdue_s(const Coordinator *coord, const Group *group);
+/* Return the seconds within which a node must begin a group's mint or drop it, or infinity. */
+double mint_drop_s(const Coordinator *coord, const Group *group);
 
 /* Record the latency of the reply from the node at this index of a group's route. */
 void record_write(Coordinator *coord, const Group *group, uint32_t owner);

@@ -52,17 +52,24 @@ static double late_s(const Coordinator *coord, const Group *group, uint32_t owne
            coord->peers[group->route->nodes[owner]].distance_s + group->req->size_s;
 }
 
-double time_write(Coordinator *coord, Group *group) {
-    if (!may_hedge(group)) return INFINITY;
+void time_write(Coordinator *coord, Group *group) {
+    if (!may_hedge(group)) return;
     coord->hedging[key_kind(group->req)].requests++;
     request_timer(coord, key_kind(group->req));
-    return late_s(coord, group, 0);
 }
 
-double mint_overdue_s(const Coordinator *coord, const Group *group) {
-    if (group->route->copies == 1) return INFINITY;
-    double most_s = fmax(OVERDUE_S, DROP_SHARE * (group->req->deadline - coord->now));
-    return late_s(coord, group, 0) + fmin(coord->overdue_after_s, most_s); /* `drop_after_s` */
+/* This repeats `Coordinator._drop_s`. */
+double mint_drop_s(const Coordinator *coord, const Group *group) {
+    const Pending *req = group->req;
+    if (group->route->owners == 1 && (req->is_strict || !group->route->has_candidate))
+        return INFINITY;
+    double most_s = fmax(OVERDUE_S, DROP_SHARE * (req->deadline - coord->now));
+    double after_s = fmin(coord->overdue_after_s, most_s);
+    if (may_hedge(group) && coord->hedging[ORDINARY].has_budget) {
+        size_t keys = Py_MAX(coord->load + coord->python_load, req->count);
+        after_s = fmin(after_s, keys > FEW_KEYS ? (double)(keys - FEW_KEYS) * LOAD_S_PER_KEY : 0);
+    }
+    return late_s(coord, group, 0) + after_s;
 }
 
 /* Return the age of a message, less the time that is allowed for its size. */

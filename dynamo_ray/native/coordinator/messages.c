@@ -68,15 +68,9 @@ static void put_ttls(Buffer *out, const Group *group) {
 
 static bool send_mint(Coordinator *coord, Group *group) {
     Peer *peer = &coord->peers[group->route->nodes[0]];
-    double left_s = group->req->deadline - coord->now;
-    double late_s = time_write(coord, group);
-    /* A node that stalls then drops the put, instead of making a duplicate of the hedged one. */
-    size_t keys = coord->unanswered * group->req->count; /* an estimate of those in progress */
-    double drop_s = coord->hedging[ORDINARY].has_budget ? late_s : INFINITY;
-    if (keys > FEW_KEYS) drop_s += (double)(keys - FEW_KEYS) * LOAD_S_PER_KEY;
-    drop_s = fmin(drop_s, mint_overdue_s(coord, group));
-    if (drop_s > group->req->drop_s) group->req->drop_s = drop_s;
-    if (drop_s < left_s) left_s = drop_s;
+    time_write(coord, group);
+    group->drop_s = mint_drop_s(coord, group);
+    double left_s = fmin(group->drop_s, group->req->deadline - coord->now);
     for (size_t i = 0; coord->has_reports && !group->lacks_context && i < group->count; i++) {
         group->lacks_context = row_at(group, i)->context.ptr == NULL;
         group->overwrites |= group->lacks_context || row_at(group, i)->ttl_ms;

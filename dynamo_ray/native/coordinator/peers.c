@@ -83,8 +83,9 @@ static bool read_route(Coordinator *coord, Route *route, PyObject *spec) {
     const char *epoch, *replaced;
     Py_ssize_t epoch_size, replaced_size;
     PyObject *nodes;
-    if (!PyArg_ParseTuple(spec, "y#O!y#", &epoch, &epoch_size, &PyTuple_Type, &nodes, &replaced,
-                          &replaced_size))
+    int has_candidate;
+    if (!PyArg_ParseTuple(spec, "y#O!y#p", &epoch, &epoch_size, &PyTuple_Type, &nodes, &replaced,
+                          &replaced_size, &has_candidate))
         return false;
     size_t copies = (size_t)PyTuple_GET_SIZE(nodes);
     size_t stand_ins = (size_t)replaced_size / NODE_ID_SIZE;
@@ -102,6 +103,7 @@ static bool read_route(Coordinator *coord, Route *route, PyObject *spec) {
         }
         route->nodes[i] = (uint32_t)peer;
     }
+    route->has_candidate = has_candidate;
     route->copies = (uint32_t)copies;
     route->owners = (uint32_t)(copies - stand_ins);
     for (size_t i = 0; i < stand_ins; i++)
@@ -110,8 +112,8 @@ static bool read_route(Coordinator *coord, Route *route, PyObject *spec) {
 }
 
 /* set_routes(route index per partition, routes): each route is (epoch, connection indexes of the
- * healthy owners and then of the stand-ins, concatenated ids of the owners that these replace). No
- * request may be in flight. */
+ * healthy owners and then of the stand-ins, concatenated ids of the owners that these replace,
+ * Route.has_candidate). No request may be in flight. */
 PyObject *coord_set_routes(Coordinator *coord, PyObject *args) {
     PyObject *route_ids, *routes;
     if (!PyArg_ParseTuple(args, "O!O!", &PyTuple_Type, &route_ids, &PyTuple_Type, &routes))

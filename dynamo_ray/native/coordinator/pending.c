@@ -28,7 +28,10 @@ void *allocate_for(Pending *req, size_t size) {
 void free_pending(Coordinator *coord, Pending *req) {
     list_remove(coord, req);
     coord->in_flight--;
-    if (!req->is_answered) coord->unanswered--;
+    if (!req->is_answered) {
+        coord->unanswered--;
+        coord->load -= !is_exact(req);
+    }
     for (size_t g = 0; g < req->group_count; g++) {
         Group *group = &req->groups[g];
         for (uint32_t i = 0; i < group->sent; i++) {
@@ -59,6 +62,7 @@ void fall_back(Coordinator *coord, Pending *req) {
 void start_pending(Coordinator *coord, Pending *req) {
     coord->in_flight++;
     coord->unanswered++;
+    coord->load += !is_exact(req);
     list_append(&coord->open, req);
     if (avoid_slow(coord, req) && send_all(coord, req)) return;
     PyErr_Clear();
@@ -75,10 +79,10 @@ PyObject *messages_of(const Pending *req) {
             bool has_reply = group->messages[i].replied_at > 0 &&
                              (kind != MERGE || group->messages[i].reply != NULL);
             PyObject *reply = group->messages[i].reply ? group->messages[i].reply : group->reply;
-            PyObject *message =
-                Py_BuildValue("Iiy#KdO", group->route->nodes[i], kind, key->ptr,
-                              (Py_ssize_t)key->size, (unsigned long long)group->messages[i].call,
-                              group->messages[i].replied_at, has_reply ? reply : Py_None);
+            PyObject *message = Py_BuildValue(
+                "Iiy#KdOd", group->route->nodes[i], kind, key->ptr, (Py_ssize_t)key->size,
+                (unsigned long long)group->messages[i].call, group->messages[i].replied_at,
+                has_reply ? reply : Py_None, group->drop_s);
             if (!append_new(messages, message)) Py_CLEAR(messages);
         }
     }

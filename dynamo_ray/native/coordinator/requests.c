@@ -88,6 +88,7 @@ Pending *prepare(Coordinator *coord) {
     if (req == NULL) return NULL;
     req->kind = request->kind;
     req->quorum = quorum;
+    req->is_strict = request->is_strict;
     req->start_time = coord->now;
     req->wall_ms = coord->wall_ms;
     for (size_t i = 0; puts && i < req->count; i++) req->deletes += !req->rows[i].value.ptr;

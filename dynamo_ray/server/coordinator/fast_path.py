@@ -59,8 +59,8 @@ if TYPE_CHECKING:
     from dynamo_ray.wire.event_loop import InlineLoop
 
 # A message that the fast path sent to a node: (node index, kind, first key, call number, time of
-# the reply or 0 if still pending, reply payload).
-Message = tuple[int, int, bytes, int, float, bytes | None]
+# the reply or 0 if still pending, reply payload, time within which a mint had to begin).
+Message = tuple[int, int, bytes, int, float, bytes | None, float]
 _log = logging.getLogger("dynamo_ray.server")
 # A request that the inline server has not started by then gets the usual admission at the next
 # tick. A refusal must arrive within the client's GRACE_S, however short the request's time-out is.
@@ -114,6 +114,7 @@ class CoordinatorFastPath:
             compiled, *speculations, self._nodes, server.settings.times.tick_s, self.end
         )
         self._restarting: asyncio.Task[None] | None = None
+        server.coordinator.on_fast_path(lambda: compiled.load)
         compiled.set_callbacks(runtime.monotonic, server.time.wall_ms, self._finish)
         compiled.recent_ms, compiled.exact_margin_s = RECENT_MS, MARGIN_S
         compiled.repairs_left = IMMEDIATE_REPAIRS
@@ -304,14 +305,13 @@ class CoordinatorFastPath:
         messages: list[Message],
         payload: bytes | None,
         slow: frozenset[bytes] | None,
-        drop_s: float,
     ) -> None:
         server, sent, message = self._server, self._sent_calls(messages), begun.message
         if payload is not None:
             _, kind, _, *fields = msgpack.unpackb(payload)
             message = from_fields(kind, fields)
         answer = server.answers.instrument(message, begun.began, begun.to)
-        begun = replace(begun, message=message, to=answer, slow=slow or frozenset(), drop_s=drop_s)
+        begun = replace(begun, message=message, to=answer, slow=slow or frozenset())
         admitting = server.admitting(begun.kind)
         admitting.machine.on_fallback(begun, is_answered)
         runner = server.exact if isinstance(message, ClientExact) else server.ordinary
@@ -356,11 +356,11 @@ class CoordinatorFastPath:
 
     def _sent_calls(self, messages: list[Message]) -> SentCalls:
         sent: SentCalls = {}
-        for index, kind, key, call, at, payload in messages:
+        for index, kind, key, call, at, payload, drop_s in messages:
             reply = None
             if at:
                 reply = MERGED if payload is None else _unpack(payload)
-            sent[self._nodes[index], kind, key] = SentCall(call, at, reply)
+            sent[self._nodes[index], kind, key] = SentCall(call, at, reply, drop_s)
         return sent
 
     def forget(self) -> None:
@@ -436,6 +436,7 @@ class CoordinatorFastPath:
     def _update_routes(self) -> None:
         if not self._has_routes:
             self._load_routes()
+        self._compiled.python_load = self._server.coordinator.load
         self._late.update()
 
     def _load_routes(self) -> None:
@@ -471,13 +472,17 @@ class CoordinatorFastPath:
         rank = self._server.coordinator.routing.ranks.get(node, 0)
         self._compiled.connect(index, connection, distance_s, inline, rank)
 
-    def _encode_route(self, route: Route, epoch: bytes) -> tuple[bytes, tuple[int, ...], bytes]:
+    def _encode_route(
+        self, route: Route, epoch: bytes
+    ) -> tuple[bytes, tuple[int, ...], bytes, bool]:
         """Encode a partition's preference list for the C code (native/coordinator/peers.c)."""
         stand_ins = stand_ins_of(route)
         nodes = (*route.healthy_owners, *stand_ins)
         if not all(node in self._indexes for node in nodes):
-            return epoch, (), b""  # a new node has no connection yet, so use the slow path
-        return epoch, tuple(self._indexes[node] for node in nodes), b"".join(stand_ins.values())
+            return epoch, (), b"", False  # a new node has no connection yet, so use the slow path
+        indexes = tuple(self._indexes[node] for node in nodes)
+        has_candidate = len(route.healthy_owners) == 1 and any(route.healthy_candidates)
+        return epoch, indexes, b"".join(stand_ins.values()), has_candidate
 
 
 def _reads(kind: int, weight: int) -> int:
