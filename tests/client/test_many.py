@@ -29,7 +29,7 @@ from dynamo_ray.errors import (
 from dynamo_ray.wire.flush_scheduler import scheduler_for
 from tests.client.test_results import longest, state_of
 from tests.support.fake_sessions import FakeSession
-from tests.support.loopback import run
+from tests.support.loopback import rest, run
 
 UNKNOWN, BUSY = Refused(Code.UNKNOWN, "?"), Refused(Code.OVERLOADED, "busy")
 
@@ -365,5 +365,51 @@ def test_get_many_of_large_values_succeeds_on_a_busy_machine(is_exact, small_bef
         await keys.get_many([f"small{n}" for n in range(small_before)])
         assert len(await keys.get_many([f"large{n}" for n in range(80)])) == 80
         assert sum(session.sizes) == small_before + 80 * times_asked
+
+    run_scenario(scenario)
+
+
+@pytest.mark.parametrize("before, most_s", [(0, 2.5), (50, 5)])
+def test_get_many_of_keys_that_hang_soon_fails_with_timeouts(before, most_s):
+    class Hanging(Busy):
+        def ask(self, message, timeout_s, on_answer):
+            if message.keys[0].startswith(b"small"):
+                super().ask(message, timeout_s, on_answer)
+
+    async def read_others(client):
+        while before:
+            await asyncio.gather(client.get("small"), asyncio.sleep(0.2))
+
+    async def scenario() -> None:
+        client = AsyncClient(Hanging(None))
+        await client.get_many([f"small{n}" for n in range(before)])
+        others = asyncio.create_task(read_others(client))
+        with pytest.raises(BatchError) as raised:
+            await asyncio.wait_for(client.get_many([f"{n}" for n in range(200)]), most_s)
+        assert set(map(type, raised.value.failures.values())) == {OperationTimeoutError}
+        others.cancel()
+
+    run_scenario(scenario)
+
+
+def test_first_get_many_with_a_short_timeout_takes_one_round_trip():
+    async def scenario() -> None:
+        client = AsyncClient(Slow(states_of(10)))
+        assert len(await client.get_many([f"{n}" for n in range(100)], timeout_s=0.014)) == 100
+
+    run_scenario(scenario)
+
+
+def test_part_that_gets_room_just_before_its_deadline_is_not_reported_as_unsent():
+    async def scenario() -> None:
+        client = AsyncClient(session := Slow(lambda message: PutDone([b"c"])))
+        traffic = client._shared.traffic
+        traffic.began(1 << 30, 0)
+        put = asyncio.create_task(client.put_many({"key": b"value"}, timeout_s=1))
+        await asyncio.sleep(0.999)
+        traffic.ended(1 << 30, traffic.loop.time(), None)
+        rest(0.002)
+        traffic.timer._wake()
+        assert (await put)["key"].context == b"c" and session.sizes == [1]
 
     run_scenario(scenario)

@@ -260,6 +260,28 @@ def test_write_whose_second_put_fails_has_an_unknown_outcome(monkeypatch):
         assert raised.value.maybe_applied
 
 
+def test_delayed_hedge_brings_nothing_back_at_an_owner_that_has_only_the_overwrite():
+    with started(coordinators=3) as (run, owners):
+        first, second, third = run.cluster.coordinators
+        program, other = Program(run, "program"), Program(run, "other", third)
+        cut(run, program, third)
+        for coordinator, owner in (first, owners[2]), (second, owners[0]), (second, owners[1]):
+            cut(run, coordinator, owner)
+        run.world.run(5)
+        channels = program.client.session.channels
+        channels.coordinators.use([channels.named()[first.name]], [channels.named()[second.name]])
+        channels.update = lambda: None
+        program.warm_up()
+        first.process.pause()
+        run.world.after(0.012, None, second.process.pause)  # between the ping and the hedge
+        run.world.after(0.03, None, first.process.resume)
+        written = program.put("k", b"first", w=1, timeout_s=9)
+        other.put("k", b"later", written.context, w=3)
+        second.process.resume()
+        run.world.run(0.1)
+        assert other.values(r=3) == (b"later",)
+
+
 def test_cancelled_put_is_not_made_again():
     with started() as (run, owners):
         program = Program(run, "program")

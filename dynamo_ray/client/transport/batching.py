@@ -66,7 +66,9 @@ class BatchSender(Protocol):
     def is_used(self) -> bool:
         """True if the client has other operations in flight, so more may soon join this batch."""
 
-    def room_for(self, columns: Columns, on_room: Callable[[], None]) -> tuple[int, int]:
+    def room_for(
+        self, columns: Columns, timeout_s: float, on_room: Callable[[], None]
+    ) -> tuple[int, int]:
         """Return (count, estimated bytes) of the queued operations that can be sent now.
 
         `columns` holds the queued operations. If flow control allows none to be sent, the count is
@@ -159,7 +161,7 @@ class Batch:
                 continue  # all callers were cancelled
             rows, futures, times = zip(*batch, strict=True)
             columns = tuple(zip(*rows, strict=True))
-            count, weight = self._sender.room_for(columns, self._on_room)
+            count, weight = self._sender.room_for(columns, self._options.timeout_s, self._on_room)
             if not count:
                 self._is_blocked = True
                 break

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol, cast
 
-from dynamo_ray.core.client.coordinators import SILENT_S, Coordinators
+from dynamo_ray.core.client.coordinators import Coordinators
 from dynamo_ray.core.client.key_routing import routing_table
 from dynamo_ray.core.client.locality import Choice, Locality, are_spread
 from dynamo_ray.core.membership.membership import MemberRecord, View
@@ -22,6 +22,7 @@ from dynamo_ray.wire.peers import Peer
 # The time between pings to coordinators on several machines, each of which may have thousands of
 # clients. A request that is late sends a ping of its own.
 SPREAD_PING_S = 2.0
+EXCHANGE_S = 0.5  # a coordinator that has been unhealthy this long is exchanged for another
 REACH_S = 1.0  # how long to wait for a connection to one particular coordinator
 
 
@@ -132,12 +133,12 @@ class Channels:
     @property
     def has_one_to_exchange(self) -> bool:
         avoided = self.coordinators.avoided
-        return self.is_spread and any(self.is_unhealthy(one, SILENT_S) for one in avoided)
+        return self.is_spread and any(self.is_unhealthy(one, EXCHANGE_S) for one in avoided)
 
     def _choose(self) -> Choice:
         now, locality = runtime.monotonic(), self._locality
         for name, channel in self._open.items():
-            if self.is_unhealthy(channel, SILENT_S) or getattr(channel, "problem", None):
+            if self.is_unhealthy(channel, EXCHANGE_S) or getattr(channel, "problem", None):
                 locality.on_unreachable(name, now)
         choice = locality.choose(now)
         connected = [name for name, one in self._open.items() if one.connected]

@@ -10,7 +10,7 @@ from hashlib import blake2b
 from typing import Any
 
 from dynamo_ray.client.transport.batching import OnAnswer
-from dynamo_ray.client.transport.channels import Channel
+from dynamo_ray.client.transport.channels import EXCHANGE_S, Channel
 from dynamo_ray.client.transport.flow_control import FlowControl
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.client.attempts import Attempt, Reason
@@ -173,7 +173,10 @@ async def ask_channel(session: Session, channel: Channel, request: Any, left_s: 
                 break
             if attempt.on_wake(heard, max(wake_at, loop.time())):
                 session.refresh_if_unhealthy(channel)
-                break
+                if channels.is_unhealthy(
+                    channel, EXCHANGE_S
+                ):  # unlike a hedge, this loses the reply
+                    break
     finally:
         channels.ended(channel, 1)
     return ended.result() if ended.done() else None

@@ -157,8 +157,10 @@ class OperationKind(ABC):
         sender = traffic.single_sender
         return sender is not None and sender.waiting > 0
 
-    def room_for(self, columns: Columns, on_room: Callable[[], None]) -> tuple[int, int]:
-        count = self._fit_count(columns, 0) if len(columns[0]) > 1 else 1
+    def room_for(
+        self, columns: Columns, timeout_s: float, on_room: Callable[[], None]
+    ) -> tuple[int, int]:
+        count = self._fit_count(columns, 0, timeout_s) if len(columns[0]) > 1 else 1
         weight = self.weight(rows_from(columns, 0, count))
         return count if self._traffic.has_room(weight, on_room) else 0, weight
 
@@ -251,7 +253,7 @@ class OperationKind(ABC):
             while at < len(columns[0]):
                 if len(open_ := [one for one in open_ if not one.done()]) >= PARTS_IN_FLIGHT:
                     await asyncio.wait(open_, return_when=asyncio.FIRST_COMPLETED)
-                count = self._fit_count(columns, at)
+                count = self._fit_count(columns, at, options.timeout_s)
                 since = traffic.timeouts.since(since, options.timeout_s)
                 part = _Part(self, rows_from(columns, at, count), options, since, results_of)
                 parts.append(part)
@@ -297,7 +299,7 @@ class OperationKind(ABC):
     def _settings(self) -> Settings:
         return self._traffic.session.settings
 
-    def _fit_count(self, columns: Columns, start: int) -> int:
+    def _fit_count(self, columns: Columns, start: int, timeout_s: float) -> int:
         share = self._traffic.share
         share_keys, left = share // self.key_weight, len(columns[0]) - start
         if left <= share_keys + share_keys // 4:  # a small rest is not worth a request of its own
@@ -342,9 +344,10 @@ class _Part:
         return self.kind.ends_at(self.since, self.options.timeout_s)
 
     def send(self) -> None:
-        self._is_sent.set()
-        if self.results.done():
+        # Room and the deadline can come together, and a sent part must not be reported as unsent.
+        if self._is_sent.is_set() or self.results.done():
             return
+        self._is_sent.set()
         if self.is_late:
             self._on_answer(Answer(self.kind.unsent(self.since)))
         else:
@@ -381,7 +384,7 @@ class GetOperations(OperationKind):
     """Sends gets of ordinary or exact keys, in requests whose replies have about `request_bytes`.
 
     Until a sample of keys has been answered, each value counts as the largest that is allowed.
-    A reply that is too long, or a time-out of many keys, calls for a new sample.
+    A call with a short time-out takes no sample, because that costs a round trip.
     """
 
     is_write = False
@@ -421,10 +424,8 @@ class GetOperations(OperationKind):
             self._bytes_per_key = max(size, (self._bytes_per_key + size) / 2)
 
     def settled(self, reply: Any, count: int, results_of: ResultsOf | None = None) -> list[Any]:
-        results = super().settled(reply, count, results_of)
-        if self._unsampled > 0:  # an outage counts too, or small requests would report it slowly
-            self._unsampled -= sum(type(one) not in TOO_LARGE for one in results)
-        return results
+        self._unsampled -= count  # failures too, or small requests would report an outage slowly
+        return super().settled(reply, count, results_of)
 
     def results(self, reply: Any) -> list[Any]:
         self.measure(reply.states, len(reply.states) - len(reply.failures))
@@ -449,11 +450,12 @@ class GetOperations(OperationKind):
         # After many missing keys the average is nearly 0, and a division by it would overflow.
         return max(1, int(self.request_bytes / max(1.0, self._bytes_per_key)))
 
-    def _fit_count(self, columns: Columns, start: int) -> int:
+    def _fit_count(self, columns: Columns, start: int, timeout_s: float) -> int:
         # Duplicates of keys in the request are free, because each key is fetched only once.
         (requested,) = columns
-        end, limits = start + super()._fit_count(columns, start), self._settings.limits
-        if self._unsampled > 0 and len(set(requested[:KEYS_PER_REQUEST])) > SAMPLE_KEYS:
+        end, limits = start + super()._fit_count(columns, start, timeout_s), self._settings.limits
+        is_sampling = self._unsampled > 0 and timeout_s >= self._settings.times.timeout_s / 2
+        if is_sampling and len(set(requested[:KEYS_PER_REQUEST])) > SAMPLE_KEYS:
             end = min(end, start + max(1, limits.batch_bytes // limits.value_bytes))
         if end < len(requested) and requested[end] in (taken := set(requested[start:end])):
             while end < len(requested) and requested[end] in taken:
@@ -477,27 +479,35 @@ class GetOperations(OperationKind):
         results_of: ResultsOf | None = None,
     ) -> list[Any]:
         (keys,) = columns
-        may_resample = since is None and self._unsampled <= 0
+        is_whole_call, is_sampling = since is None, self._unsampled > 0
         since = self._traffic.loop.time() if since is None else since
         most = min(len(keys), self.max_keys, KEYS_PER_REQUEST)
         results = await super().many(columns, options, since, results_of)
         if types_of(results).isdisjoint(TOO_LARGE):
             return results
 
-        async def read_again(rows: list[int], since: float) -> None:
+        def rows_with(*errors: type) -> list[int]:
+            return [row for row, one in enumerate(results) if type(one) in errors]
+
+        async def read_again(rows: list[int], since: float) -> bool:
+            """Read these rows again, and return whether all were answered."""
             again = await self.many(([keys[row] for row in rows],), options, since, results_of)
             for row, result in zip(rows, again, strict=True):
                 if type(result) is not OverloadedError or type(results[row]) is AnswerTooLongError:
                     results[row] = result
+            return types_of(again).isdisjoint((OperationTimeoutError, OverloadedError))
 
-        failed = [
-            at for at, one in enumerate(results) if type(one) in (*TOO_LARGE, OverloadedError)
-        ]
-        if len(failed) > SAMPLE_KEYS and may_resample:
-            self._unsampled = SAMPLE_KEYS
-            is_default = type(options.timeout_s) is DefaultTimeout
-            await read_again(failed, self._traffic.loop.time() if is_default else since)
-        elif len(long := [at for at in failed if type(results[at]) is AnswerTooLongError]) > 1:
+        failed = rows_with(*TOO_LARGE, OverloadedError)
+        if is_sampling and type(results[0]) is OperationTimeoutError:
+            for row in rows_with(OverloadedError):  # they have waited for the sample
+                results[row] = results[0]
+        elif is_whole_call and len(failed) > SAMPLE_KEYS:  # the values may have grown
+            if type(options.timeout_s) is DefaultTimeout:
+                since = self._traffic.loop.time()
+            if await read_again(failed[:SAMPLE_KEYS], since):
+                await read_again(failed[SAMPLE_KEYS:], since)
+                return results
+        if len(long := rows_with(AnswerTooLongError)) > 1:
             half = (min(len(long), most) + 1) // 2
             for at in range(0, len(long), half):
                 await read_again(long[at : at + half], since)

@@ -7,8 +7,8 @@
 A late answer may be the nodes' fault, so a call waits for a coordinator that answers pings. Any
 attempt is SILENT if a ping has no answer within `max_patience_s`. A call's first attempt is also:
 
-- LATE, if it is small, and only other coordinators answer a ping in the usual time. Where answers
-  take under 5 ms, that is 15 ms after it was sent.
+- LATE, if it is small (up to MAX_KEYS), and only other coordinators answer a ping in the usual
+  time. Where answers take under 5 ms, the ping leaves after 7.5 ms, and the hedge after 15 ms.
 - OVERDUE, if it has used much of its time-out: the coordinator's links to the nodes may be stalled.
 """
 
@@ -77,7 +77,7 @@ class Attempt(Generic[C]):
     timeout_s: float  # how long the coordinator has for it
     rows: Sequence[int] = ()  # the places of its keys in the call
     reason: Reason | None = None
-    is_first: bool = False  # the call has asked no other coordinator since it last began anew
+    is_first: bool = False  # it is the only one since the call began anew, and was not given up
     is_traced: bool = False  # its reply waits for all nodes, so its duration means nothing
     is_given_up: bool = False  # it was found LATE, OVERDUE or SILENT, but a reply still counts
     wake_at: float = 0.0
@@ -86,8 +86,13 @@ class Attempt(Generic[C]):
 
     def __post_init__(self) -> None:
         # This is a lower bound, because most attempts end before their size matters.
-        wait_s = self.coordinators.ping_after_s(self.coordinator)
+        wait_s = 0.0 if self._pings_at_once else self.coordinators.ping_after_s(self.coordinator)
         self.wake_at = self.sent_at + min(wait_s, MIN_PATIENCE_S)
+
+    @property
+    def _pings_at_once(self) -> bool:
+        # After one silent coordinator, the next may hang too. A scan has no usual duration.
+        return not self.rows or (self.reason is Reason.SILENT and small_size(self.message) > 0)
 
     def on_wake(self, heard: Collection[C], now: float) -> Reason | None:
         """Return a reason to ask another coordinator. `heard` have sent data since their ping."""
@@ -107,6 +112,7 @@ class Attempt(Generic[C]):
         elif waited_s == most_s or self._try_hedge(bool(heard) or not compared, waited_s, now):
             self.coordinators.on_silent(late, due - waited_s)
             reason = Reason.SILENT if waited_s == most_s else Reason.LATE
+            self.wake_at = now  # if there is no other coordinator yet, find out again soon
         else:
             self._ping(now)  # at once, or pauses would double the time until failover
             return None
@@ -116,7 +122,7 @@ class Attempt(Generic[C]):
     def _ping(self, now: float) -> None:
         all_, one, size = self.coordinators, self.coordinator, small_size(self.message)
         wait_s = most_s = max_patience_s(self.timeout_s)
-        if not self._patience_s:
+        if not self._patience_s and not self._pings_at_once:
             due = self.sent_at + min(most_s, all_.ping_after_s(one, size) if size else most_s)
             if now < due:
                 self.wake_at = due

@@ -16,14 +16,19 @@ none. `_next` then acts on the most urgent reason:
     SECOND_PUT      a survivor (second_puts.py)            any                once
 
 The last three begin anew: no coordinator counts as tried, and a default time-out starts again.
-The first success of a row is its result. Later replies only inform the record of the coordinators.
+OVERLOAD does not while a write that may have been applied is still to be resent.
+
+A success closes its row, unless it is itself a reason. Replies to closed rows only inform the
+record of the coordinators. A cancelled row is not resent, but nothing is recalled.
 
 These rules of docs/internals/invariants.md protect writes:
 
-- one-event: every attempt has the same ids, by which nodes recognise a write. They keep an id for
-  long only if its write has the flag `again`, which all attempts get once one may have been
-  applied. A first attempt lacks it. If that succeeds, its hedge could arrive after the id is
-  forgotten, and bring back an overwritten value. So the call repeats it before it answers: FLAG.
+- one-event: every attempt has the same ids, by which nodes recognise a write, and none takes effect
+  long after its time-out. Once one may have been applied, the others get the flag `again`. That
+  leaves a marker in the key, which hides the put's duplicates once it is overwritten. A first
+  attempt lacks the flag, so if it succeeds, its hedge could bring back an overwritten value. The
+  call therefore repeats it before it answers: FLAG. If that fails, the first success stands, with
+  the limits of resent puts in docs/using/limits.md.
 - known-outcomes: if any attempt may have written a row, its failure is an unknown outcome.
 
 The fast path sends a first attempt without this class, and hands it over when a ping is due or the
@@ -108,7 +113,7 @@ class Call(Generic[C]):
     is_answered: bool = False
     # Each open row, with the reason to send it again, or None while it only waits for a reply.
     _open: dict[int, Reason | None] = field(default_factory=dict)
-    _reply: Any = UNREACHED  # each row's best result so far
+    _reply: Any = UNREACHED  # each row's best result so far, at first a failure
     _maybe_applied: frozenset[int] = frozenset()  # rows that an ended attempt may have written
     _pending: list[Attempt[C]] = field(default_factory=list)  # attempts that have not ended
     _watched: Attempt[C] | None = None  # the latest attempt, while it is pending
@@ -206,7 +211,9 @@ class Call(Generic[C]):
             self._known_options, reason = len(sent.options.fields) - 1, Reason.FEWER_OPTIONS
         elif attempt.reason is Reason.TOO_FEW_OWNERS and code != Code.OVERLOADED:
             reason, is_news = None if maybe_applied else attempt.reason, False
-        elif code in BUSY and (attempt.reason is not None or self._left_s(now) <= PAUSE_S):
+        elif code in BUSY and (
+            attempt.reason is not None or self._left_s(now) < now - attempt.sent_at
+        ):
             reason = Reason.OVERLOAD  # a third coordinator at once would only add load
         elif code in NOT_STARTED or refusal is UNREACHED:
             reason = Reason.FAILOVER
@@ -316,7 +323,9 @@ class Call(Generic[C]):
             return None
         is_uncertain = not self._uncertain_rows().isdisjoint(rows)
         # Overload can last minutes, and by then nodes have forgotten a write's id.
-        is_anew = reason in ANEW and not (reason is Reason.OVERLOAD and is_uncertain)
+        is_anew = reason in ANEW and not (
+            reason is Reason.OVERLOAD and (is_uncertain or self._to_update())
+        )
         pause_s, effects = self._pause_s(reason, coordinator), Effects[C]()
         if self._paused_until is None:
             if not self._has_time(reason, is_anew, now + pause_s, now):

@@ -8,7 +8,8 @@
                a refusal or a lost connection    after FAILED_S
 
 A call prefers a coordinator in none of these states, then one that is slow or cut off, then an
-unhealthy one, and last one without a connection. Times are monotonic, in seconds.
+unhealthy one, and last one without a connection. Connections are pinged between calls too.
+Times are monotonic, in seconds.
 """
 
 from __future__ import annotations
@@ -28,7 +29,6 @@ SHARE = 0.75  # of the time after which an answer is late; two such waits come b
 FAILED_S = 0.2  # a coordinator that fails fast has no load, and would attract all requests
 CUT_OFF_S = 5.0
 SETTLED_S = 0.5  # between two repeated reads while they bring nothing
-SILENT_S = 0.5  # a coordinator that has been unhealthy this long is exchanged for another
 
 
 class Coordinator(Protocol):

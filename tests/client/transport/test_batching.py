@@ -37,7 +37,9 @@ class FakeSender:
 
     is_used = False
 
-    def room_for(self, columns: Any, on_room: Callable[[], None]) -> tuple[int, int]:
+    def room_for(
+        self, columns: Any, timeout_s: float, on_room: Callable[[], None]
+    ) -> tuple[int, int]:
         if not self.room:
             self.held.append(on_room)
         return len(columns[0]) if self.room else 0, 1

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.client.transport.failover import Request
+from dynamo_ray.client.transport.failover import Request, ask_channel
 from dynamo_ray.client.transport.flow_control import FlowControl
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.client.transport.shared_timer import SharedTimer
@@ -201,5 +201,16 @@ def test_request_is_never_overdue_on_a_channel_without_pings() -> None:
         [asked] = [one for one in both if one.asked]
         asked.answer(DONE)
         assert replies == [DONE]
+
+    run_scenario(scenario)
+
+
+@pytest.mark.parametrize("silent_s, is_answered", [(0.45, True), (0.7, False)])
+def test_single_attempt_is_given_up_only_after_half_a_second_of_silence(silent_s, is_answered):
+    async def scenario() -> None:
+        one = Coordinator()
+        one.has_pings, one.listen = True, lambda: lambda: False
+        asyncio.get_running_loop().call_later(silent_s, one.answer, DONE)
+        assert bool(await ask_channel(traffic_to(one).session, one, PUT, 9)) == is_answered
 
     run_scenario(scenario)

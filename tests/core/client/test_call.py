@@ -739,3 +739,28 @@ def test_request_is_overdue_in_time_for_a_second_coordinator_unless_load_explain
     call.start()
     assert until_sent(call, call.all) == [Sent("c2", GET)]
     assert overdue_s <= call.now < overdue_s + 0.45  # after the next ping
+
+
+def test_update_of_unknown_outcome_does_not_wait_long_for_an_overloaded_key_beside_it():
+    """Nodes would have forgotten its id."""
+    call = Played(THREE, ["c1"], DefaultTimeout(2), is_update=True)
+    call.start()
+    codes = {b"k": Code.UNKNOWN, b"l": Code.OVERLOADED, b"m": None}
+    while (attempt := call.pending[-1]).reason is not Reason.UPDATE:
+        call.call.timeouts.on_answer(call.now)  # of other calls
+        call.on_reply(_answer_to(attempt.message.keys, codes))
+    assert call.now < 2.1
+
+
+@pytest.mark.parametrize("timeout_s", [0.01, 0.05, 2])
+def test_second_coordinator_is_asked_at_once_if_the_first_is_overloaded(timeout_s):
+    call = Played(PUT, ["c1", "c2"], timeout_s)
+    call.start()
+    assert call.on_reply(BUSY) == [Sent("c2", PUT)]
+
+
+def test_each_further_hung_coordinator_costs_only_one_ping():
+    call = Played(PUT, ["c1", "c2", "c3"])
+    call.start()
+    first, second = (until_sent(call, []) and call.now for _ in range(2))
+    assert second - first == pytest.approx(0.2)
