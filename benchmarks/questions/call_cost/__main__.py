@@ -10,20 +10,27 @@ includes the folds. Figures are medians of all rounds, with the range in bracket
 of the client and the servers together. The fast path's shares are those of the keys at the
 coordinators and of the requests at the nodes, in an extra turn after the rounds. The nodes' share
 covers only ordinary keys.
+
+The section `options` tries every option of every call on three nodes, in turns of a fixed number of
+calls. Each cell has the time and the CPU time, as ratios to the same call without the option.
 """
 
 from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 
 from benchmarks.harness.checkout import Ask, worker_of
 from benchmarks.harness.workloads import Missing
 from benchmarks.questions.call_cost.loads import Turn
-from benchmarks.questions.call_cost.sections import SECTIONS, Case, Row, cases_of
+from benchmarks.questions.call_cost.options import variants
+from benchmarks.questions.call_cost.sections import ASYNCIO, SECTIONS, Case, Row, Setup, cases_of
 from benchmarks.questions.call_cost.table import copies_line, table
+from benchmarks.questions.call_cost.walk import LOADS, calls_per_turn
+
+NAMES = (*SECTIONS, "options")
 
 
 def measure(
@@ -46,18 +53,38 @@ def measure(
     return turns
 
 
+def walk_options(workers: Sequence[Ask], only: str, rounds: int) -> Iterator[str]:
+    """Yield the lines of the section `options`, each as soon as it is measured."""
+    chosen = [one for one in variants() if only in f"{one.method}, {one.label}"]
+    if not chosen:
+        return
+    setup = Setup(nodes=3)
+    for ask in workers:
+        ask("prepare", [Case("get", ASYNCIO, setup)])
+    heads = [load + side for side in ("", ", other checkout")[: len(workers)] for load in LOADS]
+    yield f"\n## options\n\n| call | option | {' | '.join(heads)} |"
+    yield "|---" * (2 + len(heads)) + "|"
+    for one in chosen:
+        cells = [
+            str(ask("compare", setup, one, load, rounds)) if calls_per_turn(one, load) else ""
+            for ask in workers
+            for load in LOADS
+        ]
+        yield f"| {one.method} | {one.label} | {' | '.join(cells)} |"
+
+
 def main(argv: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("sections", nargs="*", metavar="SECTION", help=", ".join(SECTIONS))
+    parser.add_argument("sections", nargs="*", metavar="SECTION", help=", ".join(NAMES))
     parser.add_argument("--against", metavar="PYTHON", help="another checkout's interpreter")
-    parser.add_argument("--only", default="", metavar="TEXT", help="rows with it in call or load")
+    parser.add_argument("--only", default="", metavar="TEXT", help="rows that contain it")
     parser.add_argument("--rounds", type=int, default=9)
     parser.add_argument("--seconds", type=float, default=0.15, help="minimum length of a turn")
     options = parser.parse_args(argv)
-    if unknown := set(options.sections) - SECTIONS.keys():
-        parser.error(f"there is no section {min(unknown)}; choose from {', '.join(SECTIONS)}")
+    if unknown := set(options.sections) - set(NAMES):
+        parser.error(f"there is no section {min(unknown)}; choose from {', '.join(NAMES)}")
     with ExitStack() as stack:
         pythons = filter(None, (sys.executable, options.against))
         workers = [
@@ -65,7 +92,11 @@ def main(argv: Sequence[str] | None = None) -> None:
         ]
         for name, ask in zip(("this", "the other"), workers, strict=False):
             print(f"{name} checkout: {ask('location')}")
-        for name in options.sections or SECTIONS:
+        for name in options.sections or NAMES:
+            if name == "options":
+                for line in walk_options(workers, options.only, options.rounds):
+                    print(line, flush=True)
+                continue
             rows = [r for r in SECTIONS[name] if options.only in f"{r.case.call}, {r.case.load}"]
             if not rows:
                 continue

@@ -19,8 +19,10 @@ from benchmarks.harness.processes import family
 from benchmarks.harness.workloads import key_of
 from benchmarks.peers.redis_servers import RedisHiredis
 from benchmarks.questions.call_cost.calls import Awaited, Call
+from benchmarks.questions.call_cost.options import CONNECT, SPANS, Variant
 from benchmarks.questions.call_cost.sections import BLOCKING, THREADS, Case, Setup
 from benchmarks.questions.call_cost.shares import fast_shares
+from benchmarks.questions.call_cost.walk import Ratios, compare, tracer_provider
 from dynamo_ray.actors import fleet
 
 NOTICE_S = 2.0  # long enough for all members to suspect a node, with the default `suspect_s`
@@ -99,6 +101,20 @@ class ClusterStore(Store):
         if case.load in (BLOCKING, THREADS):
             return Awaited(self._blocking.with_options(**options))
         return self._client.with_options(**options)
+
+    async def compare(self, variant: Variant, load: str, rounds: int) -> Ratios:
+        usual: Any = self._blocking if load == BLOCKING else self._client
+        client, name = usual, self._cluster.name
+        async with AsyncExitStack() as stack:
+            if options := variant.given_at(CONNECT):
+                if options.pop(SPANS, None):
+                    stack.enter_context(tracer_provider())
+                if load == BLOCKING:
+                    client = stack.enter_context(dynamo_ray.connect(name, **options))
+                else:
+                    client = await dynamo_ray.connect_async(name, **options)
+                    stack.push_async_callback(client.close)
+            return await compare(variant, load, (client, usual), self.pids, rounds)
 
     async def take_down(self, setup: Setup) -> None:
         """Hang or kill the last nodes for good, and wait until the others have noticed."""

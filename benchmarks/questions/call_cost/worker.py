@@ -19,9 +19,11 @@ from benchmarks.harness.ray_cluster import own_ray
 from benchmarks.harness.workloads import SETTLE_S, Missing
 from benchmarks.questions.call_cost.calls import CALLS
 from benchmarks.questions.call_cost.loads import Turn, take_turn
+from benchmarks.questions.call_cost.options import Variant
 from benchmarks.questions.call_cost.sections import Case, Setup
 from benchmarks.questions.call_cost.stores import ClusterStore, RedisStore, Store
 from benchmarks.questions.call_cost.traffic import copies_sent
+from benchmarks.questions.call_cost.walk import Ratios
 
 
 class Worker:
@@ -70,6 +72,11 @@ class Worker:
         store = self._stores[case.setup]
         assert isinstance(store, ClusterStore)
         return await store.fast_shares(case)
+
+    async def compare(self, setup: Setup, variant: Variant, load: str, rounds: int) -> Ratios:
+        store = self._stores[setup]
+        assert isinstance(store, ClusterStore)
+        return await store.compare(variant, load, rounds)
 
     async def copies_sent(self, case: Case) -> float:
         store = self._stores[case.setup]
