@@ -2,12 +2,15 @@
 
 #include "table/column.h"
 
+enum { PREFETCH = 8 };
+
 Changes *new_changes(void) { return (Changes *)PyType_GenericAlloc(&ChangesType, 0); }
 
 void drop_last_change(Changes *changes) {
     CHECK(changes->count > 0);
     size_t row = --changes->count;
     Change *change = &changes->rows[row];
+    if (row >= PREFETCH) __builtin_prefetch(changes->rows[row - PREFETCH].before);
     if (change->before != NULL) free_block(change->before);
     Py_XDECREF(change->table);
     Py_XDECREF(change->after);

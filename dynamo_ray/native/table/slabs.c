@@ -20,6 +20,7 @@ enum { SLAB_SIZE = 128 * 1024, SLABS_PER_GROWTH = 64 };
  */
 enum { FINE_SIZE = 512, FINE_SHIFT = 3, STEP_BITS = 5, CLASSES = 64 + 5 * 32 };
 enum { FILL_LEVELS = 8, MOVE_COST = 30, BYTES_PER_COST = 32 };
+enum { CACHE_LINE = 64, PREFETCH_LINES = 4 };
 
 typedef struct Slab {
     struct Slab *next, **link; /* `link` is what points to this slab; a full slab is in no list */
@@ -130,6 +131,9 @@ void *slab_alloc(size_t size) {
     void *item = slab->freed ? slab->freed : start_of(slab) + (size_t)slab->count * slab->item_size;
     ASAN_UNPOISON_MEMORY_REGION(item, slab->item_size);
     if (slab->freed != NULL) memcpy(&slab->freed, item, sizeof item);
+    /* Freed items are scattered, and a batch soon takes the next one. */
+    for (uintptr_t line = 0; slab->freed != NULL && line < PREFETCH_LINES; line++)
+        __builtin_prefetch((const void *)((uintptr_t)slab->freed + line * CACHE_LINE));
     if (++slab->count == slab->cap) leave_list(slab);
     gaps[slab->size_class]--;
     used_bytes += slab->item_size;
