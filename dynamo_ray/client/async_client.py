@@ -37,7 +37,7 @@ from dynamo_ray.client.results import Found, Written, written_of
 from dynamo_ray.client.rewriting import RewriteReader
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.tracing.requests import traced
-from dynamo_ray.client.tracing.spans import with_spans
+from dynamo_ray.client.tracing.spans import SpannedDirectCalls, SpannedSession, with_spans
 from dynamo_ray.client.tracing.traces import Trace
 from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.client.transport.reply_errors import outcomes_of
@@ -383,12 +383,13 @@ class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
         return await measure_staleness(self._raw, timeout_of(for_s, "for_s"))
 
     def _direct_calls(self, background: BackgroundLoop, user: User) -> DirectCalls | None:
-        requests = self._shared.single_requests
-        if not isinstance(requests, SingleRequests):  # spans are recorded in the event loop
-            return None
         options = self._get_options, self._put_options
         ids = self._shared.exact_writes.generator
-        return DirectCalls(requests, ids, *options, self._resolver, self._opened, background, user)
+        terms = ids, *options, self._resolver, self._opened, background, user
+        if isinstance(self._shared, SpannedSession):
+            return SpannedDirectCalls(self._shared, *terms)
+        requests = self._shared.single_requests
+        return DirectCalls(requests, *terms) if isinstance(requests, SingleRequests) else None
 
     async def close(self, wait_s: float = 1.0) -> None:
         """Wait up to `wait_s` seconds for operations in flight, then close the client.

@@ -7,11 +7,13 @@ imports OpenTelemetry itself, so programs that do not use it pay nothing.
 from __future__ import annotations
 
 import sys
+import time
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from dynamo_ray.client.arguments import Columns
+from dynamo_ray.client.arguments import Columns, Row
+from dynamo_ray.client.blocking.direct import DirectCalls
 from dynamo_ray.client.tracing.traces import Attempt, Step, Trace
 from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.client.transport.shared_sessions import SharedSession
@@ -40,7 +42,7 @@ class SpannedSession(SharedSession):
     def __init__(self, shared: SharedSession, api: Any) -> None:
         vars(self).update(vars(shared))
         self.inner = shared
-        spans = _Spans(shared, api)
+        self.spans = spans = _Spans(shared, api)
         kinds: Any = shared.gets, shared.puts, shared.exact_gets, shared.exact_writes
         with_spans: Any = [_SpannedOperations(spans, kind) for kind in kinds]
         self.gets, self.puts, self.exact_gets, self.exact_writes = with_spans
@@ -60,18 +62,32 @@ class _Spans:
         except ValueError:  # the config has not been received yet
             self._cluster = ""
 
-    async def around(
-        self, operation: str, work: Callable[[], Awaitable[Any]], keys: int | None = None
-    ) -> Any:
+    def _start(self, operation: str, keys: int | None = None, began_ns: int | None = None) -> Any:
         attributes: dict[str, Any] = {"db.system.name": SYSTEM, "db.operation.name": operation}
         if self._cluster:
             attributes["db.namespace"] = self._cluster
         if keys is not None:  # the conventions do not count a multi-key operation as a batch
             attributes["dynamo_ray.keys"] = keys
-        with self._tracer.start_as_current_span(
+        return self._tracer.start_span(
             f"{operation} {self._cluster}".rstrip(),
             kind=self._api.SpanKind.CLIENT,
             attributes=attributes,
+            start_time=began_ns,
+        )
+
+    def record(self, operation: str, began_ns: int, error: Exception | None = None) -> None:
+        """Record the span of an operation that has just ended."""
+        span = self._start(operation, None, began_ns)
+        if error is not None:
+            self._fail(span, error)
+        span.end()
+
+    async def around(
+        self, operation: str, work: Callable[[], Awaitable[Any]], keys: int | None = None
+    ) -> Any:
+        with self._api.use_span(
+            self._start(operation, keys),
+            end_on_exit=True,
             record_exception=False,
             set_status_on_exception=False,
         ) as span:
@@ -133,6 +149,26 @@ class _SpannedSingleRequests:
     ) -> Awaitable[Any] | None:
         future = self._single_requests.sender.submit(row, options, is_exact)
         return None if future is None else self._spans.around(name_of(row), lambda: future)
+
+
+class SpannedDirectCalls(DirectCalls):
+    """The blocking client's fast path, with a span for each operation that takes it."""
+
+    def __init__(self, shared: SpannedSession, *terms: Any) -> None:
+        super().__init__(shared.inner.single_requests, *terms)
+        self._spans = shared.spans
+
+    def _send(self, row: Row, *terms: Any, **named: Any) -> Any:
+        # The span is made afterwards, because an operation that is not sent gets one in the loop.
+        began_ns = time.time_ns()
+        try:
+            result = super()._send(row, *terms, **named)
+        except Exception as error:
+            self._spans.record(name_of(row), began_ns, error)
+            raise
+        if result is not None:
+            self._spans.record(name_of(row), began_ns)
+        return result
 
 
 def name_of(row: Sequence[Any]) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -16,8 +17,9 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from opentelemetry.trace import ProxyTracerProvider, SpanKind, StatusCode
 
 import dynamo_ray
-from dynamo_ray import UnavailableError
+from dynamo_ray import InvalidContextError, UnavailableError
 from dynamo_ray.client.tracing.spans import SpannedSession, as_spans, with_spans
+from dynamo_ray.native import module
 from tests.support.loopback import Loopback, Threaded
 from tests.support.loopback import run_for_real as run
 
@@ -72,6 +74,26 @@ def test_operations_create_spans_under_span_of_caller(
     assert (found["get_many loopback"].attributes or {})["dynamo_ray.keys"] == 1
     for one in spans.get_finished_spans():  # multi-key is no batch in OpenTelemetry
         assert "db.operation.batch.size" not in (one.attributes or {})
+
+
+@pytest.mark.skipif(module() is None, reason="the fast path is not built")
+def test_blocking_calls_keep_the_fast_path_and_get_one_span_each(
+    tmp_path: Path, spans: InMemorySpanExporter, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ended: list[tuple[Any, int]] = []
+    monkeypatch.setattr(spans, "export", lambda new: ended.append((new[0], threading.get_ident())))
+    with Threaded(tmp_path) as threaded:
+        options = {"address": ",".join(threaded.address), "token": threaded.cluster.token}
+        with dynamo_ray.connect(**options) as client:
+            for _ in range(10):
+                context = client.update("k", lambda _: b"v").context
+                client.exact.add("n")
+                with pytest.raises(InvalidContextError):
+                    client.delete("other", context)
+    seen = [(span.name.split()[0], span.attributes.get("error.type")) for span, _ in ended]
+    expected = [("get", None), ("put", None), ("add", None), ("delete", "InvalidContextError")]
+    assert seen == expected * 10
+    assert threading.get_ident() in {thread for _, thread in ended}
 
 
 def test_trace_has_a_span_for_each_replica_write_and_records_the_type_of_an_error(
