@@ -27,7 +27,7 @@ from dynamo_ray.sim.virtual.patching import Patches
 COORDINATOR_WAYS = (
     *("mint hedge", "next minter", "dropped mint", "refused keys", "overdue node", "older node"),
     *("stand-in", "needed copy", "reassigned stand-in", "deferred copy", "skipped owner"),
-    *("marked version", "second version", "reported state", "late copies"),
+    *("marked version", "reported state", "late copies"),
     *("reroute", "split", "restart", "removed owner"),
     *("read at stand-ins", "values after digest", "delayed repair"),
     *("exact hedge", "overdue proposer", "next proposer", "exact reroute", "another pass"),
@@ -78,7 +78,6 @@ SENDERS: tuple[tuple[type, str, Way], ...] = (
     (Put, "retry_deferred", _after_tick),
     (Put, "_send_to_skipped", "skipped owner"),
     (Put, "_first_minted", _to_minter),
-    (Put, "_late_minted", "second version"),
     (Put, "_on_quorum", "reported state"),
     (Put, "on_merged", "reported state"),
     (Put, "on_removed", "removed owner"),

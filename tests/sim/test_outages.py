@@ -346,3 +346,13 @@ def test_batch_goes_around_a_hung_node_just_after_all_nodes_were_slow(path):
         run.world.run(0.5)
         owners_and_others(run)[0][0].process.pause()
         App(run, "second").put_many(rows(100))
+
+
+@BOTH_PATHS
+def test_write_succeeds_if_two_owners_drop_it_as_late_and_the_third_hangs(path):
+    with started(coordinators=1, heartbeat_s=5.0, suspect_s=20.0, **PATHS[path]) as run:
+        app, (*healthy, hung) = App(run), owners_and_others(run)[0]
+        hung.process.pause()
+        for node in healthy:  # as if their clocks had been read late
+            run.cluster.coordinators[0].server.peers[node.id].connection.remote_ms -= 150
+        assert not app.put("k", b"v").degraded and app.took_s < 0.05

@@ -70,30 +70,20 @@ class MintedKeys:
             self._merge = replace(self._merge, overwrites=overwrites)
         return states != minted.states
 
-    def on_late(self, minted: Minted) -> bool:
-        """Merge in the versions from a late reply, when two nodes have applied the same puts.
-
-        Returns True if that changed any of the states that are to be replicated.
-        """
-        states, contexts = list(self._merge.states), list(self._contexts)
-        late_contexts = minted.clocks
+    def on_late(self, minted: Minted) -> None:
+        """Widen the contexts and doubt the refusals, because a second node has got the puts too."""
+        # Rule overwrites: its states stay out of `_merge`. `find_survivors` would take what they
+        # replace for gone, although the quorum has stored only the first node's states.
+        contexts, late_contexts = list(self._contexts), minted.clocks
         self._replies += (minted,)
         self._refused = [
             (row, code if minted.codes and minted.codes[row] not in APPLIED else Code.UNKNOWN)
             for row, code in self._refused
         ]
-        at = {key: position for position, key in enumerate(self._merge.keys)}
         for row in self.live:
             if late_context := late_contexts[row]:
                 contexts[row] = merge(contexts[row] or late_context, late_context)
-        for key, late in zip(self._mint.keys, minted.states, strict=True):
-            if late and key in at:
-                states[at[key]] = merge(states[at[key]], late)
-        if states == self._merge.states:
-            return False
         self._contexts = contexts
-        self._merge = replace(self._merge, states=states)
-        return True
 
     @property
     def has_open_refusal(self) -> bool:

@@ -24,8 +24,8 @@ coordinator.py passes in these events and all others.
                 stand-in, unless the put is strict.  needs the owner for W waits for it.
     it wakes    It usually drops the mint, as too    Its reply counts, but together with its
                 late. If it does mint, the first     stand-in only as one copy.
-                reply makes the minter, and a second
-                version is merged and sent to all.
+                reply makes the minter. Reports and
+                repairs spread the second version.
     deadline    With no version: "unknown".          With fewer than W copies: "unknown".
 
 - Hedges have a budget. A batch of over 64 keys, or of many siblings, gets none. A put without a
@@ -135,7 +135,6 @@ class Put:
     _full: tuple[bytes, ...] = ()  # stand-ins that have refused a copy as beyond W
     _needed: frozenset[bytes] = frozenset()  # stand-ins that are told that W needs their copy
     _skipped: tuple[bytes, ...] = ()  # suspected owners, which a strict put may still need
-    _was_resent = False  # a late mint or a report has made the nodes get a second state
     _stores_reports = False  # only acknowledgements of the state with the reports count
     _is_degraded = False  # its quorum would not do for a strict put
     _doubted: frozenset[bytes] = frozenset()  # owners that said that they may have lost writes
@@ -177,8 +176,10 @@ class Put:
         self._minting.on_end(node)
         if minted.now_ms:
             self._results.on_time(minted.now_ms)
+        if self._phase is Phase.REPLICATING:
+            self._results.on_late(minted)
         if self._phase is not Phase.MINTING:
-            return self._late_minted(node, minted) or self._check_quorum()
+            return self._check_quorum()
         self._silent.discard(node)
         if self._minting.in_progress and may_succeed_elsewhere(minted):
             self._refusal = node, minted
@@ -390,14 +391,6 @@ class Put:
         own = self._send(node) if lacks_marks else []
         return own + self._replicate(node) + self._check_quorum()
 
-    def _late_minted(self, node: bytes, minted: Minted) -> list[OperationEffect]:
-        """Merge a second node's version of the put with the first, and send the result to all."""
-        if self._phase is Phase.CLOSED or not self._results.on_late(minted):
-            return []
-        self._was_resent = True
-        behind = sorted(self._acks | self._pending | {node})
-        return [effect for holder in behind for effect in self._send(holder)]
-
     # ---- step 2: replicate
 
     def _replicate(self, minter: bytes) -> list[OperationEffect]:
@@ -463,7 +456,7 @@ class Put:
 
         A stand-in is idle once both it and the owner that it covered have acknowledged.
         """
-        if self._was_resent:  # a reply to the earlier request could pass for the new one
+        if self._stores_reports:  # a reply to the earlier request could pass for the new one
             return []
         idle = sorted(n for n in self._acks - self._pending if self._hint_for.get(n) in self._acks)
         owners = [owner for owner in dict.fromkeys(self._uncovered) if owner not in self._acks]
@@ -547,7 +540,6 @@ class Put:
         if not self._results.awaits_reports or not self._results.find_survivors():
             return self._succeed(received)
         self._stores_reports = True
-        self._was_resent = True
         nodes = sorted(self._acks | self._pending)
         self._acks = set()
         return [effect for node in nodes for effect in self._send(node)]
@@ -623,7 +615,7 @@ class Put:
         """The nodes that are known to have stored the put, or None if no version was created."""
         if not self.minter or not self._results.live:
             return None
-        if self._was_resent:  # an acknowledgement may be of the first state only
+        if self._stores_reports:  # an acknowledgement may be of the first state only
             return self._acks.difference(self._pending, self._uncovered, self._hint_for.values())
         return self._acks
 

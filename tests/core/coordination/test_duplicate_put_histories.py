@@ -21,6 +21,7 @@ from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.clock import Clock, Dot
 from dynamo_ray.core.versions.duplicate_puts import hidden_puts, shown_puts
+from dynamo_ray.core.versions.merge import merge_all
 from dynamo_ray.core.versions.mint import CONCURRENT, stored_put_id
 from dynamo_ray.core.versions.version import State, clock_of, decode
 from tests.core.histories import incarnation, node_id
@@ -134,11 +135,13 @@ class World:
             keys.is_told = True
             lacks = keys.on_minted(minted, maybe_applied)
             to = [node for node in self.nodes if lacks or node is not minter]
-        else:
-            to = self.nodes if keys.on_late(minted) else []
+            copy = keys.merge_for(None).states[0]
+        else:  # a report, or a coordinator of release 0.8, spreads both versions
+            first = keys.merge_for(None).states[0]
+            copy = merge_all([first, minted.states[0]])
+            to = self.nodes if copy != first else []
         for node in to:
             if self.rng.random() >= self.lost:
-                copy = keys.merge_for(None).states[0]
                 self.lines["copies", keys, node].append(lambda n=node, c=copy: merge(n, c))
 
     def compare(self, node: Replica, other: Replica) -> None:

@@ -111,27 +111,13 @@ def test_fallback_replica_assigns_the_version_if_all_owners_are_suspected() -> N
     assert put.on_merged(E) == [degraded(OK)]
 
 
-def test_versions_that_two_nodes_assigned_to_one_put_are_merged_and_replicated() -> None:
-    """A fails over to B, but both mint. The merge of both versions is sent to all owners."""
-    put = new_put()
-    put.start()
-    assert put.on_failure(A) == [Send(B, AGAIN)]
-    put.on_minted(B, SECOND_MINTED)
-    both = Merge([b"k"], [7], [merge(HELD, SECOND)])
-    assert put.on_minted(A, MINTED) == [Send(A, both), Send(B, both), Send(C, both)]
-    assert put.on_minted(A, MINTED) == []  # a duplicate answer is ignored
-
-
-def test_hedged_put_that_created_two_versions_replicates_both_and_returns_a_context_for_both() -> (
-    None
-):
+def test_hedged_put_that_created_two_versions_returns_a_context_for_both() -> None:
     put = new_put(C, w=3)
     put.start()
     assert put.on_late(A) == [Send(B, AGAIN)]
     first = Merge([b"k"], [7], [SECOND])
     assert put.on_minted(B, SECOND_MINTED) == [Send(A, first), Send(D, hinted(first, C))]
-    both = Merge([b"k"], [7], [merge(HELD, SECOND)])
-    assert put.on_minted(A, MINTED) == [Send(A, both), Send(B, both), Send(D, hinted(both, C))]
+    assert put.on_minted(A, MINTED) == []
     put.on_merged(A)
     (done,) = put.on_merged(D)
     assert done == Done(PutOutcome([clock_of(merge(HELD, SECOND))], degraded=True))
@@ -266,24 +252,6 @@ def test_put_is_replicated_to_all_owners_if_a_node_presumed_failed_acknowledges_
     put.on_failure(A)
     assert put.on_minted(A, MINTED) == [Send(node, MARKED_MERGE) for node in (A, B, C)]
     assert put.on_merged(B) == [MARKED_OK]
-
-
-def test_hedged_put_applied_twice_replicates_both_versions_even_after_the_client_is_answered() -> (
-    None
-):
-    """All owners need both versions, or a later put could replace only one of them."""
-    put = new_put()
-    put.start()
-    put.on_late(A)
-    put.on_minted(B, SECOND_MINTED)
-    for node in (A, C):
-        put.on_merged(node)
-    assert put.answered and not put.closed
-    both = Merge([b"k"], [7], [merge(HELD, SECOND)])
-    assert put.on_minted(A, MINTED) == [Send(node, both) for node in (A, B, C)]
-    for node in (A, B, C):
-        put.on_merged(node)
-    assert put.closed
 
 
 def test_put_stays_open_until_its_hedged_request_ends_even_if_all_replicas_have_acked() -> None:
@@ -561,19 +529,6 @@ def test_fallback_replica_is_reused_for_another_owner_once_the_owner_it_stood_in
     assert put.on_merged(D) == put.on_merged(B) == []
     assert event(put, C) == [Send(D, hinted(MERGE, C))]
     assert put.on_merged(D) == [degraded(OK)]
-
-
-def test_fallback_replica_with_a_pending_reply_is_not_reused_for_another_owner() -> None:
-    """After a late mint D has two merges open. Its second reply must not count as a copy for C."""
-    put = new_put(w=3, candidates=(D,))
-    put.start()
-    put.on_late(A)
-    put.on_minted(B, SECOND_MINTED)
-    assert [send.node for send in put.on_suspected(A)] == [D]
-    assert D in [send.node for send in put.on_minted(A, MINTED)]
-    effects = put.on_merged(D) + put.on_merged(A) + put.on_merged(B) + put.on_failure(C)
-    assert not [one for one in effects if isinstance(one, Send)]
-    assert all(one.outcome.failures for one in effects + put.on_merged(D))
 
 
 def test_timed_out_put_counts_acks_from_an_owner_and_its_fallback_replica_as_one_copy() -> None:

@@ -102,6 +102,17 @@ def test_resent_put_that_was_replaced_is_not_made_again(held):
     assert not outcome(put.on_merged(B)).unfinished
 
 
+def test_duplicate_that_alone_replaced_an_older_value_is_stored_by_a_quorum_first():
+    put = Put(MINT, Route((B, A, C), ()), 2, strict=True)
+    put.start()
+    put.on_late(B)
+    first, *_ = put.on_minted(A, Minted([PUT], ()))
+    duplicate = written(dot("b", 2), dot("b", 1), put_id=decode(PUT).versions[0].put_id)
+    put.on_minted(B, Minted([duplicate], ()))
+    second, *_ = put.on_merged(B, report(duplicate), first.message)
+    assert not put.answered and decode(second.message.states[0]).clock.covers(dot("b", 1))
+
+
 def test_write_that_replaced_the_put_and_an_older_value_is_stored_by_a_quorum_first():
     put, _ = minted()
     second = Merge([b"k"], [7], [SUCCESSOR])
