@@ -273,6 +273,7 @@ def test_writer_leaves_a_coordinator_whose_puts_are_degraded(path):
 def test_batches_leave_a_coordinator_that_loses_its_links_to_the_nodes():
     with started() as run:
         app = App(run)
+        run.world.run(0.1)  # until the client has connected to both
         split(run, "n1", "c1")
         batches = [rows(100, prefix=number) for number in range(6)]
         app.run(lambda client: asyncio.gather(*map(client.put_many, batches)))

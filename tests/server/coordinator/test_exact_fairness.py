@@ -8,6 +8,7 @@ from pathlib import Path
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind
 from dynamo_ray.core.settings import Limits, Settings
 from tests.client.exact.exact_owner import install
+from tests.client.transport.test_failover import send
 from tests.support.loopback import Loopback, run, until
 
 MANY = 250
@@ -23,7 +24,7 @@ def test_client_with_many_linearizable_requests_does_not_get_other_clients_refus
             registers = install(cluster)
             registers.delay_s = 0.3
             (server,) = cluster.coordinators.values()
-            busy = (await cluster.connect()).session
+            busy = (await cluster.connect())._shared.traffic
             other = await cluster.connect(timeout_s=10)
             answers: list[object] = []
             keys = [b"%d" % i for i in range(MANY)]
@@ -32,7 +33,7 @@ def test_client_with_many_linearizable_requests_does_not_get_other_clients_refus
                 keys, [int(Kind.GET)] * MANY, nothing, nothing, zeros, [b""] * MANY
             )
             for _ in range(100):
-                busy.ask(message, 10, answers.append, lambda _: True)
+                send(busy, message, 10, answers.append, lambda _: True)
             await until(lambda: server.exact_requests.in_flight >= 40)
             assert (await asyncio.wait_for(other.exact.put("key", b"v"), 5)).version == 1
             ends = {tuple(row[:2]): row[2] for row in server.metrics()["dynamo_operations_total"]}

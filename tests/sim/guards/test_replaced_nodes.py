@@ -402,7 +402,8 @@ def any_read_is_written_back(patch):
 
 def any_write_is_proof(patch):
     async def read(reader):
-        await reader._write_nothing(await reader._get())
+        await reader._get()
+        await reader._write_nothing()
         return await reader._get()
 
     patch.setattr(RewriteReader, "read", read)
