@@ -26,7 +26,6 @@ from dynamo_ray.errors import (
     UnavailableError,
     shown,
 )
-from dynamo_ray.process import runtime
 
 T = TypeVar("T")
 Fetch = TypeVar("Fetch")
@@ -136,9 +135,14 @@ class RowBuffer(Generic[T]):
     async def fetch_more(self, more: FetchPage[T]) -> bool:
         """Buffer the next page of a prefix query, fetched by `more()`. Return False at the end."""
         loop = asyncio.get_running_loop()
-        if self._reading is None or self._reading.get_loop() is not loop:  # e.g. after a fork
-            self._reading = loop.create_task(self._read_page(more))
-        return await runtime.shielded(self._reading)
+        while True:
+            task = self._reading
+            if task is None or task.done() or task.get_loop() is not loop:  # e.g. after a fork
+                task = self._reading = loop.create_task(self._read_page(more))
+                task.add_done_callback(lambda done: done.cancelled() or done.exception())
+            await asyncio.wait([task])  # the page is kept even if the caller is cancelled
+            if not task.cancelled():  # a program may cancel all tasks except the caller's
+                return task.result()
 
     async def _read_page(self, more: FetchPage[T]) -> bool:
         try:

@@ -105,3 +105,16 @@ def test_wait_goes_on_although_its_task_is_cancelled(tmp_path, monkeypatch, step
             assert cancelled and (await waiter).value == b"new"
 
     run(scenario())
+
+
+@served
+async def test_scan_is_complete_although_all_other_tasks_are_cancelled(exact):
+    async def scan():
+        return [key async for key, _ in exact.scan()]
+
+    await exact.put_many({"a": b"1", "b": b"2"})
+    for moment in (0, 1, 5):
+        reader = asyncio.create_task(scan())
+        assert await cancel_new_tasks(asyncio.all_tasks(), moment)
+        await asyncio.wait([reader])
+        assert not reader.cancelled() and reader.result() == [b"a", b"b"]
