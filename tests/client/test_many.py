@@ -328,9 +328,9 @@ def test_concurrent_calls_with_similar_timeouts_share_a_request_that_has_the_sho
 
     async def scenario() -> None:
         client = AsyncClient(Timed(lambda message: PutDone([b"c"] * len(message.keys))))
-        timeouts_s = [1.02, 1.05, 1.01, 1.03, 0.2]
+        timeouts_s = [1.02, 1.25, 1.01, 1.03, 0.9]
         await asyncio.gather(*(client.put("key", b"", timeout_s=one) for one in timeouts_s))
-        assert sorted(sent) == [(1, 0.2), (1, 1.02), (3, 1.01)]
+        assert sorted(sent) == [(1, 0.9), (1, 1.02), (3, 1.01)]
 
     sent = []
     run_scenario(scenario)
@@ -411,5 +411,17 @@ def test_part_that_gets_room_just_before_its_deadline_is_not_reported_as_unsent(
         rest(0.002)
         traffic.timer._wake()
         assert (await put)["key"].context == b"c" and session.sizes == [1]
+
+    run_scenario(scenario)
+
+
+def test_get_many_with_a_short_timeout_adapts_after_it_has_failed_whole():
+    async def scenario() -> None:
+        client, read = AsyncClient(Busy(None)), []
+        for _ in range(2):
+            with pytest.raises(BatchError) as raised:
+                await client.exact.get_many([f"large{n}" for n in range(80)], timeout_s=0.9)
+            read.append(len(raised.value.results))
+        assert read[1] > 20
 
     run_scenario(scenario)

@@ -14,6 +14,7 @@ from typing import Any
 
 from dynamo_ray.client.arguments import Columns, Row
 from dynamo_ray.client.blocking.direct import DirectCalls
+from dynamo_ray.client.exact.operations import ForgottenError
 from dynamo_ray.client.tracing.traces import Attempt, Step, Trace
 from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.client.transport.shared_sessions import SharedSession
@@ -163,6 +164,8 @@ class SpannedDirectCalls(DirectCalls):
         began_ns = time.time_ns()
         try:
             result = super()._send(row, *terms, **named)
+        except ForgottenError:  # the loop repeats the write with a new id
+            raise
         except Exception as error:
             self._spans.record(name_of(row), began_ns, error)
             raise

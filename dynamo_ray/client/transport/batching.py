@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple, Protocol
@@ -21,7 +21,7 @@ from dynamo_ray.core.messages.options import NO_OPTIONS, RequestOptions
 from dynamo_ray.wire.flush_scheduler import scheduler_for
 
 MAX_IN_FLIGHT = 4
-SIMILAR_TIMEOUTS = 0.1  # time-outs that differ by less than this share can be in one batch
+SIMILAR_TIMEOUTS = 0.8  # a queue's shortest time-out is at least this share of its longest
 
 Rows = Sequence[tuple[Any, ...]]
 OnAnswer = Callable[[Answer], None]
@@ -50,13 +50,6 @@ class BatchOptions(NamedTuple):
             request = RequestOptions(quorum, strict)
         timeout_s = self.timeout_s if timeout_s is None else timeout_of(timeout_s)
         return tuple.__new__(BatchOptions, (timeout_s, request, self.is_update))  # a call less
-
-    @property
-    def batch_key(self) -> Hashable:
-        """The value that is equal for options whose operations can share a request."""
-        timeout_s, request, is_update = self
-        # A caller with a deadline of its own has another time-out in each call.
-        return type(timeout_s), math.log(timeout_s) // SIMILAR_TIMEOUTS, request, is_update
 
 
 class BatchSender(Protocol):
@@ -120,6 +113,7 @@ class Batch:
         self._sender = sender
         self._settle = settle
         self._options = options
+        self._least_s = self._most_s = options.timeout_s  # of all that it has admitted
         self._loop = asyncio.get_running_loop()
         self._turn = scheduler_for(self._loop)
         self._queue = BatchQueue[_Waiting](BatchPolicy(MAX_IN_FLIGHT))
@@ -129,6 +123,18 @@ class Batch:
         self._is_blocked = False  # the window is full; `_on_room` will be called
         self._held = 0  # operations at the head of the queue whose memory is already counted
         self._timer: ExpiryTimer | None = None
+
+    def admits(self, timeout_s: float) -> bool:
+        """Return whether operations with this time-out belong here, from now on."""
+        # A caller with a deadline of its own has another time-out in each call.
+        if not self._least_s <= timeout_s <= self._most_s:
+            if not SIMILAR_TIMEOUTS * self._most_s <= timeout_s <= self._least_s / SIMILAR_TIMEOUTS:
+                return False
+            self._least_s, self._most_s = (
+                min(self._least_s, timeout_s),
+                max(self._most_s, timeout_s),
+            )
+        return True
 
     def add(self, row: tuple[Any, ...], options: BatchOptions) -> asyncio.Future[Any]:
         loop = self._loop

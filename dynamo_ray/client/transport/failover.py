@@ -173,9 +173,8 @@ async def ask_channel(session: Session, channel: Channel, request: Any, left_s: 
                 break
             if attempt.on_wake(heard, max(wake_at, loop.time())):
                 session.refresh_if_unhealthy(channel)
-                if channels.is_unhealthy(
-                    channel, EXCHANGE_S
-                ):  # unlike a hedge, this loses the reply
+                # Unlike a hedge, this loses the reply.
+                if channels.is_unhealthy(channel, min(EXCHANGE_S, left_s / 2)):
                     break
     finally:
         channels.ended(channel, 1)

@@ -79,7 +79,7 @@ class OperationKind(ABC):
 
     def __init__(self, traffic: FlowControl, driver: Driver = Request) -> None:
         self._traffic, self._driver = traffic, driver
-        self._batches: dict[Hashable, Batch] = {}
+        self._batches: dict[Hashable, list[Batch]] = {}
         self._last: tuple[Hashable, BatchOptions, Batch] | None = None  # saves hashing the options
         self.timer, self.ends_at, self.unsent = traffic.timer, traffic.ends_at, traffic.unsent
         self.begin_burst, self.end_burst = traffic.begin_burst, traffic.end_burst
@@ -117,11 +117,14 @@ class OperationKind(ABC):
 
     def _batch(self, options: BatchOptions, client: Hashable) -> Batch:
         """Return the batch queue for this `client` and these `options`, creating it if needed."""
-        batch = self._batches.get(key := (client, options.batch_key))
-        if batch is None:
-            if len(self._batches) >= MAX_BATCHES:
-                self._batches.clear()
-            batch = self._batches[key] = Batch(self, self._settle, options)
+        timeout_s, request, is_update = options
+        key = client, type(timeout_s), request, is_update
+        for batch in self._batches.get(key, ()):
+            if batch.admits(timeout_s):
+                return batch
+        if len(self._batches) >= MAX_BATCHES:
+            self._batches.clear()
+        self._batches.setdefault(key, []).append(batch := Batch(self, self._settle, options))
         return batch
 
     def check(self, row: Row) -> None:
@@ -384,13 +387,13 @@ class GetOperations(OperationKind):
     """Sends gets of ordinary or exact keys, in requests whose replies have about `request_bytes`.
 
     Until a sample of keys has been answered, each value counts as the largest that is allowed.
-    A call with a short time-out takes no sample, because that costs a round trip.
+    A call with a short time-out saves that round trip, unless many keys have timed out before.
     """
 
     is_write = False
 
     _bytes_per_key = 0.0  # moving average of the reply size per key
-    _unsampled = SAMPLE_KEYS
+    _unsampled, _has_timed_out = SAMPLE_KEYS, False
 
     def message(self, columns: Columns, options: BatchOptions) -> Any:
         return ClientGet(columns[0], options.request)
@@ -454,13 +457,16 @@ class GetOperations(OperationKind):
         # Duplicates of keys in the request are free, because each key is fetched only once.
         (requested,) = columns
         end, limits = start + super()._fit_count(columns, start, timeout_s), self._settings.limits
-        is_sampling = self._unsampled > 0 and timeout_s >= self._settings.times.timeout_s / 2
-        if is_sampling and len(set(requested[:KEYS_PER_REQUEST])) > SAMPLE_KEYS:
+        if self._is_sampling(timeout_s) and len(set(requested[:KEYS_PER_REQUEST])) > SAMPLE_KEYS:
             end = min(end, start + max(1, limits.batch_bytes // limits.value_bytes))
         if end < len(requested) and requested[end] in (taken := set(requested[start:end])):
             while end < len(requested) and requested[end] in taken:
                 end += 1
         return end - start
+
+    def _is_sampling(self, timeout_s: float) -> bool:
+        is_short = timeout_s < self._settings.times.timeout_s / 2
+        return self._unsampled > 0 and (self._has_timed_out or not is_short)
 
     async def one(self, row: Row, options: BatchOptions, client: Hashable = None) -> Any:
         try:
@@ -479,7 +485,7 @@ class GetOperations(OperationKind):
         results_of: ResultsOf | None = None,
     ) -> list[Any]:
         (keys,) = columns
-        is_whole_call, is_sampling = since is None, self._unsampled > 0
+        is_whole_call, is_sampling = since is None, self._is_sampling(options.timeout_s)
         since = self._traffic.loop.time() if since is None else since
         most = min(len(keys), self.max_keys, KEYS_PER_REQUEST)
         results = await super().many(columns, options, since, results_of)
@@ -507,6 +513,7 @@ class GetOperations(OperationKind):
             if await read_again(failed[:SAMPLE_KEYS], since):
                 await read_again(failed[SAMPLE_KEYS:], since)
                 return results
+            self._unsampled, self._has_timed_out = SAMPLE_KEYS, True  # for the next call
         if len(long := rows_with(AnswerTooLongError)) > 1:
             half = (min(len(long), most) + 1) // 2
             for at in range(0, len(long), half):

@@ -252,6 +252,8 @@ class Session:
 
         Close the returned connection before calling this method again.
         """
+        if self._second_peer is not None:  # still open if the last call was cancelled
+            self._second_peer.close()
         self._second_peer = peer = self._peer(coordinator.address)
         if await peer.wait_connected(timeout_s):
             return peer
