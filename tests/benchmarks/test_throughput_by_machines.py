@@ -63,7 +63,7 @@ def test_command_plots_the_scaling_curve_and_prints_the_smallest_speedup(
 ) -> None:
     prices, svg = tmp_path / "prices.json", tmp_path / "curve.svg"
     prices.write_text(json.dumps(asdict(PRICES)))
-    small = "curve --machines 3,6 --clients 1 --callers 4 --operations 300"
+    small = "curve --machines 3,6 --clients 1 --callers 4 --operations 300 --seconds 0"
     main([*small.split(), "--prices", str(prices), "--svg", str(svg)])
     *_, three, six, _, last = capsys.readouterr().out.splitlines()
     slow, fast = (float(row.split("|")[2].replace(",", "")) for row in (three, six))

@@ -30,17 +30,21 @@ from benchmarks.questions.throughput_by_machines.throughput import (
     gains,
     grown,
     hints,
+    hot,
     two,
     unzoned,
+    zipf,
 )
 from benchmarks.questions.throughput_by_machines.trial import Trial
 from dynamo_ray import native
+from dynamo_ray.core.settings import Times
 
-AT_FULL_LOAD = control, two, curve, unzoned, grown, dead, hints
+AT_FULL_LOAD = control, two, curve, zipf, hot, unzoned, grown, dead, hints
 SECTIONS = {
     one.__name__: one for one in (*AT_FULL_LOAD, silent, join, zones, moves, large, clients, real)
 }
 DEFAULT_SECTIONS = "control", "two", "curve"
+PRICES = Path(__file__).with_name("prices.json")
 METERS = {"priced": Priced, "measured": Measured}
 
 
@@ -57,6 +61,7 @@ def main(argv: Sequence[str] | None = None) -> None:
         options.operations,
         options.seed,
         METERS.get(options.meter),
+        options.seconds,
     )
     _print_prices(trial.prices)
     results = {}
@@ -85,9 +90,12 @@ def _options(argv: Sequence[str] | None) -> argparse.Namespace:
     add("--clients", type=count, default=Trial.clients, help="on each machine, at full load")
     add("--callers", type=count, default=Trial.callers, help="in each client, at full load")
     add("--operations", type=count, default=Trial.operations, help="the fewest to measure")
+    add(
+        "--seconds", type=float, default=Times().tick_s, help="the shortest virtual time to measure"
+    )
     add("--seed", type=int, default=Trial.seed)
     add("--meter", choices=METERS, help="charge counted work, or the processor time that it took")
-    add("--prices", type=Path, metavar="FILE", help="read the prices, or fit and save them there")
+    add("--prices", type=Path, default=PRICES, metavar="FILE", help="other prices; fitted if new")
     add("--svg", type=Path, metavar="FILE", help="draw the sections curve, two and control")
     options = parser.parse_args(argv)
     if unknown := set(options.sections) - SECTIONS.keys():
@@ -101,12 +109,11 @@ def sizes(text: str) -> list[int]:
     return sorted({count(one, ZONES) for one in text.split(",")})
 
 
-def _prices(file: Path | None) -> Prices:
-    if file and file.exists():
+def _prices(file: Path) -> Prices:
+    if file.exists():
         return Prices(**json.loads(file.read_text()))
     prices = fit_prices()
-    if file:
-        file.write_text(json.dumps(asdict(prices), indent=2) + "\n")
+    file.write_text(json.dumps(asdict(prices), indent=2) + "\n")
     return prices
 
 

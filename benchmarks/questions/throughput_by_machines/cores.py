@@ -14,7 +14,10 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
+from functools import partial
+from itertools import pairwise
 from random import Random
+from types import SimpleNamespace
 from typing import Any, TypeVar
 
 from benchmarks.questions.throughput_by_machines.meters import (
@@ -30,6 +33,7 @@ from benchmarks.questions.throughput_by_machines.network import (
     CoreStream,
     ZonedNetwork,
 )
+from dynamo_ray.native import module
 from dynamo_ray.sim.virtual.computers import Computer
 from dynamo_ray.sim.virtual.patching import simulated
 from dynamo_ray.sim.virtual.world import BOOTED_S, Process, ScheduledCall, World
@@ -146,8 +150,27 @@ class Core(Process):
         self._output: dict[CoreStream, list[Chunk]] = {}
         self._must_flush = self._is_awake = False
         self._free_at = 0.0
-        if role in (NODE, COORDINATOR):
-            self.use_inline_serving()
+        self.clock_s, self.clock_ms = 0.0, 0  # monotonic and wall time, when the step began
+        if role in (NODE, COORDINATOR) and (compiled := module()) is not None:
+            # A real inline server calls no Python for the time, so these make no call to charge.
+            clocks = (partial(getattr, self, name) for name in ("clock_s", "clock_ms"))
+            self.inline_server = compiled.InlineServer(*clocks)
+
+    def call_unless_postponed(
+        self, due: float, postponed: Callable[[], float | None], callback: Callable[[], None]
+    ) -> SimpleNamespace:
+        """Set a timer that does not end inline serving, as `InlineLoop` does."""
+        timer = SimpleNamespace()
+
+        def check() -> None:
+            if (later := postponed()) is None:
+                timer.cancel = self.call_soon(callback).cancel
+            else:
+                timer.cancel = self.call_at(later, check).cancel
+
+        check.is_served_inline = True
+        timer.cancel = self.call_at(due, check).cancel
+        return timer
 
     def wake(self) -> None:
         if not self._is_awake and not self.is_suspended:
@@ -178,9 +201,9 @@ class Core(Process):
         model.now += meter.prices.poll_s if meter else 0.0
         readable, self.readable = self.readable, {}
         callbacks = len(self.ready)
-        for stream in readable:
-            before = model.now
-            self._step(meter, CoreStream.read, stream, stream.unread_bytes)
+        for stream, following in pairwise([*readable, None]):
+            before, size = model.now, stream.unread_bytes
+            self._step(meter, *stream.next_read(following), size)
             if stream.other.process.role == CLIENT:
                 self.usage.for_clients_s += model.now - before
         self._flush(meter)
@@ -195,6 +218,8 @@ class Core(Process):
             self.wake()
 
     def _step(self, meter: Meter | None, act: Callable[[T], None], on: T, read_bytes: int) -> None:
+        if self.inline_server is not None:
+            self.clock_s, self.clock_ms = self.uptime_s(), int(1000 * self.wall_s())
         self.step_reading = meter.reading() if meter else 0.0
         act(on)
         work = meter.reading() - self.step_reading if meter else 0.0

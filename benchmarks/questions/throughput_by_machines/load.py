@@ -1,10 +1,19 @@
-"""The load: get a random key, then put it with the context of that get. Each is one operation."""
+"""The loads. Each get and each put is one operation.
+
+- `uniform`: get a key, all equally likely, then put it with the context of that get.
+- `zipf`: get a key, or in one case of 20 put it. Its rank follows Zipf's law over a million ranks,
+  with the exponent 0.99, and wraps around the keys.
+- `one`: get the same key.
+"""
 
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import cache
+from itertools import accumulate
 
 from benchmarks.questions.throughput_by_machines.cluster import Cluster
 from benchmarks.questions.throughput_by_machines.cores import Core
@@ -14,6 +23,12 @@ from dynamo_ray.errors import DynamoError
 from dynamo_ray.process import runtime
 
 BURST_PER_COORDINATOR = BUSY_RATE * 3 // 2  # of those in the client's zone
+UNIFORM, ZIPF, ONE = "uniform", "zipf", "one"
+
+
+@cache
+def zipf_weights() -> list[float]:
+    return list(accumulate(rank**-0.99 for rank in range(1, 1_000_001)))
 
 
 @dataclass
@@ -34,17 +49,19 @@ class Latencies:
 class Callers:
     """Coroutines that call clients until `is_over`, in the model or in real time."""
 
-    def __init__(self, keys: Sequence[bytes], value: bytes) -> None:
+    def __init__(self, keys: Sequence[bytes], value: bytes, kind: str = UNIFORM) -> None:
         self.latencies = Latencies()
         self.is_over = False
         self._keys, self._value = keys, value
+        self._weights = zipf_weights() if kind == ZIPF else None
+        self._call = self._get_and_put if kind == UNIFORM else self._skewed_call
 
     async def closed_loop(self, client: AsyncClient, callers: int) -> None:
         """Keep `callers` operations in flight."""
 
         async def call() -> None:
             while not self.is_over:
-                await self._get_and_put(client, runtime.monotonic())
+                await self._call(client, runtime.monotonic())
 
         await asyncio.gather(*(call() for _ in range(callers)))
 
@@ -55,10 +72,26 @@ class Callers:
         while not self.is_over:
             due += runtime.rng().expovariate(per_s / 2)
             await asyncio.sleep(due - runtime.monotonic())
-            task = asyncio.create_task(self._get_and_put(client, due))
+            task = asyncio.create_task(self._call(client, due))
             pending.add(task)
             task.add_done_callback(pending.discard)
         await asyncio.gather(*pending)
+
+    async def _skewed_call(self, client: AsyncClient, began: float) -> None:
+        key, is_put = self._keys[0], False
+        if weights := self._weights:
+            random = runtime.rng().random
+            key = self._keys[bisect(weights, random() * weights[-1]) % len(self._keys)]
+            is_put = random() < 0.05
+        try:
+            if is_put:
+                await client.put(key, self._value)
+            elif not (await client.get(key)).found:
+                self.latencies.failed += 1
+        except DynamoError:
+            self.latencies.failed += 1
+        took_s = self.latencies.puts_s if is_put else self.latencies.gets_s
+        took_s.append(runtime.monotonic() - began)
 
     async def _get_and_put(self, client: AsyncClient, began: float) -> None:
         key = runtime.rng().choice(self._keys)
@@ -105,10 +138,12 @@ def _running_clients(clusters: Sequence[Cluster]) -> list[tuple[Core, AsyncClien
 class Load:
     """Load from all running clients of clusters that have the same keys."""
 
-    def __init__(self, *clusters: Cluster, callers: int = 0, per_s: float = 0.0) -> None:
+    def __init__(
+        self, *clusters: Cluster, callers: int = 0, per_s: float = 0.0, kind: str = UNIFORM
+    ) -> None:
         """Start `callers` closed-loop callers in each client, or `per_s` operations a second."""
         self._model = clusters[0].model
-        self._callers = Callers(clusters[0].keys, clusters[0].value)
+        self._callers = Callers(clusters[0].keys, clusters[0].value, kind)
         loop = self._callers.closed_loop if callers else self._callers.open_loop
         self._tasks = [
             self._model.start(core, loop(client, callers or per_s))
@@ -121,10 +156,12 @@ class Load:
         self._callers.latencies = Latencies()
         return self._callers.latencies
 
-    def run(self, operations: int) -> Latencies:
-        """Record until this many operations have ended."""
-        latencies = self.record()
-        self._model.wait_until(lambda: latencies.count >= operations, "the operations")
+    def run(self, operations: int, seconds: float = 0.0) -> Latencies:
+        """Record until this many operations have ended, and this much time has passed."""
+        latencies, model, until = self.record(), self._model, self._model.now + seconds
+        model.wait_until(
+            lambda: latencies.count >= operations and model.now >= until, "the operations"
+        )
         self._callers.latencies = Latencies()
         return latencies
 

@@ -81,13 +81,27 @@ class CoreStream(Stream):
         self.process.readable[self] = None
         self.process.wake()
 
-    def read(self) -> None:
-        self.unread_bytes, unread = 0, self._unread
+    @property
+    def has_plain_input(self) -> bool:
         is_open = self._is_reading and not self._is_closing and self._protocol is not None
-        if is_open and unread and type(unread[-1]) is bytes:
-            # Skip the simulator's bookkeeping, for which the process would be charged.
-            if self.inline is None and self.process.is_serving_inline:
-                self.process.end_inline_serving()
-            self._receive(unread.popleft())
-        else:
-            self._read()
+        return is_open and bool(self._unread) and type(self._unread[-1]) is bytes
+
+    def next_read(self, following: CoreStream | None) -> tuple[Callable[[Any], None], Any]:
+        """Return the function that handles the input, and its argument.
+
+        It skips the simulator's bookkeeping, for which the process would be charged.
+        """
+        self.unread_bytes = 0
+        if not self.has_plain_input:
+            return CoreStream._read, self
+        if self.inline is None:
+            return self._receive_in_python, self._unread.popleft()
+        self.process.is_serving_inline = True
+        # Like native/loop/poller.c, flush only after the last socket.
+        has_more = following is not None and following.has_plain_input
+        return self.inline.receive_more if has_more else self.inline.receive, self._unread.popleft()
+
+    def _receive_in_python(self, chunk: bytes) -> None:
+        if self.process.is_serving_inline:
+            self.process.end_inline_serving()
+        self._protocol.data_received(chunk)

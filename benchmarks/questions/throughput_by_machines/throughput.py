@@ -4,12 +4,19 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 
 from benchmarks.questions.throughput_by_machines.cluster import Cluster
 from benchmarks.questions.throughput_by_machines.cores import new_model
-from benchmarks.questions.throughput_by_machines.load import Latencies, Load, warm_up
+from benchmarks.questions.throughput_by_machines.load import (
+    ONE,
+    UNIFORM,
+    ZIPF,
+    Latencies,
+    Load,
+    warm_up,
+)
 from benchmarks.questions.throughput_by_machines.meters import CLIENT, ROLES, Priced
 from benchmarks.questions.throughput_by_machines.shape import ZONES
 from benchmarks.questions.throughput_by_machines.trial import Trial, print_head, print_row, shown
@@ -70,6 +77,16 @@ def two(trial: Trial) -> Curve:
 def unzoned(trial: Trial) -> Curve:
     """Default settings on machines without zones"""
     return _curve(trial.sizes(*SIZES), lambda machines: of_new_cluster(trial, machines, zones=1))
+
+
+def zipf(trial: Trial) -> Curve:
+    """Keys that follow Zipf's law, with 95 % gets"""
+    return curve(replace(trial, load=ZIPF, machines=trial.sizes(12, 24)))
+
+
+def hot(trial: Trial) -> Curve:
+    """One key that all callers read"""
+    return curve(replace(trial, load=ONE, machines=trial.sizes(12, 24)))
 
 
 def control(trial: Trial) -> Curve:
@@ -165,10 +182,11 @@ def _at_full_load(trial: Trial, *clusters: Cluster) -> Throughput:
     callers = trial.callers * len(model.usage_of(CLIENT))
     warm_up(*clusters)
     model.meter = trial.meter(Priced)
-    load = Load(*clusters, callers=trial.callers)
-    load.run(SETTLING_PER_CALLER * callers)
+    load = Load(*clusters, callers=trial.callers, kind=trial.load)
+    # A queue at one member takes longer to form.
+    load.run(SETTLING_PER_CALLER * callers * (1 if trial.load == UNIFORM else 2))
     began = model.now
-    latencies = load.run(max(trial.operations, OPERATIONS_PER_CALLER * callers))
+    latencies = load.run(max(trial.operations, OPERATIONS_PER_CALLER * callers), trial.seconds)
     writes = sum(usage.writes for usage in model.usage_of(*ROLES))
     busy_s = {role: [usage.busy_s for usage in model.usage_of(role)] for role in ROLES}
     result = Throughput(latencies, model.now - began, writes, busy_s)

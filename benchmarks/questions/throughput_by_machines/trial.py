@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from benchmarks.questions.throughput_by_machines.load import UNIFORM
 from benchmarks.questions.throughput_by_machines.meters import Meter, Prices
 
 
@@ -17,6 +18,8 @@ class Trial:
     operations: int = 10_000  # the fewest that a figure rests on
     seed: int = 1
     meter_type: type[Meter] | None = None  # if None, each section uses its own
+    seconds: float = 0.0  # the shortest virtual time that a figure at full load rests on
+    load: str = UNIFORM
 
     def sizes(self, *default: int) -> Sequence[int]:
         return self.machines or default

@@ -198,17 +198,26 @@ static PyObject *conn_bind(InlineConnection *conn, PyObject *args) {
     Py_RETURN_NONE;
 }
 
-/* receive(chunk): the counterpart of poller.c for event loops without real sockets. */
-static PyObject *conn_receive(InlineConnection *conn, PyObject *chunk) {
+static PyObject *receive_chunk(InlineConnection *conn, PyObject *chunk, bool flushes) {
     InlineServer *server = conn->server;
     if (!PyBytes_CheckExact(chunk) || server->is_busy)
         return PyErr_Format(PyExc_TypeError, "receive() takes bytes, and must not be called again "
                                              "before it has returned");
     Slice bytes = slice_of(chunk);
     server->is_busy = true;
-    bool ok = server_receive(conn, bytes) && server_flush(server);
+    bool ok = server_receive(conn, bytes) && (!flushes || server_flush(server));
     server->is_busy = false;
     return ok ? Py_NewRef(Py_None) : NULL;
+}
+
+/* receive(chunk): the counterpart of poller.c for event loops without real sockets. */
+static PyObject *conn_receive(InlineConnection *conn, PyObject *chunk) {
+    return receive_chunk(conn, chunk, true);
+}
+
+/* receive_more(chunk): the same, but the output waits for a later `receive`, or the end. */
+static PyObject *conn_receive_more(InlineConnection *conn, PyObject *chunk) {
+    return receive_chunk(conn, chunk, false);
 }
 
 /* signal(): like `receive`, for the signal of a thread. */
@@ -270,6 +279,8 @@ static void conn_dealloc(InlineConnection *conn) {
 static PyMethodDef conn_methods[] = {
     {"bind", (PyCFunction)conn_bind, METH_VARARGS, "Set the fast path that handles the input."},
     {"receive", (PyCFunction)conn_receive, METH_O, "Handle bytes that the connection received."},
+    {"receive_more", (PyCFunction)conn_receive_more, METH_O,
+     "Handle bytes, of which other connections have more."},
     {"signal", (PyCFunction)conn_signal, METH_NOARGS,
      "Handle a thread's signal, or return False if Python must do it."},
     {NULL, NULL, 0, NULL},

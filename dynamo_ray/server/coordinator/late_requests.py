@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from dynamo_ray.core.coordination.speculation import Speculation
 from dynamo_ray.process import runtime
-from dynamo_ray.wire.event_loop import InlineLoop, InlineTimer
+from dynamo_ray.wire.event_loop import InlineTimer
 
 if TYPE_CHECKING:
     from dynamo_ray.native._compiled import Coordinator
@@ -92,7 +92,7 @@ class LateRequests:
             if self._timer is not None:
                 self._timer.cancel()
             self._due, loop = due, asyncio.get_running_loop()
-            if isinstance(loop, InlineLoop):
+            if hasattr(loop, "call_unless_postponed"):
                 self._timer = loop.call_unless_postponed(due, self._postponed, self._on_timer)
             else:
                 self._timer = loop.call_later(due - now, self._on_timer)
