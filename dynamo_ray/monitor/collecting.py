@@ -107,7 +107,8 @@ class Collector:
         self._turn += 1
         connection = members[self._turn % len(members)].connection
         if connection is not None:
-            connection.call(VIEW, (), self._on_view, lambda failure: None, REQUEST_S)
+            request = self._session.view_request
+            connection.call(VIEW, request, self._on_view, lambda failure: None, REQUEST_S)
 
     def _on_view(self, kind: int, fields: list[Any]) -> None:
         if kind == VIEWED:

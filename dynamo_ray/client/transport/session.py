@@ -237,7 +237,7 @@ class Session:
         members = self.channels.ordered() if here is None else here.node_channels()
         for one in [one for one in members if one.connected][:ASKED_MEMBERS]:
             timeout_s = ANSWER_S + 2 * (getattr(one, "round_trip_s", None) or 0.0)
-            answer = await call_channel(one, VIEW, (self._digest,), timeout_s)
+            answer = await call_channel(one, VIEW, self.view_request, timeout_s)
             if answer is not None:
                 if answer:  # it is empty if the view is unchanged
                     self.learn(answer)
@@ -416,17 +416,22 @@ class Session:
     async def _ask_connected(self, channels: Sequence[Channel]) -> Channel | None:
         for one in channels:
             if one.connected:
-                answer = await call_channel(one, VIEW, (self._digest,), VIEW_TIMEOUT_S)
+                answer = await call_channel(one, VIEW, self.view_request, VIEW_TIMEOUT_S)
                 if answer:  # it is empty if the view is unchanged
                     self.learn(answer)
                 if answer is not None:
                     return one
         return None
 
+    @property
+    def view_request(self) -> tuple[bytes, bool]:
+        """The fields of a request for the changes of the view. Pass the reply to `learn`."""
+        return self._digest, True
+
     def learn(self, fields: list[Any]) -> None:
         try:
             self.view = merge_views(self.view, view_from(fields[0]))
-            if fields[1] != self._config_json:
+            if fields[1] not in (None, self._config_json):
                 self._learn_config(fields[1])
         except (ValueError, TypeError, IndexError):
             return

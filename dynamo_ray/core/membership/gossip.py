@@ -92,32 +92,37 @@ class Gossip:
         return News(news) if news != View() else None
 
     def on_digests(self, shown: Digests) -> BucketEntries:
-        mine, theirs = self.digests.digests, shown.digests
-        places = range(0, BUCKETS * DIGEST_BYTES, DIGEST_BYTES)
-        differ = [
-            at // DIGEST_BYTES
-            for at in places
-            if mine[at : at + DIGEST_BYTES] != theirs[at : at + DIGEST_BYTES]
-        ]
-        return BucketEntries(bytes(differ), self._within(differ))
+        differ = differing_buckets(self.digests.digests, shown.digests)
+        return BucketEntries(bytes(differ), within(self._view, differ))
 
     def on_entries(self, entries: BucketEntries) -> News | None:
         """Handle a peer's gossip reply, and return the view entries that the peer lacks, or None.
 
         Before calling this, merge the peer's entries into the view and pass that view to `on_view`.
         """
-        missing = missing_entries(entries.view, self._within(entries.buckets))
+        missing = missing_entries(entries.view, within(self._view, entries.buckets))
         return News(missing) if missing != View() else None
 
-    def _within(self, buckets: Iterable[int]) -> View:
-        wanted = frozenset(buckets)
-        if not wanted:
-            return View()
-        parts: list[dict[Any, Any]] = []
-        for name in _PARTS:
-            of = getattr(self._view, name)
-            parts.append({key: entry for key, entry in of.items() if _bucket(key) in wanted})
-        return View(*parts)
+
+def differing_buckets(mine: bytes, theirs: bytes) -> list[int]:
+    """Return the numbers of the buckets whose digests differ."""
+    return [
+        at // DIGEST_BYTES
+        for at in range(0, BUCKETS * DIGEST_BYTES, DIGEST_BYTES)
+        if mine[at : at + DIGEST_BYTES] != theirs[at : at + DIGEST_BYTES]
+    ]
+
+
+def within(view: View, buckets: Iterable[int]) -> View:
+    """Return the entries of `view` in these buckets."""
+    wanted = frozenset(buckets)
+    if not wanted:
+        return View()
+    parts: list[dict[Any, Any]] = []
+    for name in _PARTS:
+        of = getattr(view, name)
+        parts.append({key: entry for key, entry in of.items() if _bucket(key) in wanted})
+    return View(*parts)
 
 
 def _missing_entries(view: Mapping[Any, Any], other: Mapping[Any, Any]) -> dict[Any, Any]:

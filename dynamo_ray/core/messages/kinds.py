@@ -5,7 +5,7 @@ from __future__ import annotations
 # Each message is shown with its fields:
 #
 #   request                     purpose                           reply
-#   VIEW [digest?]              get the whole view                VIEWED [entries, config JSON]
+#   VIEW [digest?, changes?]    get the view, or news             VIEWED [entries, config JSON]
 #   NEWS [entries]              announce new entries of a view    HEARD []
 #   DIGESTS [digests]           compare views (gossip.py)         KNOWN [buckets, entries]
 #   STATUS [part?]              get a member's status             STATUSED [JSON]

@@ -102,7 +102,7 @@ class EmbeddedCoordinator(EmbeddedChannel):
         if runtime.monotonic() >= self._secrets_at:
             self._secrets_at = runtime.monotonic() + SECRETS_S
             peer = runtime.rng().choice([one for one in server.peers.values() if one.connected])
-            peer.call(VIEW, (self._digest,), self._on_token_ids, ignore, SECRETS_S)
+            peer.call(VIEW, (self._digest, True), self._on_token_ids, ignore, SECRETS_S)
         own = rotation_ids(server.secrets)
         if wanted == own:
             return
