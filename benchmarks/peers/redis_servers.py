@@ -108,6 +108,36 @@ class RedisPipelined(RedisHiredis):
         assert pipe.execute()[-1] >= 1, "no replica acknowledged"
 
 
+class RedisGlide(Redis):
+    """The Redis contestant with Valkey GLIDE, which multiplexes concurrent calls on one connection.
+
+    Its puts wait for no replica, because WAIT would block the other calls on that connection.
+    """
+
+    name = "Redis, GLIDE"
+    verbs: Sequence[str] = ("put", "get")
+
+    async def start(self) -> None:
+        try:
+            import glide
+        except ImportError:
+            raise Missing("pip install valkey-glide") from None
+        await super().start()
+        master = glide.NodeAddress("127.0.0.1", self._servers.ports[0])
+        config = glide.GlideClientConfiguration([master], request_timeout=5000)
+        self._glide = await glide.GlideClient.create(config)
+
+    async def put(self, key: bytes, value: bytes) -> None:
+        await self._glide.set(key, value)
+
+    async def get(self, key: bytes) -> Any:
+        return await self._glide.get(key)
+
+    async def close(self) -> None:
+        await self._glide.close()
+        await super().close()
+
+
 class RedisServers:
     """Starts and stops a Redis master and two replicas in a temporary directory."""
 

@@ -33,6 +33,7 @@ def floors_and_peers() -> list[workloads.Contestant]:
         redis_servers.Redis(),
         redis_servers.RedisHiredis(),
         redis_servers.RedisPipelined(),
+        redis_servers.RedisGlide(),
     ]
 
 
