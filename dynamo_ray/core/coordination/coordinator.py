@@ -117,6 +117,11 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             self._limits.frame_bytes,
         )
 
+    def has_usual_allowance(self, client: Hashable) -> bool:
+        """Return whether `client` gets the same allowance as all others for which this is true."""
+        # Until a second client has been noticed, asking for its allowance changes the limit.
+        return self._limit.is_shared and not self._fairness.knows(client)
+
     def on_inline_ended(self, gets: InlineTotals, puts: InlineTotals, exact: InlineTotals) -> None:
         self.missed.reads += gets.keys
         for is_read, totals in ((True, gets), (False, puts), (True, exact)):

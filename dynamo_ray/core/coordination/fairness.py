@@ -84,6 +84,10 @@ class FairQueue:
         size += sum(map(len, filter(None, getattr(message, "values", ()))))
         return size <= LIGHT_BYTES
 
+    def knows(self, client: Hashable) -> bool:
+        """Return whether `client` has requests in progress or large reads on record."""
+        return client in self._in_progress or client in self._value_sizes
+
     def small_room(self, client: Hashable) -> int:
         """Return how many more keys `client` may send in small requests, which skip the queue."""
         return SMALL_KEYS - self._in_progress.get(client, 0)

@@ -109,6 +109,9 @@ class CoordinatorFastPath:
         self._old_clients: list[Connection] = []  # those that cannot decode `PutDone.degraded`
         self._has_routes = False
         self._is_draining = False
+        # Each ping ends inline serving, and both pings and clients grow with the cluster. So most
+        # clients share one allowance, until Python next runs.
+        self.usual_allowance: Allowance | None = None
         speculations = server.coordinator.speculation, server.exact_requests.speculation
         self._late = LateRequests(
             compiled, *speculations, self._nodes, server.settings.times.tick_s, self.end
@@ -217,6 +220,7 @@ class CoordinatorFastPath:
         if self._is_draining:
             return None
         self._update_routes()
+        self.usual_allowance = None
         self._compiled.time_offset_s = self._server.time.offset_s
         return self._server.settings.times.timeout_max_s
 
@@ -512,6 +516,7 @@ class ClientFrames:
         self._fast_path = fast_path
         self._server = server
         self._connection = connection
+        self._max_bytes = connection.max_frame_bytes
         self._now = 0.0
         self._wall_ms = 0
 
@@ -549,6 +554,7 @@ class ClientFrames:
         begun = FastPathRequest(to, None, kind, connection, deadline, began, began_ms, weight)
         if not is_answered:  # otherwise it is part of the inline server's totals
             machine.on_begun(begun)
+            self._fast_path.usual_allowance = None
             server.requests += 1
         return begun
 
@@ -558,9 +564,17 @@ class ClientFrames:
     def allowance(self) -> Allowance:
         if self._server.leaving:
             return Allowance(0, 0, 0)
-        connection, exact_room = self._connection, self._server.exact_requests.inline_room
-        allowed = self._server.coordinator.allowance(connection, runtime.monotonic(), exact_room)
-        if max(allowed.reply_bytes, allowed.lone_bytes) > (most := connection.max_frame_bytes):
+        server, most = self._server, self._max_bytes
+        allowed = self._fast_path.usual_allowance
+        is_usual = server.coordinator.has_usual_allowance(self._connection)
+        if allowed is None or not is_usual:
+            exact_room = server.exact_requests.inline_room
+            allowed = server.coordinator.allowance(
+                self._connection, runtime.monotonic(), exact_room
+            )
+            if is_usual:
+                self._fast_path.usual_allowance = allowed
+        if allowed.reply_bytes > most or allowed.lone_bytes > most:
             return allowed._replace(reply_bytes=min(most, allowed.reply_bytes), lone_bytes=most)
         return allowed
 

@@ -216,3 +216,11 @@ def test_membership_is_resent_to_a_client_only_after_it_changed(monkeypatch):
         cluster.model.wait(2.5)
         [client] = cluster.clients.values()
         assert client.session.view == cluster.placement.view
+
+
+def test_coordinator_computes_one_allowance_for_all_its_light_clients(monkeypatch):
+    with cluster_of(3, 12) as cluster:
+        make_busy(cluster)
+        with counting(monkeypatch, Coordinator, "allowance") as computed:
+            call(cluster, lambda client: client.get(cluster.keys[0]))
+        assert 0 < len(computed) <= 4
