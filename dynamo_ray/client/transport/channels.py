@@ -13,6 +13,7 @@ from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.core.membership.ring import Ring, partition_of
 from dynamo_ray.core.messages.messages import Refused
+from dynamo_ray.native import module
 from dynamo_ray.process import runtime
 from dynamo_ray.wire.calls import Channel as Channel
 from dynamo_ray.wire.calls import OnFailure as OnFailure
@@ -44,6 +45,13 @@ async def call_channel(
         timeout_s,
     )
     return await ended
+
+
+def _item_for(table: list[Channel | None], key: bytes) -> Channel | None:
+    return table[partition_of(key, len(table))] if table else None
+
+
+item_for: Callable[..., Channel | None] = getattr(module(), "item_for", _item_for)
 
 
 class LocalCoordinator(Protocol):
@@ -78,6 +86,7 @@ class Channels:
         self._records: dict[str, MemberRecord] = {}
         self._locality = Locality(b"%d" % turn)
         self._table: list[str] = []  # a coordinator for each partition, while routing by key
+        self.table: list[Channel | None] = []  # their channels, as far as those are open
         self._table_zone: str | None = None
         only = next(iter(first.values())) if len(first) == 1 and opens is None else None
         # The only coordinator, if it runs in this process.
@@ -115,13 +124,16 @@ class Channels:
         if self._opens is None or self._view is None:
             return
         near, far, extra = self._choose() if self.is_spread else Choice([*self._records], [], [])
-        before, self._open = self._open, {}
+        open_before, before, self._open = self._open, dict(self._open), {}
         for name in dict.fromkeys([*near, *far, *extra]):
             channel = before.pop(name, None)
             self._open[name] = channel or self._opens(self._records[name])
         self._names = {channel: name for name, channel in self._open.items()}
         self.coordinators.use(*([self._open[name] for name in some] for some in (near, far, extra)))
+        names_before = self._table
         self._update_table()
+        if self._table is not names_before or self._open != open_before:
+            self.table = list(map(self._open.get, self._table))
         # These steps come last, because a closed connection makes its requests choose again.
         for channel, name in self._names.items():
             channel.set_address((self._records[name].host, self._records[name].port))
@@ -196,15 +208,14 @@ class Channels:
 
     @property
     def routes_by_key(self) -> bool:
-        return bool(self._table)
+        return bool(self.table)
 
     def for_key(self, key: bytes) -> Channel | None:
         """Return the channel to a coordinator on a machine that stores `key`. Thread-safe.
 
         Returns None if that channel is not open, or if the client does not route requests by key.
         """
-        table = self._table
-        return self._open.get(table[partition_of(key, len(table))]) if table else None
+        return item_for(self.table, key)
 
     def first_for(self, key: bytes) -> Channel | None:
         """Return a channel to a healthy coordinator, preferably on a machine that stores `key`.
@@ -220,7 +231,7 @@ class Channels:
     def ordered(self, keys: Sequence[bytes] = ()) -> list[Channel]:
         """Return the channels in failover order, if possible one near `keys` first."""
         ordered = self.coordinators.ordered(self.now())
-        best = self.for_key(keys[0]) if self._table and keys else None
+        best = self.for_key(keys[0]) if self.table and keys else None
         if best is None or not best.connected or best in self.coordinators.avoided:
             return ordered
         if len(keys) > 1 and self.for_key(keys[-1]) is not best:  # a multi-key call is not split

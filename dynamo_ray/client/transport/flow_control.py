@@ -39,7 +39,7 @@ class FlowControl:
         self.held = 0  # the bytes of the queued operations
         self.is_full = False
         self.calls = 0  # multi-key calls in progress
-        self._bursts = 0
+        self.bursts = 0  # answered batches whose callers are about to run
         # Called with True when a request is sent, and with False when none is left in flight.
         self.on_busy: Callable[[bool], None] = ignore
         self.single_sender: Any = None  # the most recently used fast-path sender
@@ -123,11 +123,11 @@ class FlowControl:
 
     def begin_burst(self) -> None:
         """Batch the client's operations until `end_burst`, instead of sending each one at once."""
-        self._bursts += 1
+        self.bursts += 1
         self.on_busy(True)
 
     def end_burst(self) -> None:
-        self._bursts -= 1
+        self.bursts -= 1
         self._check_idle()
 
     @property
@@ -137,7 +137,7 @@ class FlowControl:
 
     @property
     def is_busy(self) -> bool:
-        return bool(self._held or self._window.in_flight or self._bursts)
+        return bool(self._held or self._window.in_flight or self.bursts)
 
     def _check_idle(self) -> None:
         if not self.is_busy:

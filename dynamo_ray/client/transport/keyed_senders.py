@@ -1,7 +1,9 @@
 """The client's fast path for key-aware routing: uses a coordinator near each key's replicas.
 
 Operations are pipelined rather than batched, because batches split over many coordinators would be
-too small to pay off. Batching starts only when a coordinator's pipeline is full.
+too small to pay off. Batching starts only when a coordinator's pipeline is full, or for a key that
+several callers are reading. A batch asks for each key once, so its callers share a read, and it
+leaves after all of them have begun (rule fresh-reads).
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ from typing import Any
 
 from dynamo_ray.client.arguments import Row
 from dynamo_ray.client.transport.batching import BatchOptions
-from dynamo_ray.client.transport.channels import Channel
+from dynamo_ray.client.transport.channels import Channel, item_for
 from dynamo_ray.client.transport.flow_control import FlowControl
 from dynamo_ray.native import module
 from dynamo_ray.process import runtime
@@ -29,15 +31,25 @@ class KeyedSenders:
         self._open_sender = open_sender
         self._capacity: int = getattr(module(), "MAX_PIPELINED", 0)
         self._batched_until: dict[Channel | None, float] = {}
+        self._hot_get: Row = ()  # the last get that the C code has left to a batch
         # The channels that blocking callers found not lent, each with a key that it serves.
         self._missed: dict[Channel | None, bytes] = {}
 
     def submit(self, row: Row, options: BatchOptions, is_exact: bool = False) -> Any:
         """Send one operation through the C extension. Return its future, or None if not sent."""
-        channel = self._traffic.session.channels.first_for(row[0])
+        if self._traffic.bursts and row == self._hot_get:
+            return None  # callers that have shared a read share their next one too
+        channels = self._traffic.channels
+        channel: Any = item_for(channels.table, row[0])
+        if (
+            channel is None
+            or channel.connection is None
+            or channel in channels.coordinators.avoided
+        ):
+            channel = channels.first_for(row[0])
         if self._traffic.is_congested or (self._batched_until and self._is_batching(channel)):
             return None
-        sender = _sender_of(channel)
+        sender = channel and channel.connection and channel.connection.interceptor
         if not (sender and sender.is_open and sender.is_used and sender.is_pipelined):
             if (sender := self._open_sender(channel)) is None:
                 return None
@@ -47,7 +59,9 @@ class KeyedSenders:
             self._batched_until[channel] = runtime.monotonic() + FULL_S
         elif sender.waiting and len(row) > 1 and len(row[1] or b"") > MAX_VALUE_BYTES:
             return None
-        return sender.submit(row, options, is_exact)
+        if (future := sender.submit(row, options, is_exact)) is None and len(row) == 1:
+            self._hot_get = row
+        return future
 
     def _is_batching(self, channel: Channel | None) -> bool:
         now, until = runtime.monotonic(), self._batched_until

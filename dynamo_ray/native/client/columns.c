@@ -68,6 +68,17 @@ static PyObject *put_ids(PyObject *Py_UNUSED(module), PyObject *args) {
     return ids;
 }
 
+/* item_for(items, key): `items` is a list with an item for each partition. */
+static PyObject *item_for(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count) {
+    if (count != 2 || !PyList_Check(args[0]) || !PyBytes_Check(args[1]))
+        return PyErr_Format(PyExc_TypeError, "item_for() takes a list and a key");
+    if (PyList_GET_SIZE(args[0]) == 0) Py_RETURN_NONE;
+    uint32_t partition;
+    Slice key = slice_of(args[1]);
+    partitions_of(&partition, &key, 1, (uint64_t)PyList_GET_SIZE(args[0]));
+    return Py_NewRef(PyList_GET_ITEM(args[0], partition));
+}
+
 /* ---- frames */
 
 static PyObject *pack(PyObject *Py_UNUSED(module), PyObject *fields) {
@@ -85,6 +96,8 @@ static PyMethodDef functions[] = {
     {"types_of", types_of, METH_O, "Return the set of the types of an iterable's items."},
     {"length_of", length_of, METH_O, "Return the total length of the items; None counts as 0."},
     {"longest_of", longest_of, METH_O, "Return the length of the longest item; None counts as 0."},
+    {"item_for", (PyCFunction)(void (*)(void))item_for, METH_FASTCALL,
+     "Return the item at a key's partition, or None if the list is empty."},
     {"put_ids", put_ids, METH_VARARGS, "Return `count` distinct put ids from a random seed."},
     {NULL, NULL, 0, NULL},
 };

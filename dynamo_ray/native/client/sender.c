@@ -14,6 +14,7 @@
 #include "frames.h"
 #include "functions.h"
 
+enum { HOT_READS = 3 }; /* with fewer gets of a key in flight, a batch costs more than it saves */
 enum { BASIC_OPTIONS = 2 };         /* the fast path supports only the first two RequestOptions */
 enum { MAX_EXACT_BYTES = 1 << 16 }; /* a longer exact write needs the slow path's flow control */
 
@@ -201,6 +202,20 @@ int read_operation(const Sender *sender, PyObject *row, PyObject *options, bool 
     return PyErr_Occurred() ? -1 : 1;
 }
 
+/* Return whether the key of this get is being read often enough to share further reads. They must
+ * not join one in flight, which may have missed a write that was acknowledged before they began. */
+static bool is_hot(const Sender *sender, const Operation *operation) {
+    if (PyTuple_GET_SIZE(operation->row) > 1) return false;
+    Slice key = slice_of(PyTuple_GET_ITEM(operation->row, ROW_KEY));
+    size_t count = 0;
+    for (size_t at = 0; at < sender->waiting; at++) {
+        Slice other = slice_of(PyTuple_GET_ITEM(sender->requests[at].row, ROW_KEY));
+        count += sender->requests[at].kind == operation->kind && other.size == key.size &&
+                 memcmp(other.ptr, key.ptr, key.size) == 0;
+    }
+    return count >= HOT_READS;
+}
+
 /* submit(row, options, is_exact=False): `options` is a BatchOptions tuple. */
 static PyObject *sender_submit(Sender *sender, PyObject *const *args, Py_ssize_t count) {
     Operation operation;
@@ -214,7 +229,8 @@ static PyObject *sender_submit(Sender *sender, PyObject *const *args, Py_ssize_t
     bool is_exact = count == 3 && args[2] == Py_True;
     PyObject *open = sender->waiting ? names.open_calls : names.open_now;
     if (read_operation(sender, args[0], args[1], is_exact, &operation) != 1 ||
-        !open_calls(sender->connection, open, &last, &clock_ms) || !read_clock(sender->clock, &now))
+        is_hot(sender, &operation) || !open_calls(sender->connection, open, &last, &clock_ms) ||
+        !read_clock(sender->clock, &now))
         return PyErr_Occurred() ? NULL : Py_NewRef(Py_None);
     if (!encode_request(sender, &operation, last + 2, (uint64_t)clock_ms)) return NULL;
     PyObject *future = PyObject_CallMethodNoArgs(sender->loop, names.create_future);

@@ -292,7 +292,7 @@ def test_client_that_routes_by_key_lends_every_socket_that_threads_have_missed(t
         await until(lambda: second.connection.is_idle)
         setup.requests.reclaim()
         channels.__init__({"c1": first, "c2": second}, None, 0)
-        channels._table, channels.coordinators.load[first] = ["c1", "c2"], 1
+        channels.table, channels.coordinators.load[first] = [first, second], 1
         setup.requests._on_busy(False)
         setup.requests.wants_socket = True
         assert [setup.requests.sender.lent_for(key) for key in keys] == [None, None]
