@@ -207,6 +207,8 @@ class SingleRequests:
     def _poll(self, now: float) -> None:
         for connection, channel in tuple(self._polled.items()):
             self._poll_sender(connection, channel, now)
+        for connection, channel in self._polled.items():  # only now, so the estimate is made once
+            self._set_timeouts(connection.interceptor, channel)
         sender = self.sender
         if sender is not None and sender is not self._keyed and not sender.waiting:
             self._coordinators.turn += 1
@@ -222,7 +224,6 @@ class SingleRequests:
             self._traffic.on_latencies(quickest_s, slowest_s)
             self._coordinators.budget.requests += count
             self._coordinators.on_answers(channel, count, quickest_s, slowest_s, now)
-            self._set_timeouts(sender, channel)
             session.channels.on_operations(count)
         sender.is_used = bool(count or sender.waiting or sender.has_socket)
         if not sender.is_used:

@@ -144,7 +144,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         `keys` lists the (key, size in bytes) to repair.
         `missed_ms` holds the age of each write that a read failed to return.
         """
-        for key, size in keys:
+        for key, size in dict.fromkeys(keys):  # a hot key comes thousands of times in a tick
             self.delayed_repairs.add(key, size)
         for age in missed_ms:
             self.missed.add(age)
