@@ -14,12 +14,16 @@ import gc
 import logging
 import multiprocessing
 import os
+import shutil
 import socket
+import subprocess
 import sys
 import tempfile
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
+from math import nan
 from multiprocessing.connection import Connection
 from statistics import fmean
 from typing import Any, NamedTuple
@@ -56,6 +60,7 @@ class Costs(NamedTuple):
     busiest: float
     members: float
     failed: int  # operations
+    system_calls: float = nan  # of all coordinators; a count, and no time
 
     @classmethod
     def of(cls, busy_s: list[float], operations: int, failed: int = 0) -> Costs:
@@ -69,17 +74,18 @@ def real(trial: Trial) -> None:
         return
     columns = "busiest member, µs", "all members, µs"
     heads = [f"{one}: real, control, model" for one in columns]
-    print_head("machines", *heads, "gain: real, corrected by the control, model", "failed")
+    heads += ["gain: real, corrected by the control, model"]
+    print_head("machines", *heads, "coordinators' system calls: real, control", "failed")
     before: list[float] = []
     for machines in trial.sizes(3, 6, 12):
         whole = _run_processes(trial, machines, machines)
         control = _run_processes(trial, machines, ZONES) if machines > ZONES else whole
         model = of_new_cluster(trial, machines)
         modelled = Costs.of(model.busy_s[NODE] + model.busy_s[COORDINATOR], model.latencies.count)
-        busiest, members, failed = zip(whole, control, modelled, strict=True)
+        busiest, members, failed, calls = zip(whole, control, modelled, strict=True)
         costs = [whole.busiest, whole.busiest / control.members, modelled.busiest]
         gains = [old / new for old, new in zip(before, costs, strict=False)]
-        cells = (", ".join(map(shown, each)) for each in (busiest, members, gains))
+        cells = (", ".join(map(shown, each)) for each in (busiest, members, gains, calls[:2]))
         print_row(machines, *cells, sum(failed))
         before = costs
 
@@ -102,10 +108,22 @@ def _run_processes(trial: Trial, machines: int, size: int) -> Costs:
         clients = [child for one in clusters for child in one.clients]
         _call(clients, "start_load", trial.callers)
         time.sleep(SETTLE_S)
+        calls = stack.enter_context(ThreadPoolExecutor()).submit(_system_calls, members[machines:])
         loaded, seconds, operations, failed = _watch(members, clients, LOAD_S)
     # On shared cores the load takes far longer, so heartbeats would weigh far too much.
     busy_s = [(a - b) * seconds for a, b in zip(loaded, idle, strict=True)]
-    return Costs.of(busy_s, operations, failed)
+    per_operation = calls.result() / LOAD_S * seconds / operations
+    return Costs.of(busy_s, operations, failed)._replace(system_calls=per_operation)
+
+
+def _system_calls(children: list[Child]) -> float:
+    """Count the system calls of these processes for LOAD_S. Return nan if perf cannot."""
+    if shutil.which("perf") is None:
+        return nan
+    pids = ",".join(str(child.pid) for child in children)
+    command = f"perf stat -x, -e raw_syscalls:sys_enter -p {pids} -- sleep {LOAD_S}"
+    count = subprocess.run(command.split(), capture_output=True, text=True).stderr.split(",")[0]
+    return float(count) if count.isdigit() else nan
 
 
 class Processes(NamedTuple):
@@ -156,6 +174,7 @@ class Child:
         self.pipe, other = context.Pipe()
         self._process = context.Process(target=program.serve, args=(other,), daemon=True)
         self._process.start()
+        self.pid = self._process.pid
         other.close()
 
     def close(self) -> None:
