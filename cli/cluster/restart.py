@@ -1,4 +1,4 @@
-"""The `restart` command, which restarts members one at a time."""
+"""The `restart` command, which restarts members in turn."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def restart(
     wait: float = WAIT,
     as_json: bool = JSON,
 ) -> None:
-    """Restart members, one at a time.
+    """Restart members in turn.
 
     The cluster keeps serving. Each restart waits until the cluster is healthy.
     """

@@ -30,7 +30,7 @@ def settings(
 ) -> None:
     """Show or change the cluster's settings.
 
-    A change restarts the members one at a time, while the cluster keeps serving. The new settings
+    A change restarts the members in turn, while the cluster keeps serving. The new settings
     are saved, and also apply after `stop` and `start`. The limits `repair_bytes` and
     `transfer_bytes` change without a restart, even while nodes are down, and so does
     `node_memory`. In an outage, so do the settings that errors advise to change.

@@ -39,7 +39,7 @@ def upgrade(
     ),
     as_json: bool = JSON,
 ) -> None:
-    """Upgrade the cluster to the installed release of dynamo-ray, one member at a time.
+    """Upgrade the cluster to the installed release of dynamo-ray, by a rolling restart.
 
     Install the new release on all machines first. Each member is restarted in turn, so the cluster
     keeps serving during the upgrade.

@@ -20,6 +20,7 @@ FIELDS = (
     *("state", "problem", "pid", "data_dir", "version", "suspected"),
     *("handover", "owned", "doubted", "hints", "strays", "exact", "memory", "ephemeral"),
 )
+GROWING = "view", "heard", "connected"  # the fields with an entry for each member
 BUCKETS = 128
 Bucket = list[tuple[int, list[Any]]]  # rows of a view, each with the number of its table
 
@@ -28,14 +29,15 @@ def digests(view_rows: list[Any]) -> list[bytes]:
     return [_digest(bucket) for bucket in _buckets(view_rows)]
 
 
-def brief(actor: Any, known: list[bytes]) -> dict[str, Any]:
+def brief(actor: Any, known: list[bytes], is_detailed: bool = False) -> dict[str, Any]:
     """Return a member's short status, with the membership records that the caller may lack.
 
     Records are grouped into buckets. A bucket is sent only if its hash differs from the caller's
-    hash of that bucket in `known`.
+    hash of that bucket in `known`. A detailed status has all fields but the GROWING ones.
     """
     status = actor.describe()
-    answer = {name: status[name] for name in FIELDS if name in status} | {"time": time.time()}
+    fields = status.keys() - GROWING if is_detailed else FIELDS
+    answer = {name: status[name] for name in fields if name in status} | {"time": time.time()}
     if "view" in status:
         news: list[list[Any]] = [[] for _ in status["view"]]
         for bucket, digest in zip(_buckets(status["view"]), known, strict=True):

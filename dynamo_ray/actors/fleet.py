@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import reduce
+from itertools import groupby
 from pathlib import Path
 from typing import Any
 
@@ -356,15 +357,20 @@ def describe(actors: Mapping[str, Any], timeout_s: float) -> dict[str, dict[str,
     return {name: answers.get(name, {"state": "down"}) for name in actors}
 
 
-def brief(actors: Mapping[str, Any], known: View, timeout_s: float) -> dict[str, dict[str, Any]]:
+def brief(
+    actors: Mapping[str, Any], known: View, timeout_s: float, is_detailed: bool = False
+) -> dict[str, dict[str, Any]]:
     """Fetch a short status from each actor, and return {actor name: status}.
 
     A status includes the actor's view of the cluster membership. To keep replies small, actors send
     only the parts of their view that differ from the caller's view, `known`.
     """
     digests = briefing.digests(known.to_rows())
-    calls = {name: one.__ray_call__.remote(briefing.brief, digests) for name, one in actors.items()}
-    answers = replies(calls, timeout_s)
+    calls = {
+        name: one.__ray_call__.remote(briefing.brief, digests, is_detailed)
+        for name, one in actors.items()
+    }
+    answers = _ask(calls, timeout_s)
     return {name: answers.get(name, {"state": "down"}) for name in actors}
 
 
@@ -376,7 +382,9 @@ def _ask(calls: dict[str, Any], timeout_s: float) -> dict[str, Any]:
 
 
 def merged(view: View, described: Iterable[Mapping[str, Any]]) -> View:
-    return reduce(merge_views, (view_from(one["view"]) for one in described if "view" in one), view)
+    # Most members report the same, and decoding takes much longer than comparing.
+    distinct = (rows for rows, _ in groupby(one["view"] for one in described if "view" in one))
+    return reduce(merge_views, map(view_from, distinct), view)
 
 
 def publish(cluster: str, view: View) -> None:

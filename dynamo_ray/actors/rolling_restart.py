@@ -9,6 +9,7 @@ Usually a member is stopped and a keeper restarts it. It gets a new entry on the
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -26,6 +27,7 @@ from dynamo_ray.actors.scheduling import NAMESPACE
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.machines import MACHINE
 from dynamo_ray.core.membership.pool import Scaling, serving
+from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.membership.rolling import GONE, TEMP_COORDINATOR, MemberState, in_order
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.core.setting_changes import rate_limits_of, with_values
@@ -42,6 +44,7 @@ FORGET_S = 6.0
 # How long to wait for the upgrade lock, which Ray releases shortly after its holder is killed.
 ALONE_S = 5.0
 SILENT = "it did not answer"
+_recreating = threading.Lock()  # or each member of a group would probe all machines
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +64,10 @@ class ObservedCluster:
         """The names of the members that still run with an outdated cluster config."""
         return {name for name, one in self.configs.items() if one != self.place.config}
 
+    @property
+    def ring(self) -> Ring:
+        return placed(self.place.config, self.place.view).ring
+
     def aiming_at(self, config: ClusterConfig) -> ObservedCluster:
         return replace(self, place=replace(self.place, config=config))
 
@@ -75,7 +82,7 @@ def observe(cluster: str) -> ObservedCluster:
     nodes, coordinators = fleet.members(cluster, NODE), fleet.members(cluster, COORDINATOR)
     handles = nodes | coordinators
     calls = {name: _run_at(one, release_check.running, MACHINE) for name, one in handles.items()}
-    described = fleet.describe(handles, ANSWER_S)
+    described = fleet.brief(handles, place.view, ANSWER_S, is_detailed=True)
     answering = [name for name, one in described.items() if one["state"] != "down"]
     running = replies(calls, 0)
     running |= replies({name: calls[name] for name in answering if name not in running}, BUSY_S)
@@ -237,7 +244,8 @@ def restart(observed: ObservedCluster, member: MemberState, encrypt: str) -> Non
             return fleet.kill_to_restart(entries, handle, None)
     fleet.remove(cluster, member.role, [member.name])
     host = "" if place.has_machines else place.host
-    fleet.recreate(place, member.role, member.name, folder_of(observed), host)
+    with _recreating:
+        fleet.recreate(place, member.role, member.name, folder_of(observed), host)
 
 
 def restart_keeper_actor(cluster: str) -> None:

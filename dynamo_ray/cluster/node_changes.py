@@ -522,7 +522,7 @@ class NodeChanges:
         timeout_s: float = 600.0,
         encrypt: str | None = None,
     ) -> Upgrade:
-        """Upgrade the members to this program's release, one at a time, while the cluster serves.
+        """Upgrade the members to this program's release, in turn, while the cluster serves.
 
         Install the release on every machine first. Members that already run it are skipped, unless
         `everybody` is set. `encrypt` takes the same values as in `start`, and switches all members
@@ -548,7 +548,7 @@ class NodeChanges:
     def restart(
         self, members: Sequence[str] | None = None, *, dry_run: bool = False, wait_s: float = 600.0
     ) -> Restart:
-        """Restart all members, or those in `members`, one at a time while the cluster serves.
+        """Restart all members, or those in `members`, in turn while the cluster serves.
 
         Returns the restart plan. With `dry_run`, nothing is restarted. `wait_s` limits each wait
         for a member to come back or for the cluster to be healthy, counted from the last progress.

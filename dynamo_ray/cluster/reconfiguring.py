@@ -1,4 +1,4 @@
-"""Restarts members one at a time without upgrading them, for example to change the settings.
+"""Restarts members in turn without upgrading them, for example to change the settings.
 
 A member restarts with its original arguments, which include the settings. So to change
 settings, each member gets new ones. The allowed changes are in core/setting_changes.py. The rate
@@ -26,8 +26,7 @@ from dynamo_ray.cluster.directory import (
 )
 from dynamo_ray.cluster.start_arguments import check_memory
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
-from dynamo_ray.core.membership.rolling import GONE, INTERRUPTED, outage_of
-from dynamo_ray.core.membership.slots import placed
+from dynamo_ray.core.membership.rolling import GONE, INTERRUPTED, group_limit, outage_of
 from dynamo_ray.core.setting_changes import (
     NODE_MEMORY,
     changed,
@@ -74,7 +73,7 @@ def current(cluster: str) -> tuple[dict[str, Any], list[str]]:
 
 
 def restart(cluster: str, names: Sequence[str] | None, dry_run: bool, wait_s: float) -> Restart:
-    """Restart the members `names`, or all if it is None, one at a time. Return the plan."""
+    """Restart the members `names`, or all if it is None, in turn. Return the plan."""
     observed = actors.rolling_restart.observe(cluster)
     known = [one.name for one in observed.members]
     for name in names or ():
@@ -208,7 +207,8 @@ def _plan(
         )
     running = [config, *observed.configs.values()]
     fixed = sorted({name for one in running for name in needing_restart(one.settings, wanted)})
-    if not fixed and outage_of(observed.described, _without_machine(observed)):
+    at_once = group_limit(observed.ring)
+    if not fixed and outage_of(observed.described, _without_machine(observed), at_once):
         _check_release(observed)
         return Restart((), differences(config.settings, wanted), 0, weaker), [wanted]
     # A silent member may be the only one that has the settings of an interrupted change.
@@ -228,7 +228,7 @@ def _plan(
 def _without_machine(observed: ObservedCluster) -> list[str]:
     """Return the nodes that have no actor, and whose machines do not answer."""
     gone = {one.name for one in observed.members if one.state == GONE}
-    nodes = placed(observed.place.config, observed.place.view).ring.members
+    nodes = observed.ring.members
     homes = {one.name: one.machine for one in nodes if one.name in gone and one.machine}
     there = {one.name for one in actors.fleet.known_machines(observed.place)} if homes else ()
     return [name for name, machine in homes.items() if machine not in there]

@@ -5,7 +5,9 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Collection, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING
 
 from dynamo_ray import actors
@@ -23,10 +25,12 @@ from dynamo_ray.core.membership.rolling import (
     MemberState,
     blocking_problems,
     failures,
+    must_await_clients,
     release_name,
+    restart_group,
     restart_order,
     risks,
-    sole_blocker,
+    sole_blockers,
     with_other_level,
     with_other_tls,
     without_tls,
@@ -129,6 +133,17 @@ def _turns(
     return restart_order(members, VERSION, also | otherwise | with_other_level(members, LATEST))
 
 
+def _group(
+    observed: ObservedCluster, waiting: Sequence[str], proven: Collection[str]
+) -> tuple[str, ...]:
+    members = [*map(observed.member, waiting)]
+    return restart_group(members, observed.ring, observed.place.view, proven) if waiting else ()
+
+
+def _is_group(observed: ObservedCluster, names: tuple[str, ...]) -> bool:
+    return _group(observed, names, {one.role for one in observed.members}) == names
+
+
 def check_installed(members: tuple[MemberState, ...]) -> None:
     problems: dict[str, str] = {}
     for one in members:
@@ -171,7 +186,7 @@ def _by_machine(problems: dict[str, str]) -> str:
 def execute(
     cluster: str, timeout_s: float, everybody: bool = False, encrypt: str | None = None
 ) -> None:
-    """Restart the members whose release, protocol level or TLS mode is outdated, one at a time.
+    """Restart the members whose release, protocol level or TLS mode is outdated, in turn.
 
     With `everybody`, restart all members. Raises UnavailableError if the upgrade cannot begin, and
     TimeoutError if a member does not come back or the cluster does not become healthy in time.
@@ -196,28 +211,35 @@ class Rollout:
             self._target += ", with TLS" if encrypt else ", without TLS"
         self._forced: set[str] = set()  # members to restart even if they are up to date
         self._done = 0
+        self._proven: set[str] = set()  # the roles of the members that have come back
 
     def run(self, forced: Collection[str]) -> None:
         self._forced = set(forced)
-        observed, waiting = self._next()
+        observed, waiting, group = self._next()
         self._save(observed, waiting)
-        while waiting:
-            before, member = observed.described, observed.member(waiting[0])
-            down_s = self._restart(observed, member)
-            progress = f"{self._done} of {self._done + len(waiting) - 1}"
-            if member.role != NODE_ROLE and len(waiting) > 1:
-                time.sleep(DETECT_S)
-            observed, waiting = self._next()
+        unnoticed = 0  # the coordinators whose return clients may not know of
+        while group:
+            before, members = observed.described, [*map(observed.member, group)]
+            down_s = self._restart(observed, members)
+            left = len(waiting) - len(group)
+            progress = f"{self._done} of {self._done + left}"
+            if members[0].role != NODE_ROLE and left:
+                unnoticed += len(group)
+                if must_await_clients(unnoticed, observed.ring, observed.place.view):
+                    time.sleep(DETECT_S)
+                    unnoticed = 0
+            observed, waiting, group = self._next()
             failed = failures(before, observed.described)
-            result = f"it was down for {down_s:.1f} s"
+            result = f"{'its group' if members[1:] else 'it'} was down for {down_s:.1f} s"
             if failed is not None:
                 result += f", and {failed} requests failed" if failed else ", and no request failed"
-            _log.info("%s runs %s, %s; %s", member.name, self._target, progress, result)
+            for member in members:
+                _log.info("%s runs %s, %s; %s", member.name, self._target, progress, result)
         if observed.substitute:
             time.sleep(DETECT_S)
             actors.rolling_restart.stop_substitute(observed)
             _log.info("the temporary coordinator %s has stopped", TEMP_COORDINATOR)
-            observed, _ = self._next()  # the nodes compare after a coordinator has ended
+            observed = self._next()[0]  # the nodes compare after a coordinator has ended
         if self._done:
             actors.rolling_restart.restart_keeper_actor(self._cluster)
         config = observed.place.config
@@ -240,8 +262,8 @@ class Rollout:
         """Return (the cluster's current status, the members to restart even if up to date)."""
         return actors.rolling_restart.observe(self._cluster), self._forced
 
-    def _next(self) -> tuple[ObservedCluster, tuple[str, ...]]:
-        """Wait until it is safe to stop a member; return (cluster status, members to restart)."""
+    def _next(self) -> tuple[ObservedCluster, tuple[str, ...], tuple[str, ...]]:
+        """Wait until members may stop; return (cluster status, all to restart, the next group)."""
         limit_s = self._timeout_s if self._done else SETTLE_S
         wait, last_reason = HealthWait(limit_s, time.monotonic()), ""
         while True:
@@ -250,10 +272,11 @@ class Rollout:
             found = _blockers(observed)
             reasons = [one.text for one in found]
             if not reasons or any(one.state in INTERRUPTED for one in observed.members):
-                return observed, waiting
+                return observed, waiting, _group(observed, waiting, self._proven)
             if wait.is_over(found, time.monotonic()):
-                if name := sole_blocker(observed.described, observed.moving, waiting):
-                    return observed, (name, *(one for one in waiting if one != name))
+                is_group = partial(_is_group, observed)
+                if broken := sole_blockers(observed.described, observed.moving, waiting, is_group):
+                    return observed, waiting, broken
                 why = "; ".join(reasons)
                 if not self._done:
                     why = f"no member may be stopped now: {why}"
@@ -268,25 +291,28 @@ class Rollout:
                 _log.debug("%s", last_reason)
             time.sleep(POLL_S)
 
-    def _restart(self, observed: ObservedCluster, member: MemberState) -> float:
-        """Restart a member, wait until it is back, and return its downtime in seconds."""
-        encrypt = member.encrypt if self._encrypt is None else self._encrypt
-        if [one for one in observed.members if one.role != NODE_ROLE] == [member]:
+    def _restart(self, observed: ObservedCluster, group: list[MemberState]) -> float:
+        """Restart members together, wait until all are back, and return the seconds it took."""
+        modes = {one: one.encrypt if self._encrypt is None else self._encrypt for one in group}
+        if [one for one in observed.members if one.role != NODE_ROLE] == group[:1]:
             _log.info(
                 "the temporary coordinator %s serves while %s restarts",
                 TEMP_COORDINATOR,
-                member.name,
+                group[0].name,
             )
             if observed.substitute != "up":
-                actors.rolling_restart.start_substitute(observed, encrypt)
+                actors.rolling_restart.start_substitute(observed, modes[group[0]])
             time.sleep(DETECT_S)
-        _log.info("%s is restarting with %s", member.name, self._target)
+        for member in group:
+            _log.info("%s is restarting with %s", member.name, self._target)
         began = time.monotonic()
-        # Defer Ctrl-C, which could otherwise leave the member stopped.
-        uninterrupted(actors.rolling_restart.restart, observed, member, encrypt)
-        self._wait_for(member, encrypt, observed.described[member.name].get("pid"))
-        self._done += 1
-        self._forced.discard(member.name)
+        # Defer Ctrl-C, which could otherwise leave members stopped.
+        uninterrupted(_restart_together, observed, modes)
+        for member, encrypt in modes.items():
+            self._wait_for(member, encrypt, observed.described[member.name].get("pid"))
+            self._done += 1
+            self._forced.discard(member.name)
+            self._proven.add(member.role)
         return time.monotonic() - began
 
     def _wait_for(self, member: MemberState, encrypt: str, old_pid: int | None) -> None:
@@ -309,6 +335,15 @@ class Rollout:
                     f" {self._task} again to continue"
                 )
             time.sleep(POLL_S)
+
+
+def _restart_together(observed: ObservedCluster, modes: dict[MemberState, str]) -> None:
+    """Restart each member with its encryption mode. An error at one leaves no other stopped."""
+    restart = actors.rolling_restart.restart
+    with ThreadPoolExecutor(len(modes)) as threads:
+        results = [threads.submit(restart, observed, *one) for one in modes.items()]
+    for result in results:
+        result.result()
 
 
 def _save_encryption(observed: ObservedCluster, encrypt: str) -> None:

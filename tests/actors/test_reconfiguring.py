@@ -10,6 +10,7 @@ import dynamo_ray
 from dynamo_ray.actors import rolling_restart
 from dynamo_ray.client.transport import session
 from dynamo_ray.cluster import reconfiguring, upgrading
+from dynamo_ray.core.membership import rolling
 from tests.actors.test_redis_port import until
 from tests.support.load import Load
 from tests.support.loopback import run_for_real
@@ -61,3 +62,31 @@ def test_settings_changed_under_load_survive_restarts(ray_here, tmp_path, monkey
         client.delete("photo")
         cluster.restore(backup, overwrite=True)
         assert client.get("photo").value == PHOTO
+
+
+def test_groups_restart_under_load(ray_here, tmp_path, monkeypatch):
+    monkeypatch.setattr(session, "REFRESH_S", 0.5)
+    monkeypatch.setattr(upgrading, "DETECT_S", 3.0)
+    monkeypatch.setattr(rolling, "GROUPS_FROM", 1)
+    monkeypatch.setattr(rolling, "GROUPS", 2)
+    restart, groups = upgrading._restart_together, []
+
+    def recorded(observed, modes):
+        groups.append([one.role for one in modes])
+        restart(observed, modes)
+
+    monkeypatch.setattr(upgrading, "_restart_together", recorded)
+    options = {"nodes": 6, "coordinators": 4, "partitions": 2, "data_dir": tmp_path / "data"}
+    with dynamo_ray.start("grouped", **options) as cluster:
+
+        async def scenario():
+            async with await dynamo_ray.connect_async("grouped", timeout_s=10) as client:
+                async with Load(client, 1) as load:
+                    await asyncio.to_thread(cluster.restart, ["c1", "c2", "c3"])  # by the keepers
+                    await asyncio.to_thread(cluster.change_settings, durability="synced")
+                assert load.errors == []
+                await load.check(client)
+
+        run_for_real(scenario(), timeout_s=500)
+        assert reconfiguring.current("grouped")[1] == []
+    assert (groups.count(2 * ["node"]), groups.count(2 * ["coordinator"])) == (2, 2)

@@ -8,9 +8,10 @@ from typing import Any
 import pytest
 
 import dynamo_ray
-from dynamo_ray.actors import rolling_restart
+from dynamo_ray.actors import fleet, rolling_restart
 from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.release import VERSION
+from tests.actors.test_redis_port import until
 
 pytestmark = pytest.mark.ray
 
@@ -54,3 +55,14 @@ def test_version_query_waits_for_slow_member(
     seen = rolling_restart.observe(cluster.name)
     assert {one.runs for one in seen.members if one.state == "up"} == {VERSION}
     assert seen.lasting == {one.name for one in seen.members if one.state == "up"}
+
+
+def test_poll_has_the_whole_status_except_what_grows_with_the_cluster(
+    cluster: dynamo_ray.Cluster,
+) -> None:
+    def omitted() -> set[str]:
+        seen = rolling_restart.observe(cluster.name)
+        whole = fleet.describe(fleet.members(cluster.name), 30)["n1"]
+        return whole.keys() - seen.described["n1"].keys()
+
+    until(lambda: omitted() == {"view", "heard", "connected"})

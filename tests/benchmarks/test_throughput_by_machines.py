@@ -9,7 +9,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from benchmarks.questions.throughput_by_machines import light_load
+from benchmarks.questions.throughput_by_machines import light_load, upgrade
 from benchmarks.questions.throughput_by_machines.__main__ import SECTIONS, main
 from benchmarks.questions.throughput_by_machines.cores import ModelError, new_model
 from benchmarks.questions.throughput_by_machines.fitting import Group, fit_prices, least_squares
@@ -76,7 +76,7 @@ def test_fitted_cpu_cost_per_call_is_nonzero_for_nodes_coordinators_and_clients(
     assert all(fit_prices(operations=500).call_s.values())
 
 
-@pytest.mark.parametrize("name", sorted(SECTIONS.keys() - {"control", "curve"}))
+@pytest.mark.parametrize("name", sorted(SECTIONS.keys() - {"control", "curve", "upgrade"}))
 def test_each_part_of_the_benchmark_prints_a_results_table(
     name: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -84,3 +84,8 @@ def test_each_part_of_the_benchmark_prints_a_results_table(
     monkeypatch.setattr(light_load, "MOVED_KEYS", 100)
     SECTIONS[name](replace(SMALL, machines=[4]))
     assert capsys.readouterr().out.splitlines()[-1].startswith("| 4 | ")
+
+
+def test_upgrade_of_200_machines_takes_few_groups() -> None:
+    ring, view, _ = upgrade.grown(200, zones=3)
+    assert 22 <= len([*upgrade.steps_s(ring, view, 0, upgrade.Parts(0, 0, 0, 0))]) <= 30

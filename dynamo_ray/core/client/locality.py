@@ -16,9 +16,8 @@ from math import inf
 from typing import NamedTuple
 
 from dynamo_ray.core.membership.membership import MemberRecord, View
-from dynamo_ray.core.membership.pool import serving
+from dynamo_ray.core.membership.pool import CONNECTIONS, serving
 
-CONNECTIONS = 4
 OTHER_ZONES = 2
 AVOID_S = 60.0  # how long a coordinator that could not be reached ranks last
 # A client is busy if it has this many operations a second for each coordinator of its zone. The

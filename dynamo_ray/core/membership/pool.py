@@ -17,6 +17,7 @@ from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.values import value
 
+CONNECTIONS = 4  # that a client keeps to coordinators on several machines
 MIN_POOL = 2
 MAX_POOL = 10_000  # only catches typing errors, each of which would start that many processes
 AUTO = "auto"

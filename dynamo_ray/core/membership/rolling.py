@@ -4,16 +4,20 @@ Storage nodes restart before coordinators, because an upgraded node can serve a 
 old release, but an old node may not understand an upgraded coordinator.
 
 A member is restarted only while the cluster is healthy, unless that member is itself the only
-problem. A member whose earlier restart was interrupted goes first.
+problem. A member whose earlier restart was interrupted goes first. A large cluster restarts a
+group of members at a time, which costs no key a second owner and no client its last coordinator.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from dynamo_ray.core.membership.health import DECAY, Problem, Statuses, problems
-from dynamo_ray.core.membership.membership import NODE_ROLE
+from dynamo_ray.core.membership.membership import NODE_ROLE, View
+from dynamo_ray.core.membership.pool import CONNECTIONS, serving
+from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.values import value
 
 GONE = "gone"
@@ -24,6 +28,8 @@ TEMP_COORDINATOR = "c0"
 """The name of the temporary coordinator that serves while a cluster's only coordinator restarts."""
 FIRST_WITH_TLS = 0, 4
 DEAD_SHARE = 0.05  # of its keys, from which a full node does not block restarts
+GROUPS = 10  # at most one in so many nodes or coordinators restarts at a time
+GROUPS_FROM = 20  # machines
 
 
 @value
@@ -55,6 +61,64 @@ def restart_order(
     ]
     waiting.sort(key=lambda one: (one.state not in INTERRUPTED, *_sort_key(one.role, one.name)))
     return tuple(one.name for one in waiting)
+
+
+def group_limit(ring: Ring) -> int:
+    """Return the most members that may restart together."""
+    machines = [one.machine for one in ring.members if one.node not in ring.drained]
+    return len(machines) // GROUPS if len({*machines}) >= GROUPS_FROM else 1
+
+
+def restart_group(
+    waiting: Sequence[MemberState], ring: Ring, view: View, proven: Collection[str]
+) -> tuple[str, ...]:
+    """Return the first of `waiting`, and those of the others that may restart together with it.
+
+    There must be no `blocking_problems`, such as hints or transfers, unless the first one's restart
+    was interrupted. `proven` has the roles of which a member has come back in this rolling restart.
+    """
+    first = waiting[0]
+    alike = [one for one in waiting if one.role == first.role]
+    names = [one.name for one in alike]
+    if first.state in INTERRUPTED:  # these serve nobody, but no other member may stop
+        group = [one.name for one in alike if one.state in INTERRUPTED]
+    elif first.role not in proven:  # a release or setting that cannot start must cost only one
+        group = []
+    elif first.role == NODE_ROLE:
+        group = _unrelated_nodes(names, ring)
+    else:
+        group = _dispensable_coordinators(names, view)
+    return tuple(group[: group_limit(ring)]) if first.name in group else (first.name,)
+
+
+def _unrelated_nodes(names: Iterable[str], ring: Ring) -> list[str]:
+    """Return nodes of which no two own the same partition, preferring the earlier `names`."""
+    ids = {one.name: one.node for one in ring.members}
+    group, related = [], set[bytes]()
+    for name in names:
+        if name in ids and ids[name] not in related:
+            group.append(name)
+            related.update(*(owners for owners in ring.route_owners if ids[name] in owners))
+    return group
+
+
+def _dispensable_coordinators(names: Sequence[str], view: View) -> list[str]:
+    """Return coordinators without which every client still has a connection (locality.py)."""
+    pool = {*names, *(one.name for one in serving(view))}
+    zones = {one.name: one.zone for one in view.coordinators() if one.name in pool}
+    sizes, zone = Counter(zones.values()), zones.get(names[0], "")
+    # A client is connected to two zones or more, if there are several. Half of a zone stays, so
+    # that its clients need not turn to another for long.
+    most = sizes[zone] // 2 if len(sizes) > 1 else CONNECTIONS - 1
+    return [name for name in names if zones.get(name) == zone][: min(most, len(zones) // GROUPS)]
+
+
+def must_await_clients(restarted: int, ring: Ring, view: View) -> bool:
+    """Return whether clients must learn that `restarted` coordinators are back before more stop."""
+    # A client replaces a lost connection at once, as long as it knows other coordinators there.
+    pool = serving(view)
+    most = min(group_limit(ring), len(pool) // GROUPS)
+    return len({one.zone for one in pool}) > 1 or restarted + CONNECTIONS - 1 > most
 
 
 def with_other_level(found: Iterable[MemberState], level: int) -> set[str]:
@@ -113,13 +177,14 @@ def blocking_problems(statuses: Statuses, moving: int, n: int = 0) -> list[Probl
     ]
 
 
-def outage_of(statuses: Statuses, lost: Collection[str]) -> list[str]:
+def outage_of(statuses: Statuses, lost: Collection[str], at_once: int = 1) -> list[str]:
     """Return the problems that would hold up a rolling restart until somebody mends them.
 
-    A member whose restart was interrupted is none, unless it is `lost` with its machine.
+    A member whose restart was interrupted is none, unless it is `lost` with its machine. A restart
+    stops at most `at_once` members.
     """
     resumed = {name for name, one in statuses.items() if one["state"] in INTERRUPTED} - {*lost}
-    if len(resumed) > 1:  # a restart stops only one member at a time
+    if len(resumed) > at_once:
         resumed.clear()
     return [
         one.text
@@ -152,29 +217,45 @@ class HealthWait:
         return now_s > self._advanced_s + self._limit_s
 
 
-def sole_blocker(statuses: Statuses, moving: int, waiting: Iterable[str]) -> str:
-    """If one unhealthy member is the only obstacle to a rolling restart, return its name, else "".
+def sole_blockers(
+    statuses: Statuses,
+    moving: int,
+    waiting: Sequence[str],
+    is_group: Callable[[tuple[str, ...]], bool] = lambda _: False,
+) -> tuple[str, ...]:
+    """Return the unhealthy member or group that is the only obstacle to a rolling restart, if any.
 
     Only the members in `waiting`, which are still to be restarted, are considered. `statuses` maps
-    names to status reports, and `moving` counts the transfers in progress.
+    names to status reports, `moving` counts the transfers in progress, and `is_group` says whether
+    members may restart together.
     """
-    for name in waiting:
+    suspicions = Counter(name for one in statuses.values() for name in one.get("suspected", ()))
+
+    def is_broken(name: str, witnesses: int) -> bool:
         own = statuses.get(name, {"state": GONE})
-        is_the_reason = own["state"] == "failed"
+        if own.get("lost_files"):  # its memory may be the last copy
+            return False
         # Stopping a member that holds hints could leave the hinted data with too few copies.
         if own["state"] == "up" and not any(own.get("hints", {}).values()):
-            is_the_reason = any(name in one.get("suspected", {}) for one in statuses.values())
-        if is_the_reason and not own.get("lost_files"):  # its memory may be the last copy
-            others = {other: _without_hints(name, one) for other, one in statuses.items()}
-            left = blocking_problems(others | {name: {"state": GONE}}, moving)
-            # Exact keys cannot heal without that member.
-            if all(one.member == name or one.kind == "unhealed" for one in left):
-                return name
-    return ""
+            return suspicions[name] >= witnesses
+        return bool(own["state"] == "failed")
+
+    choices: list[tuple[str, ...]] = [(name,) for name in waiting if is_broken(name, 1)]
+    # Members that are cut off suspect all the others, so it takes a majority to name them.
+    group = tuple(name for name in waiting if is_broken(name, len(statuses) // 2 + 1))
+    if len(group) > 1 and is_group(group):
+        choices.insert(0, group)
+    for names in choices:
+        others = {other: _without_hints(names, one) for other, one in statuses.items()}
+        left = blocking_problems(others | {name: {"state": GONE} for name in names}, moving)
+        # Exact keys cannot heal without those members.
+        if all(one.member in names or one.kind == "unhealed" for one in left):
+            return names
+    return ()
 
 
-def _without_hints(owner: str, status: Mapping[str, Any]) -> dict[str, Any]:
-    return {**status, "hints": {**status.get("hints", {}), owner: 0}}
+def _without_hints(owners: Iterable[str], status: Mapping[str, Any]) -> dict[str, Any]:
+    return {**status, "hints": {**status.get("hints", {}), **dict.fromkeys(owners, 0)}}
 
 
 def _is_full_of_dead_keys(status: Mapping[str, Any]) -> bool:

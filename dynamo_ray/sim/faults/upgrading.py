@@ -7,7 +7,13 @@ from typing import Any
 
 from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.membership.membership import COORDINATOR_ROLE, NODE_ROLE
-from dynamo_ray.core.membership.rolling import MemberState, restart_blockers, restart_order
+from dynamo_ray.core.membership.rolling import (
+    MemberState,
+    restart_blockers,
+    restart_group,
+    restart_order,
+)
+from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.sim.hosts import Host, Hosts, NodeHost
 
 POLL_S = 0.2
@@ -19,6 +25,7 @@ class RollingUpgrade:
         self._cluster = cluster
         self._rng = cluster.world.stream("upgrade")
         self._is_polling = False
+        self._proven: set[str] = set()
 
     @property
     def is_done(self) -> bool:
@@ -53,9 +60,14 @@ class RollingUpgrade:
     def _poll(self) -> None:
         members = {host.name: host for host in self._members()}
         wanted = str(self._cluster.installed)
-        due = restart_order([_found(host, wanted) for host in members.values()], wanted)
+        found = {name: _found(host, wanted) for name, host in members.items()}
+        due = [found[name] for name in restart_order(found.values(), wanted)]
         if due and self._may_restart(members):
-            members[due[0]].restart(0.05 + 0.45 * self._rng.random())
+            view = self._cluster.view()
+            ring = placed(self._cluster.config, view).ring
+            for name in restart_group(due, ring, view, self._proven):
+                members[name].restart(0.05 + 0.45 * self._rng.random())
+            self._proven.add(due[0].role)
         self._cluster.world.after(POLL_S, None, self._poll)
 
     def _may_restart(self, members: dict[str, Host]) -> bool:

@@ -18,7 +18,7 @@ from dynamo_ray.core.membership.rolling import (
     restart_blockers,
     restart_order,
     risks,
-    sole_blocker,
+    sole_blockers,
     with_other_tls,
     without_tls,
 )
@@ -128,8 +128,8 @@ FAILED = {"state": "failed", "problem": "a certificate"}
 def test_unhealthy_node_is_not_blocked_from_restarting_by_its_own_problem(
     described: dict[str, Any], moving: int, to_start_again: str
 ) -> None:
-    assert sole_blocker(described, moving, ["n1"]) == to_start_again
-    assert sole_blocker(described, moving, ["n2"]) == ""
+    assert "".join(sole_blockers(described, moving, ["n1"])) == to_start_again
+    assert sole_blockers(described, moving, ["n2"]) == ()
 
 
 def test_rolling_restart_finds_the_nodes_that_lack_tls_support_or_use_other_tls_settings() -> None:

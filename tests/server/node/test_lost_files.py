@@ -12,7 +12,7 @@ import pytest
 
 from cli.monitor.status_warnings import warnings_of
 from dynamo_ray.admin.status import status
-from dynamo_ray.core.membership.rolling import sole_blocker
+from dynamo_ray.core.membership.rolling import sole_blockers
 from dynamo_ray.core.settings import Settings, Times
 from dynamo_ray.errors import DynamoError, UnavailableError
 from dynamo_ray.monitor.collecting import Collector
@@ -230,7 +230,7 @@ def test_file_that_vanishes_before_its_fsync_is_not_a_fatal_error(tmp_path):
 @pytest.mark.parametrize(("lost", "restarted"), [("", "n1"), ("n1 was deleted or moved", "")])
 def test_rolling_restart_spares_an_unreachable_node_that_has_lost_files(lost, restarted):
     n1, c1 = {"state": "up", "lost_files": lost}, {"state": "up", "suspected": {"n1": 5}}
-    assert sole_blocker({"n1": n1, "c1": c1}, 0, ["n1"]) == restarted
+    assert "".join(sole_blockers({"n1": n1, "c1": c1}, 0, ["n1"])) == restarted
 
 
 @pytest.mark.extended
