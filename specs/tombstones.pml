@@ -152,9 +152,19 @@ end:
   od
 }
 
+inline learn_of_backups() {
+#ifndef BROKEN_BACKUP_NOT_RECORDED
+  may_be_backed_up = may_be_backed_up || node == source;
+#endif
+  skip
+}
+
 /* Ask all nodes, one after another. Each must have the leader's ring. An owner must hold the
  * tombstone, and any other node nothing. A stand-in that seems empty may be left out, unless
- * another node knows better. */
+ * another node knows better.
+ *
+ * A node that is no owner is first asked only whether it holds anything of the key's partition. It
+ * may hold other keys of it at any time. If it holds any, it is asked about the key itself. */
 inline confirm() {
   if :: skips = seems_empty :: skips = false fi;
   for (node : 0 .. NEW) {
@@ -167,10 +177,26 @@ inline confirm() {
     :: else ->
        atomic {
          !(node == 1 && skips && is_recalled) &&
-         knows[node] == ring && held[node] == (OWNS(node, ring) -> TOMBSTONE : NONE);
-#ifndef BROKEN_BACKUP_NOT_RECORDED
-         may_be_backed_up = may_be_backed_up || node == source
+         knows[node] == ring && (!OWNS(node, ring) || held[node] == TOMBSTONE);
+         if
+         :: OWNS(node, ring) -> learn_of_backups()
+         :: !OWNS(node, ring) && held[node] == NONE ->
+#ifndef BROKEN_NO_RECORD_WITHOUT_KEYS
+            learn_of_backups();
 #endif
+         :: !OWNS(node, ring) ->
+            learn_of_backups();
+#ifndef BROKEN_HOLDER_GETS_NO_KEYS
+            is_holder = true
+#endif
+         fi
+       }
+       atomic {
+         if
+         :: is_holder && knows[node] == ring && held[node] == NONE ->
+            learn_of_backups(); is_holder = false
+         :: !is_holder
+         fi
        }
     fi
   }
@@ -179,7 +205,7 @@ inline confirm() {
 /* The first owner leads the removal. */
 proctype leader() {
   byte node;
-  bool ring, skips, may_be_backed_up;
+  bool ring, skips, is_holder, may_be_backed_up;
   atomic {
     ring = knows[0];
 #ifndef BROKEN_RECORD_LEAVES_WITH_ITS_NODE
