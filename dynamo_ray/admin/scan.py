@@ -1,4 +1,4 @@
-"""Reads a whole cluster, partition by partition, from all its nodes in parallel."""
+"""Reads a whole cluster, partition by partition, from the nodes that hold each."""
 
 from __future__ import annotations
 
@@ -14,11 +14,12 @@ from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.exact.peeking import latest_value
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.ring import Member, by_name
-from dynamo_ray.core.messages.kinds import LIST, PEEK
+from dynamo_ray.core.messages.kinds import HELD, HOLDINGS, LIST, PEEK
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.read_replies import AgreedValue
 from dynamo_ray.core.messages.repair import Copied, Copy, Scan, Scanned
 from dynamo_ray.core.replica.pages import is_ascending
+from dynamo_ray.core.scan.holdings import Holdings, nodes_to_ask
 from dynamo_ray.core.scan.listing import ExactListing, Listed, TooFewOwners, Unsupported
 from dynamo_ray.core.scan.partition_scan import (
     Coverage,
@@ -71,6 +72,8 @@ class Reader:
         self._members: dict[bytes, Member] = {}
         self._old: set[bytes] = set()  # nodes that do not support a prefix
         self._exact: dict[bytes, dict[str, Any]] | None = None  # see `_exact_statuses`
+        self._holdings: Holdings | None = None
+        self._asking_for_holdings = asyncio.Lock()
 
     @property
     def members(self) -> list[Member]:
@@ -159,7 +162,7 @@ class Reader:
     async def _read(
         self, kind: int, partition: int, prefix: bytes = b""
     ) -> AsyncGenerator[Rows, None]:
-        machine = PartitionScan(*await self._owners_of(partition))
+        machine = PartitionScan(*await self._holders_of(partition))
         async for effect in self._run(machine, kind, partition, prefix):
             if isinstance(effect, ScanDone):
                 self._check_complete(partition, effect)
@@ -169,6 +172,7 @@ class Reader:
     async def _run(
         self, machine: PartitionScan | ExactListing, kind: int, partition: int, prefix: bytes = b""
     ) -> AsyncGenerator[Any, None]:
+        nodes_of = self._holders_of if isinstance(machine, PartitionScan) else self._owners_of
         effects: Sequence[Any] = machine.start()
         while True:
             asks = []
@@ -178,7 +182,7 @@ class Reader:
                 elif isinstance(effect, FetchView):
                     await asyncio.sleep(effect.after_s)
                     await self._nodes.learn(effect.nodes)
-                    effects = machine.on_ring(*await self._owners_of(partition))
+                    effects = machine.on_ring(*await nodes_of(partition))
                     break
                 else:
                     yield effect
@@ -195,7 +199,7 @@ class Reader:
                 )
                 by_node: Any = {ask.node: page for ask, page in zip(asks, pages, strict=True)}
                 if isinstance(machine, PartitionScan) and self._has_removed(machine.nodes):
-                    effects = machine.on_ring(*await self._owners_of(partition))
+                    effects = machine.on_ring(*await nodes_of(partition))
                 else:
                     effects = machine.on_pages(by_node)
 
@@ -211,6 +215,20 @@ class Reader:
         nodes = tuple(node for node in ring.preference(partition) if node not in empty)
         await self._nodes.reach(nodes)
         return nodes[ring.copies :], nodes[: ring.copies], ring.epoch_of(partition)
+
+    async def _holders_of(self, partition: int) -> tuple[Sequence[bytes], Sequence[bytes], bytes]:
+        """Return `_owners_of`, without the other nodes that hold nothing of the partition."""
+        # Every node records that there is a backup, because those that it reads may be replaced.
+        if self._is_backup and partition == 0:
+            return await self._owners_of(partition)
+        async with self._asking_for_holdings:
+            placement = self._nodes.placement
+            others, owners, epoch = await self._owners_of(partition)
+            if self._holdings is None or not self._holdings.covers(placement, partition):
+                replies = await self._nodes.ask_all(nodes_to_ask(placement), HOLDINGS)
+                held = {node: one[1][0] for node, one in replies.items() if one and one[0] == HELD}
+                self._holdings = Holdings(placement, held)
+            return self._holdings.to_read(others, partition), owners, epoch
 
     def _check_complete(self, partition: int, done: ScanDone) -> None:
         self.missing |= done.missing

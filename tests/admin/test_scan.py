@@ -263,6 +263,7 @@ def test_prefix_read_returns_only_matching_keys_with_older_nodes_too(
             client = await cluster.connect()
             await client.put_many(dict.fromkeys(keys, b"x"), w=3)
             field_counts: list[int] = []
+            monkeypatch.setattr("dynamo_ray.admin.scan.nodes_to_ask", lambda _: [])
             for name in ("n1", "n2"):
                 server = cluster.nodes[name]
                 monkeypatch.setattr(server, "_list", partial(as_before, server._list, field_counts))

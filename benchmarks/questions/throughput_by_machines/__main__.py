@@ -37,13 +37,14 @@ from benchmarks.questions.throughput_by_machines.throughput import (
 )
 from benchmarks.questions.throughput_by_machines.trial import Trial
 from benchmarks.questions.throughput_by_machines.upgrade import upgrade
+from benchmarks.questions.throughput_by_machines.upkeep import upkeep
 from dynamo_ray import native
 from dynamo_ray.core.settings import Times
 
 AT_FULL_LOAD = control, two, curve, zipf, hot, unzoned, grown, dead, hints
 SECTIONS = {
     one.__name__: one
-    for one in (*AT_FULL_LOAD, silent, join, zones, moves, large, clients, real, upgrade)
+    for one in (*AT_FULL_LOAD, silent, join, zones, moves, large, clients, real, upgrade, upkeep)
 }
 DEFAULT_SECTIONS = "control", "two", "curve"
 PRICES = Path(__file__).with_name("prices.json")

@@ -55,7 +55,7 @@ class Level(IntEnum):
     DIGESTS = 14
     """Nodes omit the large values that a coordinator does not need (since release 0.8)."""
     DRAINED = 15
-    """A drained node publishes that it is empty, and is then not waited for (since release 0.9)."""
+    """Nodes name the partitions that they hold, or publish being empty (since release 0.9)."""
 
 
 LATEST = max(Level)

@@ -124,9 +124,9 @@ _GETTERS = {cls: _getter(cls) for cls in _CLASSES}
 _GETTERS |= {cls: _getter_with_optional_end(cls) for cls in (Operate, Ranged, Reap)}
 _GETTERS |= {cls: _getter_with_optional_end(cls, 2) for cls in (Merge, MergeBlock, RestoreMerge)}
 _GETTERS |= {cls: _getter_with_optional_end(cls) for cls in (Fetch, RestoreFetch)}
-_GETTERS |= {cls: _getter_with_optional_end(cls, 2) for cls in (Minted, Confirmed)}
-_GETTERS |= {Confirm: _getter_with_optional_end(Confirm, 4)}
-_GETTERS |= {cls: _getter_with_optional_end(cls, 3) for cls in (Mint, Merged, PutDone)}
+_GETTERS |= {Minted: _getter_with_optional_end(Minted, 2)}
+_GETTERS |= {Confirm: _getter_with_optional_end(Confirm, 5)}
+_GETTERS |= {cls: _getter_with_optional_end(cls, 3) for cls in (Mint, Merged, PutDone, Confirmed)}
 _GETTERS |= {cls: _done_getter(_GETTERS[cls]) for cls in (PutDone, GetDone)}
 # The number of columns before the RequestOptions.
 _COLUMNS = {cls: len(fields(cls)) - 1 for cls in (ClientPut, ClientGet)}

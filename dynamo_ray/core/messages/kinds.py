@@ -15,6 +15,7 @@ from __future__ import annotations
 #                                                                         complete]
 #   LIST [partition, after]     get a page of exact keys          COPIED, with summaries as states
 #   PEEK [partition, keys]      read exact keys without a vote    COPIED (core/exact/peeking.py)
+#   HOLDINGS []                 ask which partitions to read      HELD [partitions]
 #   REPAIR [partition or -1]    repair one partition or all now   REPAIRED [JSON]
 #   BOOKMARKS [report]          check disks (disk_check.py)       BOOKMARKED [report]
 #   MISSED [node, partitions]   report copies that a node missed  NOTED []
@@ -41,3 +42,4 @@ BOOKMARKS, BOOKMARKED = 56, 57
 MISSED, NOTED = 104, 105
 REKEY, REKEYED = 106, 107
 PEEK = 112
+HOLDINGS, HELD = 114, 115

@@ -7,7 +7,7 @@ from typing import Any
 
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields
 from dynamo_ray.core.messages.exact import ClientExact, Kind
-from dynamo_ray.core.messages.kinds import COPY, LIST, PEEK, SCAN, STATUS, VIEW, WHERE
+from dynamo_ray.core.messages.kinds import COPY, HOLDINGS, LIST, PEEK, SCAN, STATUS, VIEW, WHERE
 from dynamo_ray.core.messages.messages import ClientGet, ClientTraced, Code, Refused
 from dynamo_ray.core.messages.ranges import ClientRange
 from dynamo_ray.core.messages.repair import Compare, CompareSubtrees, Enumerate
@@ -19,7 +19,7 @@ ONLY_READS = Refused(
     " `dynamo-ray token` prints",
 )
 _READS = frozenset(
-    {VIEW, STATUS, WHERE, SCAN, LIST, PEEK}
+    {VIEW, STATUS, WHERE, SCAN, LIST, PEEK, HOLDINGS}
     | {ClientGet.KIND, ClientRange.KIND, ClientPoll.KIND}
     | {Compare.KIND, CompareSubtrees.KIND, Enumerate.KIND}
 )

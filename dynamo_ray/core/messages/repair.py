@@ -19,8 +19,9 @@ class Confirm:
     `writers` and `bookmarks` need Level.EARLY_REMOVAL. If a key's entry in `writers` is not None,
     it holds concatenated writer ids, and the digest may cover only their part of the state.
 
-    The last two fields need Level.DRAINED. `records` names membership records that must be the
+    The last three fields need Level.DRAINED. `records` names membership records that must be the
     latest at the receiver, and saved. `backups` is a drained sender's record of the backups.
+    `unlisted` names partitions whose keys are left out, because the receiver should hold none.
     """
 
     KIND: ClassVar[int] = 13
@@ -31,11 +32,17 @@ class Confirm:
     bookmarks: Sequence[bytes] = ()
     records: Sequence[bytes] = ()
     backups: bytes = b""
+    unlisted: Sequence[int] = ()
+
+    @property
+    def is_early_removal(self) -> bool:
+        """Whether this belongs to a round of a leader that has Level.EARLY_REMOVAL."""
+        return bool(self.writers or self.unlisted)
 
     @property
     def needs_bookmarks(self) -> bool:
         """Whether both sides must first save the required bookmarks (rule current-disks)."""
-        return bool(self.writers or self.backups)
+        return self.is_early_removal or bool(self.backups)
 
 
 @value
@@ -220,12 +227,16 @@ class TransferCommitted:
 
 @value
 class Confirmed:
-    """A node's vote on each key. The last two fields are set only if the request had `writers`."""
+    """A node's vote on each key. The other fields are set only if the request `is_early_removal`.
+
+    `held` are those of the request's `unlisted` partitions for which the node must see the keys.
+    """
 
     KIND: ClassVar[int] = 24
     same: Sequence[bool]
     backups: bytes = b""
     bookmark: bytes = b""
+    held: Sequence[int] = ()
 
 
 @value

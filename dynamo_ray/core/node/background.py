@@ -166,7 +166,7 @@ class BackgroundWork:
         elif isinstance(request, Confirm):
             if isinstance(reply, Confirmed):
                 return self.reaper.on_confirmed(node, request, reply)
-            self.reaper.on_refused(request)
+            self.reaper.on_refused(node, request)
         return None
 
     def _on_delivered(self, owner: bytes, block: Merge, now_ms: int) -> list[Effect]:

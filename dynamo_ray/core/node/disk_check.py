@@ -22,6 +22,7 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from dynamo_ray.core.membership.ring import Ring
+from dynamo_ray.core.messages.repair import Confirmed
 from dynamo_ray.core.node.disk_history import OPEN_END, Bookmark, DiskHistory
 
 # A node that only coordinators reach serves after this long, so that a sole survivor is of use.
@@ -284,6 +285,35 @@ class ConfirmedBookmarks:
         last = now_ms // self._slot_ms - (SLOTS_PER_LIFETIME - 1)
         due = [number for number in self._slots if number <= last]
         return [one for number in due for one in self._slots.pop(number).values()]
+
+
+class SentBookmarks:
+    """Remembers which required bookmarks each node has saved, so that it gets only the others.
+
+    That holds for one connection. Behind the next, the node may have another disk.
+    """
+
+    def __init__(self) -> None:
+        self._saved: dict[bytes, tuple[object, Mapping[bytes, Bookmark]]] = {}
+
+    def unsaved(
+        self, node: bytes, connection: object, required: Mapping[bytes, Bookmark]
+    ) -> list[Bookmark]:
+        """Return what to send to `node` on `connection`, which is None if there is none yet."""
+        used, saved = self._saved.get(node, (None, {}))
+        if connection is None or connection is not used:
+            saved = {}
+        return [one for of, one in required.items() if saved.get(of) != one]
+
+    def on_answer(
+        self, node: bytes, connection: object, required: Mapping[bytes, Bookmark], answer: object
+    ) -> None:
+        """Record the end of a request that had the `unsaved` part of `required`."""
+        if isinstance(answer, Confirmed):
+            self._saved[node] = connection, required
+
+    def on_removed(self, node: bytes) -> None:
+        self._saved.pop(node, None)
 
 
 def latest_of(known: Mapping[bytes, Bookmark], more: Iterable[Bookmark]) -> dict[bytes, Bookmark]:

@@ -4,6 +4,7 @@
     deltas in the log, and votes  all nodes support them, and that is saved  never
     compaction of exact keys      it is needed, all support it, it is saved  never
     bulk rounds, early removal    all nodes support them                     if one goes back
+    a `Confirm` without all keys  all nodes support it                       if one goes back
 
 The first two write what an earlier release cannot read, or would lose when it transfers a slot.
 """
@@ -43,6 +44,7 @@ class NodeFeatures:
         self.is_mixed = any(level < Level.EARLY_REMOVAL for level in levels)
         is_supported = not self.is_mixed and nodes_support(Level.EARLY_REMOVAL)
         self._node.background.reaper.is_enabled = is_supported
+        self._node.background.reaper.may_omit_keys = nodes_support(Level.DRAINED)
 
     def on_tick(
         self, placement: Placement, nodes_support: Supports, all_support: Supports

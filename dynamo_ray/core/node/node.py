@@ -211,6 +211,10 @@ class Node:
             return READ_ONLY if self.replica.queue.pending_at(message.keys) else None
         return READ_ONLY if isinstance(message, Mint | Range) else None
 
+    def held_partitions(self) -> list[int]:
+        """Return the partitions that a scan must read here (core/scan/holdings.py)."""
+        return self.replica.held_among(range(self._ring.partitions))
+
     def condition(self) -> int:
         """Return the flags by which coordinators choose nodes (core/messages/conditions.py)."""
         flags = STALLED * self._log_wait.is_stalled | BEHIND * self.background.is_catching_up
@@ -249,7 +253,7 @@ class Node:
         if not isinstance(to, LocalCaller):
             return [SendReply(to, message)]
         assert not isinstance(message, Frames | AllRefused)
-        if isinstance(to.request, Confirm) and to.request.writers:
+        if isinstance(to.request, Confirm) and to.request.is_early_removal:
             self.own_confirms += 1
         return self.on_peer(self.replica.node, to.request, message)
 

@@ -66,8 +66,9 @@ def confirm(
     # The reply waits for an fsync, so that a power loss cannot bring back an older state afterwards
     # (rule durable-release).
     columns = message.keys, message.partitions, message.digests
-    if message.writers:
-        reply = Confirmed(_holds_each(replica, message), backups)
+    if message.is_early_removal:
+        held = replica.held_among(message.unlisted)
+        reply = Confirmed(_holds_each(replica, message), backups, held=tuple(held))
     else:
         rows = zip(*columns, strict=True)
         reply = Confirmed(

@@ -20,7 +20,8 @@ A due key goes in four steps. repair/forget.py answers the requests.
     1. First round: every storage node, owner or not, must confirm the key after an fsync
        (`Confirm`). An owner does so if it has the leader's state of the key, keeps no hint for it,
        and does not doubt the partition. Any other node does so if it has no copy, so a stand-in
-       must first deliver its hint.
+       must first deliver its hint. Such a node is asked whether it holds anything of the partition,
+       and gets the keys only if it does.
     2. The leader waits for a message lifetime (by default 24 s). Any older copy that was in flight
        has then arrived or expired.
     3. Second round: all confirm the same state again, which shows that no such copy is left.
@@ -53,13 +54,13 @@ the model specs/tombstones.pml.
 
 from __future__ import annotations
 
-from collections import Counter, deque
-from collections.abc import Mapping, Sequence
+from collections import Counter, defaultdict, deque
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum, auto
 from itertools import compress
-from operator import and_
-from typing import NamedTuple
+from operator import not_
+from typing import Any, NamedTuple
 
 from dynamo_ray.core.membership.cluster_time import TOLERANCE_S
 from dynamo_ray.core.membership.ring import Ring
@@ -78,7 +79,8 @@ from dynamo_ray.core.versions.version import SIMPLE_HEAD, SIMPLE_WRITER, decode,
 # covers differences between the members' times. The second keeps a node from getting the key back.
 IGNORE_AFTER_S = 10.0
 DROP_AFTER_S = 5.0
-BATCH_KEYS = range(1000, 10_001)  # batches grow if they queue up
+BATCH_KEYS = range(1000, 10_001)  # batches grow if they queue up, and with the cluster
+KEYS_PER_NODE = 200  # every node answers every batch, so more leaders must each send fewer
 BATCH_BYTES = 1024 * 1024  # of keys, and of the states that each owner must hash
 CLOCKS_PER_BATCH = 200
 MAX_WAITING_KEYS = 2_000_000
@@ -144,6 +146,12 @@ class ReapBatch:
         """For each key, the clock entries to prune, or None to remove the whole key."""
         return [b"".join(pruning.writers) for pruning in self.prunings] or [None] * len(self.keys)
 
+    def rows_by_partition(self) -> dict[int, list[int]]:
+        rows = defaultdict(list)
+        for row, partition in enumerate(self.partitions):
+            rows[partition].append(row)
+        return rows
+
     def keep(self, rows: Sequence[bool]) -> None:
         if not all(rows):
             self.keys = list(compress(self.keys, rows))
@@ -152,14 +160,24 @@ class ReapBatch:
             self.prunings = list(compress(self.prunings, rows))
 
 
-@dataclass(slots=True)
 class Round:
-    """A `Confirm` of one batch, which was sent to all nodes."""
+    """The `Confirm`s of one batch, which were sent to all nodes."""
 
-    batch: ReapBatch
-    request: Confirm
-    awaited: set[bytes]  # the nodes that have yet to reply
-    agreed: list[bool]  # for each key, whether all replies so far have confirmed it
+    def __init__(self, batch: ReapBatch, records: Sequence[bytes]) -> None:
+        self.batch = batch
+        self.rows = batch.rows_by_partition()
+        self.awaited: dict[bytes, Confirm] = {}  # the open request of each node
+        self.unconfirmed: set[bytes] = set()  # the keys that some reply has not confirmed
+        self._columns = batch.keys, batch.partitions, batch.digests, batch.writers
+        self._records = records
+
+    def ask(self, node: bytes, listed: Iterable[int], unlisted: Iterable[int] = ()) -> Effect:
+        """Ask `node` about the keys in the partitions `listed`, and whether it holds the others."""
+        keys, partitions, digests, writers = _part_of(self._columns, self.rows, listed)
+        self.awaited[node] = request = Confirm(
+            keys, partitions, digests, writers, records=self._records, unlisted=sorted(unlisted)
+        )
+        return Send(node, request)
 
 
 class Reaper:
@@ -183,6 +201,8 @@ class Reaper:
         self.backed_up = BackedUp()
         self.is_enabled = False
         """Whether all nodes have Level.EARLY_REMOVAL. Until then, this node leads no removal."""
+        self.may_omit_keys = False
+        """Whether all nodes have Level.DRAINED. Until then, each gets all keys of a batch."""
         self.due = Due(0, 0, 0, b"")
         """The limits by which the scans tell what is due."""
         self.retried_ms = 0
@@ -250,7 +270,8 @@ class Reaper:
 
     def add_dead(self, partition: int, keys: Sequence[bytes]) -> None:
         """Queue keys that were found dead and due just now."""
-        max_keys = min(BATCH_KEYS[-1], BATCH_KEYS[0] * (1 + len(self._queue.ready) // 8))
+        usual = max(BATCH_KEYS[0], KEYS_PER_NODE * len(self._members))
+        max_keys = min(BATCH_KEYS[-1], usual * (1 + len(self._queue.ready) // 8))
         left = list(keys) if self._may_lead(partition) else []
         while left:
             batch = self._queue.batch_to_fill(BatchKind.DEAD_KEYS, partition, self.due.backups)
@@ -306,25 +327,37 @@ class Reaper:
         left_out = self._unreachable.intersection(self.empty)
         asked = [node for node in self._members if node not in left_out]
         records = tuple(sorted(self.empty[node] for node in left_out))
-        request = Confirm(batch.keys, batch.partitions, batch.digests, batch.writers, (), records)
-        self._round = Round(batch, request, set(asked), [True] * len(batch.keys))
-        return [Send(node, request) for node in asked]
+        self._round = current = Round(batch, records)
+        every = current.rows.keys()
+        if not self.may_omit_keys:
+            return [current.ask(node, every) for node in asked]
+        owned = self._by_owner(every)
+        return [current.ask(node, owned[node], every - owned[node]) for node in asked]
+
+    def _by_owner(self, partitions: Iterable[int]) -> defaultdict[bytes, list[int]]:
+        owned = defaultdict(list)
+        for partition in partitions:
+            for node in self._ring.owners(partition):
+                owned[node].append(partition)
+        return owned
 
     def on_confirmed(self, node: bytes, request: Confirm, reply: Confirmed) -> list[Effect]:
         current = self._round
-        if current is None or request is not current.request:
+        if current is None or request is not current.awaited.get(node):
             return []
-        if len(reply.same) != len(current.agreed):
-            self.on_refused(request)
+        if len(reply.same) != len(request.keys) or not set(reply.held) <= set(request.unlisted):
+            self.on_refused(node, request)
             return []
         self.backed_up.merge(reply.backups)
-        current.awaited.discard(node)
-        current.agreed = list(map(and_, current.agreed, reply.same))
+        del current.awaited[node]
+        current.unconfirmed.update(compress(request.keys, map(not_, reply.same)))
+        if reply.held:
+            return [current.ask(node, reply.held)]
         return [] if current.awaited else self._end_round(current)
 
-    def on_refused(self, request: Confirm) -> None:
-        """Leave the keys in `request` to a later scan, because the request failed."""
-        if self._round is not None and request is self._round.request:
+    def on_refused(self, node: bytes, request: Confirm) -> None:
+        """Leave the batch of `request` to a later scan, because the request failed."""
+        if self._round is not None and request is self._round.awaited.get(node):
             self._queue.end(self._round.batch)
             self._round = None
 
@@ -332,7 +365,7 @@ class Reaper:
         assert not ended.awaited, "every node has replied"
         self._round = None
         batch = ended.batch
-        batch.keep(ended.agreed)
+        batch.keep([key not in ended.unconfirmed for key in batch.keys])
         if batch.keys and not batch.is_confirmed:
             batch.is_confirmed = True
             self._queue.wait_for_second_round(batch)
@@ -349,13 +382,14 @@ class Reaper:
     def _reap(self, batch: ReapBatch) -> list[Effect]:
         assert not batch.keys or batch.is_confirmed, "all confirmed twice"
         self._leave_out_backed_up(batch)
-        partitions = set(batch.partitions)
-        self._reaping = {node for partition in partitions for node in self._ring.owners(partition)}
+        rows = batch.rows_by_partition()
+        owned = self._by_owner(rows)
+        self._reaping = set(owned)
         date_s = self._wall_ms // 1000 + 1
         dates = [date_s if pruning.only_dates else 0 for pruning in batch.prunings]
-        # An owner skips the keys of other partitions, and those whose digest has changed.
-        message = Reap(batch.keys, batch.partitions, batch.digests, batch.writers, dates)
-        return [Send(owner, message) for owner in sorted(self._reaping)]
+        # An owner skips the keys whose digest has changed.
+        columns = batch.keys, batch.partitions, batch.digests, batch.writers, dates
+        return [Send(node, Reap(*_part_of(columns, rows, owned[node]))) for node in sorted(owned)]
 
     def _leave_out_backed_up(self, batch: ReapBatch) -> None:
         """Take out the keys that may be in a backup of which this node has learnt meanwhile."""
@@ -438,6 +472,14 @@ class BatchQueue:
                 self.ready.insert(sum(queued.is_confirmed for queued in self.ready), batch)
         self.waiting = still_waiting
         self.key_count = sum(len(batch.keys) for batch in (*self.ready, *self.waiting))
+
+
+def _part_of(
+    columns: Iterable[Sequence[Any]], rows: Mapping[int, list[int]], partitions: Iterable[int]
+) -> list[list[Any]]:
+    """Return the columns with only the rows of `partitions`. An unused column stays empty."""
+    chosen = [row for partition in partitions for row in rows[partition]]
+    return [list(map(column.__getitem__, chosen)) if column else [] for column in columns]
 
 
 def _is_still_due(state: bytes, due: Due) -> bool:

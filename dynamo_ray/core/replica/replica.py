@@ -8,7 +8,7 @@ rolled back. At durability `memory`, nothing is rolled back and few replies wait
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from itertools import compress
 
@@ -459,6 +459,10 @@ class Replica:
     def in_doubt(self) -> frozenset[int]:
         """The partitions that this node owns, but in which it may lack acknowledged writes."""
         return self.doubted & self.owned
+
+    def held_among(self, partitions: Iterable[int]) -> list[int]:
+        """Return those of `partitions` that this node owns, or of which it has any key."""
+        return [one for one in partitions if one in self.owned or self.maps[one]]
 
     def on_placement(self, placement: Placement) -> None:
         """Update the owned partitions and the hints for a new ring. No data is deleted here."""

@@ -22,6 +22,7 @@ from dynamo_ray.core.node.disk_check import (
     ConfirmedBookmarks,
     DiskCheck,
     Report,
+    SentBookmarks,
     Verdict,
     latest_of,
 )
@@ -87,6 +88,7 @@ class DiskCheckDriver:
         self.unheard = frozenset[bytes]()
         """The nodes that must get no data yet, because they may know that this disk is old."""
         self._confirmed = ConfirmedBookmarks(int(times.max_message_lifetime_s * 1000))
+        self._sent = SentBookmarks()
         self._own_confirms = 0
         self._every_ms, self._next_round_ms = int(times.sync_s * 1000), 0
         self._current: dict[bytes, object] = {}  # the connections on which views were exchanged
@@ -131,6 +133,7 @@ class DiskCheckDriver:
         )
         for node in self._current.keys() & view.removals.keys():
             del self._current[node]
+            self._sent.on_removed(node)
             self._told.pop(node, None)
 
     def on_gossip_done(self, node: bytes) -> None:
@@ -243,26 +246,32 @@ class DiskCheckDriver:
     # ---- the removal of tombstones
 
     def send_confirm(
-        self, request: Confirm, send: Callable[..., None], on_end: Callable[[Any], None]
+        self,
+        request: Confirm,
+        node: bytes,
+        send: Callable[..., None],
+        on_end: Callable[[Any], None],
     ) -> None:
-        """Save the required bookmarks, and then call `send` with a request that includes them."""
+        """Save the required bookmarks, and then `send` the request with those that `node` lacks."""
         self._require_due()
         if request.backups:  # this node is drained, and later rounds may not get its bookmark
             if (own := self._bookmark()) is None:
                 return on_end(CHECKING)
             self.check.require([own])
-        bookmarks = [one.to_bytes() for one in self.check.state.required.values()]
+        required = self.check.state.required
 
-        def on_answer(answer: Any) -> None:
+        def on_answer(connection: object, answer: Any) -> None:
+            self._sent.on_answer(node, connection, required, answer)
             if isinstance(answer, Confirmed) and answer.bookmark:
                 self._confirmed.add(decode_bookmark(answer.bookmark), monotonic_ms())
             on_end(answer)
 
         def on_saved(is_saved: bool) -> None:
-            if is_saved:
-                send(replace(request, bookmarks=bookmarks), on_answer)
-            else:
-                on_end(NOT_SAVED)
+            if not is_saved:
+                return on_end(NOT_SAVED)
+            connection = self._current[node] if self._is_current(node) else None
+            bookmarks = [one.to_bytes() for one in self._sent.unsaved(node, connection, required)]
+            send(replace(request, bookmarks=bookmarks), partial(on_answer, connection))
 
         self._when_saved(on_saved)
 

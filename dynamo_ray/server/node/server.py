@@ -42,6 +42,8 @@ from dynamo_ray.core.messages.epochs import check_epoch
 from dynamo_ray.core.messages.kinds import (
     BOOKMARKS,
     COPY,
+    HELD,
+    HOLDINGS,
     LIST,
     MISSED,
     PEEK,
@@ -194,6 +196,8 @@ class NodeServer(Member):
             reply_to(connection, call, Refused.KIND, to_fields(CHECKING))
         elif kind in (SCAN, COPY, LIST, PEEK):
             self._list(connection, call, kind, fields)
+        elif kind == HOLDINGS:
+            reply_to(connection, call, HELD, (self.node.held_partitions(),))
         elif kind == REPAIR:
             self.health.on_repair(connection, call, fields, self._unreachable())
         else:
@@ -326,7 +330,7 @@ class NodeServer(Member):
     def _send(self, node: bytes, message: Any, epoch: bytes) -> None:
         on_end = partial(self._on_peer, node, message)
         if isinstance(message, Confirm) and message.needs_bookmarks:
-            self.disk_check.send_confirm(message, partial(self._ask, node, epoch), on_end)
+            self.disk_check.send_confirm(message, node, partial(self._ask, node, epoch), on_end)
         else:
             self._ask(node, epoch, message, on_end)
 

@@ -12,11 +12,12 @@ from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.effects import Persist, PersistVotes
 from dynamo_ray.core.messages.exact import Operate
-from dynamo_ray.core.messages.kinds import KNOWN, MISSED, NEWS
+from dynamo_ray.core.messages.kinds import HOLDINGS, KNOWN, MISSED, NEWS
 from dynamo_ray.core.messages.messages import Fetch, Fetched, Merge, Merged, Mint, Minted
 from dynamo_ray.core.messages.paxos import Accept
 from dynamo_ray.core.messages.ranges import Range, Ranged
 from dynamo_ray.core.messages.repair import (
+    Confirm,
     Copied,
     Copy,
     FetchBlock,
@@ -416,7 +417,8 @@ class Witness:
                 host.violation("level", f"{sender} sent {to} a view that it cannot read")
         elif refusal(host.level, kind, fields) is not None:
             expected = Range.KIND, Operate.KIND, Mint.KIND, Merge.KIND, Fetch.KIND, MISSED
-            if kind not in (*expected, *CHECKED_AT_SENDER):
+            harmless = Confirm.KIND, HOLDINGS  # their senders may not know of a downgrade yet
+            if kind not in (*expected, *harmless, *CHECKED_AT_SENDER):
                 host.violation("level", f"{sender} sent {to} the unsupported message kind {kind}")
 
     def check_sent(self, receiver: NodeHost, kind: int) -> None:

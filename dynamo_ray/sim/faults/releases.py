@@ -13,7 +13,7 @@ from dynamo_ray.core.membership.missed_copies import MissedCopies
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.encoding import to_fields, unknown_kind
 from dynamo_ray.core.messages.exact import ClientExact, FetchExact, Kind, Operate, level_of
-from dynamo_ray.core.messages.kinds import BOOKMARKS, MISSED
+from dynamo_ray.core.messages.kinds import BOOKMARKS, HOLDINGS, MISSED
 from dynamo_ray.core.messages.messages import ClientPut, Code, Fetch, Merge, Mint, Refused
 from dynamo_ray.core.messages.paxos import (
     Accept,
@@ -26,6 +26,7 @@ from dynamo_ray.core.messages.paxos import (
     Vote,
 )
 from dynamo_ray.core.messages.ranges import ClientRange, Range
+from dynamo_ray.core.messages.repair import Confirm
 from dynamo_ray.core.messages.unions import HealingRequest
 from dynamo_ray.core.messages.watches import ClientPoll, Poll
 from dynamo_ray.core.replica.replica import Replica
@@ -54,6 +55,7 @@ MIN_LEVELS: Mapping[int, Level] = {
     RaiseFloor.KIND: Level.BLOCKS,
     MISSED: Level.BLOCKS,
     **dict.fromkeys(BLOCK_KINDS, Level.BLOCKS),
+    HOLDINGS: Level.DRAINED,
 }
 ROWS = 10, 3, 4, 2  # field counts of a membership record, slot, transfer request and removal
 NO_FOLDER = "none"  # a dummy folder for the exact-key files of releases that have no exact keys
@@ -75,6 +77,9 @@ def refusal(level: int, kind: int, fields: Sequence[Any]) -> Refused | None:
         message = message_of(kind, fields)
         if message is not None and level < level_of(message.kinds):
             return Refused(Code.BAD_REQUEST, "this release does not know one of the operations")
+    if level < Level.DRAINED and kind == Confirm.KIND:
+        if getattr(message_of(kind, fields), "unlisted", ()):
+            return UNKNOWN_FIELD
     if level < Level.DIGESTS and kind in (Mint.KIND, Fetch.KIND):
         if getattr(message_of(kind, fields), "digest_above", 0):
             return UNKNOWN_FIELD

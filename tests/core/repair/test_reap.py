@@ -6,10 +6,14 @@ from typing import Any
 
 import pytest
 
+from dynamo_ray.core.membership.levels import Level
+from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member, Ring
 from dynamo_ray.core.messages.effects import Fsync, Persist, SendReply, SendToPeer, Wake
+from dynamo_ray.core.messages.encoding import to_fields
 from dynamo_ray.core.messages.messages import Code, Merge, Merged, Refused
 from dynamo_ray.core.messages.repair import Confirm, Confirmed, Reap
+from dynamo_ray.core.node.features import NodeFeatures
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.pace import RateLimiter
 from dynamo_ray.core.repair import reap as reaping
@@ -45,6 +49,7 @@ def scan_at_every_tick(monkeypatch):
     monkeypatch.setattr(sweep, "CLOCK_SCAN_S", 1e-3)
     monkeypatch.setattr(sweep, "MAX_HASTE", 1)
     monkeypatch.setattr(reaping, "FILL_MS", 0)
+    monkeypatch.setattr(reaping, "KEYS_PER_NODE", 0)
 
 
 def tick(at, now_ms, wall_ms, unreachable=NOBODY):
@@ -339,7 +344,7 @@ def test_tombstones_scattered_among_live_keys_are_batched_into_one_removal_reque
     held = {f"k{i}": TOMBSTONE if i % 50 == 0 else alive for i in range(400)}
     at = node(**held)
     asked = [questions(tick(at, now, LATE, NOBODY)) for now in range(50)]
-    (request,) = {id(one) for ask in asked for one in ask.values()}
+    (request,) = [ask[B] for ask in asked if ask]
     batch = at.background.reaper._round.batch
     assert request and len(batch.keys) == 8
 
@@ -464,3 +469,88 @@ def test_marker_outlasts_the_last_duplicate_that_an_update_can_make(timeout_max_
 
     duplicate_expires_ms = expiry_ms + 5 * timeout_max_s * 1000
     assert not is_dropped_at(duplicate_expires_ms) and is_dropped_at(duplicate_expires_ms + 30_000)
+
+
+# Nodes that do not own a partition.
+
+
+def leader(**held: bytes) -> Node:
+    at = node(**held)
+    at.background.reaper.may_omit_keys = True
+    return at
+
+
+def round_with(at: Node, stand_in: Node, now_ms: int) -> list[list[bytes]]:
+    """Run a round in which the owners agree. Return the keys of each request to `stand_in`."""
+    asked, got = questions(tick(at, now_ms, LATE)), []
+    request = asked.pop(D)
+    answered(at, asked)
+    while request:
+        assert request.needs_bookmarks
+        got.append(request.keys)
+        [reply] = stand_in.on_request("a", request, 0, 0, 0)
+        request = questions(at.on_peer(D, request, reply.message)).get(D)
+    tick(at, now_ms, LATE)
+    return got
+
+
+@pytest.mark.parametrize("with_copy", [0, 1], ids=["first round", "second round"])
+def test_stand_in_gets_the_keys_only_if_it_holds_some_of_the_partition(with_copy: int) -> None:
+    at = leader(j=TOMBSTONE, k=TOMBSTONE)
+    for number in 0, 1:
+        if number == with_copy:
+            assert round_with(at, node(D, k=TOMBSTONE), number * MESSAGE_MS) == [[], [b"j", b"k"]]
+        else:
+            assert round_with(at, node(D), number * MESSAGE_MS) == [[]]
+    assert at.replica.maps[0] == {b"k": TOMBSTONE}
+
+
+def test_answer_without_keys_waits_for_the_fsync_and_has_the_record_of_backups() -> None:
+    at = node(D, k=TOMBSTONE)
+    at.background.reaper.backed_up.add([writer("b")], 1_000)
+    at.finish(sweep.drop(at.replica, 0, [b"k"], 0))
+    assert at.on_request("a", Confirm([], [], [], unlisted=[0]), 0, 0, 0) == []
+    assert at.on_appended(1) == [Fsync()]
+    backups = at.background.reaper.backed_up.encode()
+    assert at.on_synced(1) == [SendReply("a", Confirmed([], backups))]
+
+
+def test_owner_without_keys_still_names_its_partition() -> None:
+    assert node(B).held_partitions() == [0] and node(D).held_partitions() == []
+
+
+@pytest.mark.parametrize(("level", "keys"), [(Level.DIGESTS, [b"k"]), (Level.DRAINED, [])])
+def test_keys_are_left_out_only_once_all_nodes_understand_that(level, keys) -> None:
+    at = node(k=TOMBSTONE)
+    NodeFeatures(at, False).on_view(View(), lambda needed: needed <= level)
+    request = questions(tick(at, 0, LATE))[D]
+    assert request.keys == keys and len(to_fields(request)) == (4 if keys else 8)
+
+
+def test_batches_grow_with_the_number_of_nodes(monkeypatch) -> None:
+    monkeypatch.setattr(reaping, "BATCH_KEYS", range(1, 100))
+    monkeypatch.setattr(reaping, "KEYS_PER_NODE", 2)
+    at = node(**dict.fromkeys("abcdefghij", TOMBSTONE))
+    assert len(questions(tick(at, 0, LATE))[B].keys) == 2 * len(RING.members)
+
+
+def test_owner_gets_only_the_keys_of_its_own_partitions() -> None:
+    ring, settings = (
+        Ring(2, 3, RING.members, (A, B, C, A, B, D)),
+        Settings(partitions=2, times=TIMES),
+    )
+    replica = Replica(A, settings, [{b"j": TOMBSTONE}, {b"k": TOMBSTONE}], frozenset({0, 1}))
+    reaper = reaping.Reaper(replica, ring, settings)
+    reaper.is_enabled = reaper.may_omit_keys = True
+    reaper.on_time(LATE, LATE, NOBODY)
+    reaper.add_dead(0, [b"j"])
+    reaper.add_dead(1, [b"k"])
+    shares = {A: [b"j", b"k"], B: [b"j", b"k"], C: [b"j"], D: [b"k"]}
+    for now_ms in 0, MESSAGE_MS:
+        sent = {one.node: one.message for one in reaper.on_tick(now_ms)}
+        assert {to: one.keys for to, one in sent.items()} == shares
+        assert {to: one.unlisted for to, one in sent.items()} == {A: [], B: [], C: [1], D: [0]}
+        for to, one in sent.items():
+            out = reaper.on_confirmed(to, one, Confirmed([True] * len(one.keys)))
+        reaper.on_tick(now_ms)
+    assert {one.node: one.message.keys for one in out} == shares

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from dynamo_ray.core.messages.repair import Confirm, Confirmed
 from dynamo_ray.core.settings import Settings, Times
 from dynamo_ray.core.versions.version import Kind, decode
 from dynamo_ray.server.node.server import NodeServer
@@ -103,3 +104,38 @@ def test_expired_values_are_purged_but_tombstones_are_kept_while_a_node_is_down(
             await until(lambda: not any(held(cluster, key) for key in KEYS), 20)
 
     run(scenario(), 40)
+
+
+def test_node_gets_a_bookmark_until_it_has_saved_it_and_again_on_a_new_connection(
+    tmp_path: Path,
+) -> None:
+    async def scenario() -> None:
+        async with Loopback(tmp_path, nodes=3, settings=Settings(partitions=1)) as cluster:
+            client = await cluster.connect()
+            drivers = [one.disk_check for one in cluster.nodes.values()]
+            leader, other = cluster.nodes["n1"].disk_check, cluster.nodes["n2"].me
+            await until(lambda: all(one.check.has_passed for one in drivers))
+
+            async def sent(answer: Confirmed | None) -> int:
+                calls = []
+                request = Confirm([], [], [], unlisted=[0])
+                leader.send_confirm(request, other, lambda *call: calls.append(call), id)
+                await until(lambda: calls)
+                [(request, on_answer)] = calls
+                on_answer(answer)
+                return len(request.bookmarks)
+
+            leader.check.require(one._bookmark() for one in drivers)
+            assert [await sent(one) for one in (None, Confirmed([]), None)] == [3, 3, 0]
+            before = leader._bookmark()
+            await client.put("k", b"v", w=3)
+            await until(lambda: leader._bookmark() != before)
+            leader.check.require([leader._bookmark()])
+            assert await sent(Confirmed([])) == 1
+            await cluster.kill_node("n2")
+            await until(lambda: not leader._is_current(other))
+            await cluster.start_node("n2", first_start=False)
+            await until(lambda: leader._is_current(other))
+            assert await sent(None) == 3
+
+    run(scenario())

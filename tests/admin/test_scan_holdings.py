@@ -1,0 +1,103 @@
+"""Tests that a scan leaves out only nodes that hold nothing of a partition (rule whole-scans)."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from dynamo_ray.admin.scan import open_reader
+from dynamo_ray.core.membership.levels import REVISIONS, Level
+from dynamo_ray.core.membership.membership import View
+from dynamo_ray.core.membership.slots import placed
+from dynamo_ray.core.repair.backed_up import NO_BACKUP
+from dynamo_ray.core.scan.holdings import nodes_to_ask
+from dynamo_ray.server.node.server import NodeServer
+from tests.admin.test_scan import ONE, all_of
+from tests.admin.test_scan_moves import KEYS, before_question, forget, move, with_two_copies
+from tests.support.loopback import Loopback, run
+
+
+def spares(cluster: Loopback) -> list[NodeServer]:
+    return [one for one in cluster.nodes.values() if not one.node.replica.owned]
+
+
+def leave_only_at(cluster: Loopback, holder: NodeServer) -> None:
+    """Move all keys to `holder`, which does not pass them on."""
+    states = {}
+    for one in cluster.nodes.values():
+        states.update(one.node.replica.maps[0].items())
+        forget(one)
+    holder.node.background.target.on_tick = lambda *_: []
+    holder.node.replica.maps[0].update(states)
+    holder.node.replica._on_changed([0] * len(states), list(states))
+
+
+@pytest.mark.parametrize("event", ["none", "delivery", "no answer"])
+def test_scan_finds_keys_that_only_a_stand_in_holds(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, event: str
+) -> None:
+    async def scenario() -> None:
+        async with Loopback(tmp_path, nodes=5, settings=ONE) as cluster:
+            session, owners = await with_two_copies(cluster)
+            holder, empty = spares(cluster)
+            leave_only_at(cluster, holder)
+            monkeypatch.setattr(empty, "_list", lambda *_: None)  # it would count as missing
+            if event == "no answer":
+                monkeypatch.setattr("dynamo_ray.admin.scan.nodes_to_ask", lambda _: [empty.me])
+
+            async def deliver() -> None:
+                leave_only_at(cluster, owners[0])
+
+            before_question(monkeypatch, lambda _: event == "delivery", deliver)
+            async with open_reader(session, cluster.credentials) as reader:
+                assert list(await all_of(reader)) == KEYS and not reader.missing
+
+    run(scenario())
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("moves_back", [False, True])
+def test_scan_finds_keys_at_a_node_that_has_owned_them_since_it_named_its_partitions(
+    tmp_path: Path, moves_back: bool
+) -> None:
+    async def scenario() -> None:
+        async with Loopback(tmp_path, nodes=5, settings=ONE) as cluster:
+            session, (first, *_) = await with_two_copies(cluster)
+            former, last = spares(cluster)
+            async with open_reader(session, cluster.credentials) as reader:
+                assert list(await all_of(reader)) == KEYS
+                await move(cluster, first, former)
+                await move(cluster, former, first if moves_back else last)
+                leave_only_at(cluster, former)
+                if moves_back:
+                    await reader._nodes.learn([first.me])
+                assert list(await all_of(reader)) == KEYS
+
+    run(scenario())
+
+
+def test_node_that_holds_nothing_still_records_a_backup(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with Loopback(tmp_path, nodes=4, settings=ONE) as cluster:
+            client, [spare] = await cluster.connect(), spares(cluster)
+            record = spare.node.background.reaper.backed_up
+            assert record.last_ms == NO_BACKUP
+            async with open_reader(client.session, cluster.credentials, is_backup=True) as reader:
+                await all_of(reader)
+            assert record.last_ms > NO_BACKUP
+
+    run(scenario())
+
+
+def test_node_of_an_earlier_release_is_not_asked_for_its_partitions(tmp_path: Path) -> None:
+    """It would tell a reader with the read-only token that the request is a write."""
+
+    async def scenario() -> None:
+        async with Loopback(tmp_path, nodes=3, settings=ONE) as cluster:
+            old, *others = (one.record for one in cluster.nodes.values())
+            view = View().with_records([replace(old, revision=Level.DIGESTS * REVISIONS), *others])
+            assert {*nodes_to_ask(placed(cluster.config, view))} == {one.member for one in others}
+
+    run(scenario())
