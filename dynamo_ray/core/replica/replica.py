@@ -58,7 +58,7 @@ from dynamo_ray.core.versions.duplicate_puts import (
     with_outdated_covered,
 )
 from dynamo_ray.core.versions.merge import merge_into, replaced
-from dynamo_ray.core.versions.mint import VersionBody, mint, operation_id
+from dynamo_ray.core.versions.mint import CONCURRENT, VersionBody, mint, operation_id
 from dynamo_ray.core.versions.self_contained import is_droppable, lifetime_of_write
 from dynamo_ray.core.versions.state_editing import RemovedVersion
 from dynamo_ray.core.versions.version import (
@@ -285,7 +285,10 @@ class Replica:
 
     def _effective_context(self, key: bytes, held: bytes | None, context: bytes) -> bytes:
         """Return `context` without pruned entries, and with the hidden duplicates of its puts."""
-        context = self.pruned.filter(key, context)
+        if (
+            filtered := self.pruned.filter(key, context)
+        ) != CONCURRENT:  # which has another meaning
+            context = filtered
         return context if held is None else with_outdated_covered(context, held)
 
     def _merge_one(self, key: bytes, partition: int, state: bytes, changes: Changes) -> None:

@@ -618,3 +618,12 @@ def test_full_key_refuses_without_a_merge_but_takes_retries_and_replacements(lim
     assert reply.codes == [full, Code.OK, full, Code.OK, Code.INVALID_CONTEXT]
     node.on_merge("co", merge_of(b"k", put(replica(B), b"k", value, CONCURRENT, b"k" * 16)))
     assert not ask((b"k", CONCURRENT)).codes, "it has arrived since the last refusal"
+
+
+def test_delete_whose_context_was_all_pruned_replaces_nothing():
+    """An empty context would be CONCURRENT, with which a delete replaces tombstones."""
+    node, old = replica(), state(also_seen=[dot("b", 1), dot("c", 1)])
+    node.pruned.add(b"k", old, [dot("b", 1).writer, dot("c", 1).writer])
+    node.on_mint("co", mint(b"k", None), NOW)
+    node.on_mint("co", mint(b"k", None, old, put_id=b"2"), NOW)
+    assert len(decode(node.maps[OWNED][b"k"]).versions) == 2
