@@ -197,7 +197,7 @@ class SimCluster(Hosts):
                     witness_of(sender).delivered_to |= dict.fromkeys(request.keys, stream.host)
         if frame.kind in CHECKED_AT_SENDER and isinstance(self.members.get(stream.host), NodeHost):
             if isinstance(receiver := self.members.get(stream.other.host), NodeHost):
-                witness_of(self.node(stream.host)).check_sent(receiver, frame.kind)
+                witness_of(self.node(stream.host)).check_sent(receiver, frame.kind, frame.message)
         if frame.kind == PutDone.KIND and self.plan.episodes and frame.message.unfinished:
             self.fire_event(*SURVIVOR)
         if frame.kind == ClientRange.KIND:

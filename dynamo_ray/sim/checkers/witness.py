@@ -41,7 +41,7 @@ from dynamo_ray.sim.faults.releases import MIN_LEVELS, is_old_format, refusal
 from dynamo_ray.sim.hosts import NodeHost
 from dynamo_ray.sim.network import mints_in
 
-CHECKED_AT_SENDER = frozenset({Accept.KIND, *BLOCK_KINDS})
+CHECKED_AT_SENDER = frozenset({Accept.KIND, Confirm.KIND, *BLOCK_KINDS})
 DURABLE_KINDS = frozenset(
     one.KIND
     for one in (Mint, Merge, MergeBlock, RestoreMerge, Fetch, FetchBlock, RestoreFetch, Copy, Range)
@@ -417,19 +417,21 @@ class Witness:
                 host.violation("level", f"{sender} sent {to} a view that it cannot read")
         elif refusal(host.level, kind, fields) is not None:
             expected = Range.KIND, Operate.KIND, Mint.KIND, Merge.KIND, Fetch.KIND, MISSED
-            harmless = Confirm.KIND, HOLDINGS  # their senders may not know of a downgrade yet
-            if kind not in (*expected, *harmless, *CHECKED_AT_SENDER):
+            # A client sends HOLDINGS, and may not know of a downgrade yet.
+            if kind not in (*expected, HOLDINGS, *CHECKED_AT_SENDER):
                 host.violation("level", f"{sender} sent {to} the unsupported message kind {kind}")
 
-    def check_sent(self, receiver: NodeHost, kind: int) -> None:
+    def check_sent(self, receiver: NodeHost, kind: int, message: object) -> None:
         """Record a violation if this node sends a message to a release that does not support it.
 
         That is allowed only after a downgrade that the sender's recent views do not show yet.
         """
-        if receiver.level >= MIN_LEVELS[kind]:
+        is_unlisted = isinstance(message, Confirm) and message.unlisted
+        level = Level.DRAINED if is_unlisted else MIN_LEVELS.get(kind, Level.FIRST)
+        if receiver.level >= level:
             return
         records = [view.nodes().get(receiver.id) for view in self.recent_views]
-        if not any(one and published_level(one) >= MIN_LEVELS[kind] for one in records):
+        if not any(one and published_level(one) >= level for one in records):
             to = f"{receiver.name} (level {receiver.level})"
             self._host.violation(
                 "level", f"{self._host.name} sent {to} the unsupported kind {kind}"
