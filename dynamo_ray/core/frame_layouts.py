@@ -11,3 +11,5 @@ LOG_MAGIC = b"\xd7DR\x1e"
 LOG_HEADER = Struct(">4sHQQQIIII")  # followed by its own CRC
 # Log frame kinds. CLOSED marks a clean shutdown. DELTAS is a BATCH with some delta records.
 BATCH, CLOSED, DELTAS = LOG_KINDS = 0, 1, 2
+
+PING = 0  # the only message kind that wire/ handles: [call, 0, sender's time in ms]

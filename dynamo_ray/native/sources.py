@@ -40,6 +40,7 @@ def formats_header() -> str:
     numbers = {
         **_offsets(frames.WIRE_HEADER, "FRAME_{}_AT", "_ LENGTH CRC"),
         "FRAME_HEAD": frames.WIRE_HEADER.size,
+        "PING": frames.PING,
         "FRAME_PREFIX": frames.WIRE_PREFIX,
         **_offsets(frames.LOG_HEADER, "LOG_{}_AT", log_fields),
         "LOG_HEAD_CRC_AT": frames.LOG_HEADER.size,

@@ -11,6 +11,7 @@ from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.process import runtime
 from dynamo_ray.wire.keys import Credentials
 from dynamo_ray.wire.peers import Peer
+from dynamo_ray.wire.tick_alignment import ping_phase
 
 
 class PeerDriver:
@@ -42,8 +43,8 @@ class PeerDriver:
                 self.peers[node] = self._new_peer(node, record)
                 self.peers[node].start()
         self._detector.watch(self.peers, runtime.monotonic())
-        for peer in self.peers.values():
-            peer.ping_every(self._detector.beat_s)
+        for at, peer in enumerate(self.peers.values()):
+            peer.ping_every(self._detector.beat_s, ping_phase(at))
 
     def set_credentials(self, credentials: Credentials) -> None:
         for peer in self.peers.values():

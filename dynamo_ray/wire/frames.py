@@ -18,6 +18,7 @@ from typing import Any, NoReturn
 
 import msgpack
 
+from dynamo_ray.core.frame_layouts import PING as PING
 from dynamo_ray.core.frame_layouts import WIRE_HEADER, WIRE_PREFIX, WIRE_VERSION
 from dynamo_ray.native import crc32, packed
 from dynamo_ray.wire.errors import FrameError, FrameFault
@@ -29,7 +30,6 @@ PREAUTH_FRAME_BYTES = 4096  # the limit before authentication; a handshake needs
 # The list length limit before authentication. msgpack allocates a list before it reads the items,
 # so 4 KiB of nested lists could take 32 MiB. For authenticated senders, up to 80 MiB is tolerated.
 PREAUTH_LIST_ITEMS = 16
-PING = 0  # the only message kind handled in this package: [call, 0, sender's time in ms]
 # A msgpack Packer's buffer never shrinks, so the Packer is replaced after a message this large.
 _KEEP_PACKER_BYTES = 1 << 20
 

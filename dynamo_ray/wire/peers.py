@@ -73,7 +73,7 @@ class Peer(Channel):
         self._hooks = hooks
         self._options = options
         self._server_id = server_id
-        self._interval_s = options.interval_s
+        self._interval_s, self._phase_s = options.interval_s, 0.0
         self._max_missed = options.missed_pings
         self._backoff = Backoff(options.backoff_first_s, options.backoff_max_s, rng, JITTER)
         self._patience_s = options.handshake_s
@@ -98,9 +98,10 @@ class Peer(Channel):
     def round_trip_s(self) -> float | None:
         return None if self.connection is None else self.connection.round_trip_s
 
-    def ping_every(self, interval_s: float) -> None:
+    def ping_every(self, interval_s: float, phase: float = 0.0) -> None:
+        """Set the time between pings, and the share of it by which they are shifted."""
         options = self._options
-        self._interval_s = interval_s
+        self._interval_s, self._phase_s = interval_s, phase * interval_s
         most = round(options.missed_pings * options.interval_s / interval_s)
         self._max_missed = max(most, min(MIN_MISSED_PINGS, options.missed_pings))
 
@@ -269,7 +270,8 @@ class Peer(Channel):
         if connection.login.key != self.credentials.key:
             rekeying.request(connection, self.credentials.key)
         can_skip = self._can_skip_ping(connection)
-        due_s = until_next_tick(self._interval_s * (PASSIVE_INTERVALS if can_skip else 1))
+        interval_s = self._interval_s * (PASSIVE_INTERVALS if can_skip else 1)
+        due_s = until_next_tick(interval_s, self._phase_s)
         self._timer = self._loop.call_later(due_s, self._heartbeat)
         arrived, self._arrived = connection.chunks != self._arrived, connection.chunks
         if connection.arrived_at > connection.heard_at:  # data that was not an answer to a ping

@@ -16,6 +16,7 @@ GOLDEN = 0.6180339887  # any number of its multiples is spread evenly between 0 
 # Ticks come a little early, or they could always miss a stall with a round period, such as that of
 # a CPU limit.
 DRIFT = 0.97
+PINGS_AT_ONCE = 12  # all pings of a large cluster would hold up requests for milliseconds
 SAMPLE_TICKS = 8
 OVERLOADED = 0.25  # the share of the time that a member waits for a processor
 
@@ -46,6 +47,11 @@ def phase_of(name: str, is_node: bool) -> float:
     """Return the fraction of a tick by which the ticks of a member such as "n7" are shifted."""
     number = int("".join(filter(str.isdecimal, name)) or 0)
     return (2 * number + is_node) * GOLDEN % 1
+
+
+def ping_phase(index: int) -> float:
+    """Return the fraction of an interval by which a member shifts the pings to one of its peers."""
+    return index // PINGS_AT_ONCE * GOLDEN % 1
 
 
 def until_next_tick(interval_s: float, phase_s: float = 0.0) -> float:

@@ -48,6 +48,7 @@ class SingleRequests:
         self.wants_socket = False  # a blocking caller is likely to use a lent connection
         self._used_at = -math.inf
         self._traffic, self._coordinators = traffic, traffic.channels.coordinators
+        self._here: object = traffic.channels.here
         self._kinds = {
             ClientGet.KIND: gets,
             ClientPut.KIND: puts,
@@ -177,27 +178,28 @@ class SingleRequests:
         self._polled[connection] = channel
         self._schedule()
 
-    def _late_in_s(self, connection: Connection) -> float:
-        """Return how soon the event loop may have to take over a request on this connection."""
-        sender: Any = connection.interceptor
-        # A blocking caller times its own request, and a local coordinator needs no pings.
-        is_watched = isinstance(connection, Connection) and not sender.has_socket
-        if not sender.waiting:
-            return float(sender.late_s) if is_watched else math.inf
-        late_at: float = sender.late_at if is_watched else sender.sent_at + MAX_PATIENCE_S
-        return late_at - runtime.monotonic()
+    def _late_times(self, now: float) -> dict[Connection, float]:
+        """Return for each connection when the event loop may have to take over a request."""
+        times = {}
+        for connection, channel in self._polled.items():
+            sender: Any = connection.interceptor
+            # A blocking caller times its own request, and a local coordinator needs no pings.
+            if sender.has_socket or channel is self._here:
+                times[connection] = sender.sent_at + MAX_PATIENCE_S if sender.waiting else math.inf
+            else:
+                times[connection] = sender.late_at if sender.waiting else now + sender.late_s
+        return times
 
     def _schedule(self) -> None:
         if self._polled:
-            wait_s, timer = (
-                max(MIN_CHECK_S, min(map(self._late_in_s, self._polled))),
-                self._traffic.timer,
-            )
+            timer, now = self._traffic.timer, runtime.monotonic()
+            wait_s = max(MIN_CHECK_S, min(self._late_times(now).values()) - now)
             timer.set(self, min(self._polls_at, timer.now() + wait_s))
 
     def on_wake(self, now: float) -> None:
-        for connection in tuple(self._polled):
-            if self._late_in_s(connection) <= 0:
+        monotonic_s = runtime.monotonic()  # the senders' clock
+        for connection, late_at in self._late_times(monotonic_s).items():
+            if late_at <= monotonic_s:
                 self._fall_back(connection)
         if now >= self._polls_at:
             self._polls_at = now + POLL_S

@@ -12,7 +12,7 @@
 enum { BUSY_REQUESTS = 64 };
 
 /* Return whether to leave a client's frame for Python, and continue with the frames behind it.
- * Otherwise each ping or retry would take those along, and slow a busy coordinator down. */
+ * Otherwise each retry would take those along, and slow a busy coordinator down. */
 static bool may_skip(const Coordinator *coord, const InlineConnection *conn, Slice payload) {
     return conn->index < 0 && !conn->is_local && payload.size <= PREVIEW_BYTES &&
            coord->unreported + coord->backlog.count >= BUSY_REQUESTS;
@@ -24,6 +24,7 @@ static bool wants(InlineConnection *conn, Slice payload, uint64_t call, uint64_t
         return (size_t)conn->index < coord->peer_count &&
                find_call(&coord->peers[conn->index].calls, call) != NULL;
     if (may_skip(coord, conn, payload)) return true;
+    if (kind == PING) return coord->serving.server != NULL; /* if idle, Python costs less */
     if (kind != CLIENT_EXACT) return kind == CLIENT_GET || kind == CLIENT_PUT;
     if (payload.size > PREVIEW_BYTES) return true;
     return read_client_frame(&coord->parsed, &coord->limits, payload.ptr, payload.size);
@@ -210,6 +211,23 @@ int answer_inline(Coordinator *coord, Pending *req) {
     return 1;
 }
 
+/* Answer a client's ping, as Connection._on_ping does. Clients ping when answers are late. If that
+ * ended inline serving, answers would stay late. Returns 1, 0 for other messages, or -1 on error.
+ */
+static int answer_ping(Coordinator *coord, InlineConnection *conn, Slice payload) {
+    Reader reader = {payload.ptr, payload.ptr + payload.size, false};
+    size_t fields = read_array(&reader);
+    uint64_t call = read_uint(&reader), kind = read_uint(&reader);
+    read_uint(&reader); /* the client's time, for which a coordinator has no use */
+    if (reader.failed || reader.ptr != reader.end || fields != 3 || kind != PING) return 0;
+    if (call % 2 == 0) return 0; /* that is no call of the client */
+    clear_buffer(&coord->body);
+    size_t start = begin_frame(&coord->body, 3, call, PING);
+    put_uint(&coord->body, (uint64_t)(coord->now * 1000));
+    if (!end_frame(&coord->body, start)) return 0;
+    return queue_answer(coord, conn) ? 1 : -1;
+}
+
 /* ---- the functions of FastPath */
 
 static bool needs_python(const Coordinator *coord) {
@@ -229,6 +247,7 @@ static Py_ssize_t receive(InlineConnection *conn, Slice chunk) {
         rc = conn->index < 0
                  ? start_request(coord, conn, payload, true)
                  : handle_reply(coord, &coord->peers[conn->index], payload.ptr, payload.size);
+        if (rc == 0 && conn->index < 0) rc = answer_ping(coord, conn, payload);
         if (rc == 0 && may_skip(coord, conn, payload)) {
             Slice frame = {chunk.ptr + handled, FRAME_HEAD + payload.size};
             coord->serving.has_skipped = true;

@@ -17,6 +17,7 @@ from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.errors import InvalidContextError
 from dynamo_ray.native import module
 from dynamo_ray.server.view_replies import ViewReplies
+from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.keys import CLIENT
 from tests.native.test_inline_serving import counting
 
@@ -224,3 +225,34 @@ def test_coordinator_computes_one_allowance_for_all_its_light_clients(monkeypatc
         with counting(monkeypatch, Coordinator, "allowance") as computed:
             call(cluster, lambda client: client.get(cluster.keys[0]))
         assert 0 < len(computed) <= 4
+
+
+def test_busy_coordinator_answers_pings_with_its_time_and_goes_on_serving_inline():
+    async def ping(client):
+        peer = client.session.channels.for_key(cluster.keys[0])
+        await client.get(cluster.keys[0])
+        pongs, ends, peer.connection.remote_ms = [], core.inline_server.ends, 0
+        assert peer.connection.ping(pongs.append)
+        await asyncio.sleep(0.001)
+        assert pongs and core.inline_server.ends == ends
+        assert peer.connection.remote_ms == pytest.approx(1000 * core.uptime_s(), abs=3)
+
+    with cluster_of(3) as cluster:
+        make_busy(cluster)
+        core = next(iter(cluster.coordinators))
+        call(cluster, ping)
+
+
+@pytest.mark.extended
+def test_member_pings_at_most_twelve_nodes_at_once(monkeypatch):
+    with new_model() as model:
+        cluster, moments, ping = Cluster(model, 15, pool=1), Counter(), Connection.ping
+        model.wait(0.5)
+
+        def counted(*args):
+            moments[round(model.now, 3)] += model.current in cluster.coordinators
+            return ping(*args)
+
+        monkeypatch.setattr(Connection, "ping", counted)
+        model.wait(0.6)
+        assert set(moments.values()) == {0, 3, 12}
