@@ -49,6 +49,7 @@ class NodeConnections:
         self._not_before: dict[bytes, float] = {}
         self._timeouts = Counter[bytes]()
         self._has_discovered = False
+        self._view_request = b"", True  # with the digest of some view that `placement` includes
 
     @property
     def placement(self) -> Placement:
@@ -59,8 +60,12 @@ class NodeConnections:
     def ring(self) -> Ring:
         return self.placement.ring
 
-    async def discover(self) -> None:
-        """Connect to all nodes and merge their views, repeating until no new node is discovered."""
+    async def discover(self, view_request: tuple[bytes, bool] | None = None) -> None:
+        """Connect to all nodes and merge their views, repeating until no new node is discovered.
+
+        With the `view_request` of the caller's session, no member sends what that session knows.
+        """
+        self._view_request = view_request or self._view_request
         # A coordinator may already use a new node that no other node has heard of.
         await asyncio.gather(*map(self._learn_from, serving(self.placement.view)))
         visited: set[bytes] = set()
@@ -72,19 +77,27 @@ class NodeConnections:
         raise_own_fault(self._problems.values())
 
     async def learn(self, nodes: Sequence[bytes]) -> None:
-        for reply in (await self.ask_all(nodes, VIEW)).values():
+        for reply in (await self.ask_all(nodes, VIEW, self._view_request)).values():
             self._on_view(reply)
 
     async def _learn_from(self, coordinator: MemberRecord) -> None:
         address, options = (coordinator.host, coordinator.port), Options(connect_s=COORDINATOR_S)
         with suppress(WireError, CallError):
             with closing(await connect(*address, self._credentials, options=options)) as connection:
-                self._on_view(await connection.request(VIEW, (), COORDINATOR_S))
+                self._on_view(await connection.request(VIEW, self._view_request, COORDINATOR_S))
 
     def _on_view(self, reply: tuple[int, list[Any]] | None) -> None:
         if reply is not None and reply[0] == VIEWED:
             with suppress(TypeError, ValueError, IndexError):
                 self._placement = self._placement.learn(view_from(reply[1][0]))
+                self._view_request = reply[1][2], True
+
+    def unconnected(self, nodes: Sequence[bytes]) -> list[bytes]:
+        """Return those of `nodes` that have no open connection. `reach` will try them again."""
+        for node in nodes:
+            if node in self._connections and not self._connections[node].connected:
+                del self._connections[node]
+        return [node for node in nodes if node not in self._connections]
 
     async def reach(self, nodes: Sequence[bytes]) -> None:
         if self._connections.keys() >= set(nodes):
@@ -165,7 +178,7 @@ class NodeConnections:
             return error  # the caller reports the node as missing
         if self._has_discovered:  # it may know that a node reached earlier has been replaced
             try:
-                self._on_view(await connection.request(VIEW, (), ANSWER_S))
+                self._on_view(await connection.request(VIEW, self._view_request, ANSWER_S))
             except CallError:
                 connection.close()
                 return None

@@ -14,6 +14,8 @@ from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.exact.peeking import latest_value
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.ring import Member, by_name
+from dynamo_ray.core.membership.rolling import may_be_a_group
+from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.kinds import HELD, HOLDINGS, LIST, PEEK
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.read_replies import AgreedValue
@@ -38,6 +40,7 @@ from dynamo_ray.wire.keys import Credentials
 # The error codes with which a node of an older release rejects an unknown kind of request.
 UNSUPPORTED = (Code.FORBIDDEN, Code.BAD_REQUEST)
 ROLLBACK_TRIES, ROLLBACK_PAUSE_S = 50, 0.01
+RESTART_S, RESTART_POLL_S = 30.0, 0.5  # the wait for nodes that may be restarting as a group
 _log = logging.getLogger("dynamo_ray.client")
 
 
@@ -72,6 +75,7 @@ class Reader:
         self._members: dict[bytes, Member] = {}
         self._old: set[bytes] = set()  # nodes that do not support a prefix
         self._exact: dict[bytes, dict[str, Any]] | None = None  # see `_exact_statuses`
+        self._awaits_restarts = True  # until one such wait was in vain
         self._holdings: Holdings | None = None
         self._asking_for_holdings = asyncio.Lock()
 
@@ -218,17 +222,33 @@ class Reader:
 
     async def _holders_of(self, partition: int) -> tuple[Sequence[bytes], Sequence[bytes], bytes]:
         """Return `_owners_of`, without the other nodes that hold nothing of the partition."""
+        async with self._asking_for_holdings:
+            until, down = asyncio.get_running_loop().time() + RESTART_S, list[bytes]()
+            while True:
+                placement = self._nodes.placement
+                others, owners, epoch = await self._owners_of(partition)
+                if self._holdings is None or not self._holdings.covers(placement, partition):
+                    self._holdings = Holdings(placement, await self._held_by(placement))
+                elif down:
+                    self._holdings.add(await self._held_by(placement, down))
+                holders = self._holdings.to_read(others, partition)
+                down = self._nodes.unconnected([*holders, *owners])
+                if not (self._awaits_restarts and may_be_a_group(down, placement.ring)):
+                    break
+                await asyncio.sleep(RESTART_POLL_S)
+                self._awaits_restarts = asyncio.get_running_loop().time() < until
         # Every node records that there is a backup, because those that it reads may be replaced.
         if self._is_backup and partition == 0:
-            return await self._owners_of(partition)
-        async with self._asking_for_holdings:
-            placement = self._nodes.placement
-            others, owners, epoch = await self._owners_of(partition)
-            if self._holdings is None or not self._holdings.covers(placement, partition):
-                replies = await self._nodes.ask_all(nodes_to_ask(placement), HOLDINGS)
-                held = {node: one[1][0] for node, one in replies.items() if one and one[0] == HELD}
-                self._holdings = Holdings(placement, held)
-            return self._holdings.to_read(others, partition), owners, epoch
+            needless = set(self._nodes.unconnected(others)).difference(holders)
+            holders = [node for node in others if node not in needless]
+        return holders, owners, epoch
+
+    async def _held_by(
+        self, placement: Placement, among: Sequence[bytes] = ()
+    ) -> dict[bytes, list[int]]:
+        nodes = [node for node in nodes_to_ask(placement) if not among or node in among]
+        replies = await self._nodes.ask_all(nodes, HOLDINGS)
+        return {node: one[1][0] for node, one in replies.items() if one and one[0] == HELD}
 
     def _check_complete(self, partition: int, done: ScanDone) -> None:
         self.missing |= done.missing
@@ -298,7 +318,7 @@ async def open_reader(
 ) -> AsyncIterator[Reader]:
     credentials = session.current(credentials)
     with closing(NodeConnections(session.placement(), credentials, lambda: session.view)) as nodes:
-        await nodes.discover()
+        await nodes.discover(session.view_request)
         try:
             yield Reader(session.config, nodes, is_backup, must_be_whole)
         except UnavailableError:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 from pathlib import Path
 
@@ -99,5 +100,34 @@ def test_node_of_an_earlier_release_is_not_asked_for_its_partitions(tmp_path: Pa
             old, *others = (one.record for one in cluster.nodes.values())
             view = View().with_records([replace(old, revision=Level.DIGESTS * REVISIONS), *others])
             assert {*nodes_to_ask(placed(cluster.config, view))} == {one.member for one in others}
+
+    run(scenario())
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("are_back, is_backup", [(True, False), (True, True), (False, True)])
+def test_scan_waits_a_while_for_nodes_that_may_restart_as_a_group(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, are_back: bool, is_backup: bool
+) -> None:
+    monkeypatch.setattr("dynamo_ray.core.membership.rolling.group_limit", lambda ring: 2)
+
+    async def scenario() -> None:
+        async with Loopback(tmp_path, nodes=5, settings=ONE) as cluster:
+            session, _ = await with_two_copies(cluster)
+            names = [one.record.name for one in spares(cluster)]
+            for name in names:
+                await cluster.kill_node(name)
+            async with open_reader(session, cluster.credentials, is_backup) as reader:
+                reading = asyncio.create_task(all_of(reader))
+                await asyncio.sleep(3)
+                for name in names * are_back:
+                    await cluster.start_node(name, first_start=False)
+                assert list(await asyncio.wait_for(reading, 29)) == KEYS
+                assert reader.is_partial != are_back
+                for name in names * are_back:  # it is now known to hold nothing
+                    await cluster.kill_node(name)
+                await asyncio.sleep(0.1)
+                assert list(await asyncio.wait_for(all_of(reader), 1)) == KEYS
+                assert reader.is_partial != are_back
 
     run(scenario())

@@ -91,6 +91,14 @@ def restart_group(
     return tuple(group[: group_limit(ring)]) if first.name in group else (first.name,)
 
 
+def may_be_a_group(nodes: Collection[bytes], ring: Ring) -> bool:
+    """Return whether these nodes may be down only because they restart together."""
+    if not 1 < len(nodes) <= group_limit(ring):
+        return False
+    names = [one.name for one in ring.members if one.node in nodes]
+    return _unrelated_nodes(names, ring) == names
+
+
 def _unrelated_nodes(names: Iterable[str], ring: Ring) -> list[str]:
     """Return nodes of which no two own the same partition, preferring the earlier `names`."""
     ids = {one.name: one.node for one in ring.members}

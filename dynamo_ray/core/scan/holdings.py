@@ -18,7 +18,12 @@ class Holdings:
 
     def __init__(self, placement: Placement, held: Mapping[bytes, Iterable[int]]) -> None:
         self._placement = placement
-        self._held = {node: frozenset(partitions) for node, partitions in held.items()}
+        self._held: dict[bytes, frozenset[int]] = {}
+        self.add(held)
+
+    def add(self, held: Mapping[bytes, Iterable[int]]) -> None:
+        """Take further answers. They are later than `placement` too, which is all that counts."""
+        self._held |= {node: frozenset(partitions) for node, partitions in held.items()}
 
     def covers(self, placement: Placement, partition: int) -> bool:
         """Return whether the answers still hold for `partition`, or the nodes must answer anew."""

@@ -566,13 +566,12 @@ class ClientFrames:
             return Allowance(0, 0, 0)
         server, most = self._server, self._max_bytes
         allowed = self._fast_path.usual_allowance
-        is_usual = server.coordinator.has_usual_allowance(self._connection)
-        if allowed is None or not is_usual:
+        if allowed is None or not server.coordinator.has_usual_allowance(self._connection):
             exact_room = server.exact_requests.inline_room
             allowed = server.coordinator.allowance(
                 self._connection, runtime.monotonic(), exact_room
             )
-            if is_usual:
+            if server.coordinator.has_usual_allowance(self._connection):
                 self._fast_path.usual_allowance = allowed
         if allowed.reply_bytes > most or allowed.lone_bytes > most:
             return allowed._replace(reply_bytes=min(most, allowed.reply_bytes), lone_bytes=most)
