@@ -97,6 +97,7 @@ def test_trace_of_a_put_whose_first_owner_hangs(
             await cluster.healthy()
             for i in range(20):  # the coordinator learns the usual latency
                 await client.put(f"cart:{i}", b"milk")
+            await asyncio.sleep(0.1)  # its estimate follows at the next tick
             cluster.hang(owner := cluster.owners_of(b"cart:42")[0])
             with Traces(True) as traces:
                 await client.with_options(trace=traces.callback).put("cart:42", b"lamp")

@@ -29,7 +29,7 @@ class Sent:
         loop = SimpleNamespace(create_future=Future)
         self._sender = module().Sender(connection, loop, lambda: 1.0, lambda: None, lambda: None)
         self._sender.is_open = True
-        options = 2.0, RequestOptions(0, False, again)
+        options = 2.0, RequestOptions(0, False, again), False
         self.future = self._sender.submit(self.row, options, is_exact)
 
     def result(self, reply, kind=ExactDone.KIND):
