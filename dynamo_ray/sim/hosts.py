@@ -193,7 +193,7 @@ class CoordinatorHost(Host):
         view = merge_views(cluster.first_view, cluster.view())
         port = next((one.port for one in view.coordinators() if one.name == self.name), 0)
         founders, place = cluster.config.members, ("", "")
-        if cluster.plan.spread and self.level == LATEST:  # earlier releases name no machine
+        if cluster.plan.spread and self.level >= Level.DIGESTS:  # earlier ones name no machine
             place = founders[cluster.coordinators.index(self) % len(founders)].place
         return await open_coordinator(
             cluster.config, [cluster.secret], self.name, self.name, view, port, *place
