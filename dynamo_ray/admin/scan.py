@@ -15,7 +15,6 @@ from dynamo_ray.core.exact.peeking import latest_value
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.ring import Member, by_name
 from dynamo_ray.core.membership.rolling import may_be_a_group
-from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.kinds import HELD, HOLDINGS, LIST, PEEK
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.read_replies import AgreedValue
@@ -75,6 +74,7 @@ class Reader:
         self._members: dict[bytes, Member] = {}
         self._old: set[bytes] = set()  # nodes that do not support a prefix
         self._exact: dict[bytes, dict[str, Any]] | None = None  # see `_exact_statuses`
+        self._first_holders: set[bytes] = set()  # the nodes that may hold some of partition 0
         self._awaits_restarts = True  # until one such wait was in vain
         self._holdings: Holdings | None = None
         self._asking_for_holdings = asyncio.Lock()
@@ -223,34 +223,30 @@ class Reader:
     async def _holders_of(self, partition: int) -> tuple[Sequence[bytes], Sequence[bytes], bytes]:
         """Return `_owners_of`, without the other nodes that hold nothing of the partition."""
         async with self._asking_for_holdings:
-            until, down = asyncio.get_running_loop().time() + RESTART_S, list[bytes]()
+            until = asyncio.get_running_loop().time() + RESTART_S
             while True:
                 placement = self._nodes.placement
                 others, owners, epoch = await self._owners_of(partition)
                 if self._holdings is None or not self._holdings.covers(placement, partition):
-                    self._holdings = Holdings(placement, await self._held_by(placement))
-                elif down:
-                    self._holdings.add(await self._held_by(placement, down))
+                    self._holdings = Holdings(placement, nodes_to_ask(placement))
+                replies = (await self._nodes.ask_all(self._holdings.unanswered, HOLDINGS)).items()
+                self._holdings.add({at: one[1][0] for at, one in replies if one and one[0] == HELD})
                 holders = self._holdings.to_read(others, partition)
-                down = self._nodes.unconnected([*holders, *owners])
+                # A node that starts or stops takes connections, but refuses requests.
+                down = {*self._nodes.unconnected([*holders, *owners]), *self._holdings.unanswered}
                 if not (self._awaits_restarts and may_be_a_group(down, placement.ring)):
                     break
                 await asyncio.sleep(RESTART_POLL_S)
                 self._awaits_restarts = asyncio.get_running_loop().time() < until
         # Every node records that there is a backup, because those that it reads may be replaced.
         if self._is_backup and partition == 0:
-            needless = set(self._nodes.unconnected(others)).difference(holders)
-            holders = [node for node in others if node not in needless]
+            self._first_holders.update(holders, owners)
+            return others, owners, epoch
         return holders, owners, epoch
 
-    async def _held_by(
-        self, placement: Placement, among: Sequence[bytes] = ()
-    ) -> dict[bytes, list[int]]:
-        nodes = [node for node in nodes_to_ask(placement) if not among or node in among]
-        replies = await self._nodes.ask_all(nodes, HOLDINGS)
-        return {node: one[1][0] for node, one in replies.items() if one and one[0] == HELD}
-
     def _check_complete(self, partition: int, done: ScanDone) -> None:
+        if self._is_backup and partition == 0:
+            done = ScanDone(done.missing & self._first_holders, done.missing_owners)
         self.missing |= done.missing
         nodes, w = len(self._members), self.config.settings.w
         coverage = done.coverage(w)

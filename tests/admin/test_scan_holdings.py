@@ -126,7 +126,6 @@ def test_scan_waits_a_while_for_nodes_that_may_restart_as_a_group(
                 assert reader.is_partial != are_back
                 for name in names * are_back:  # it is now known to hold nothing
                     await cluster.kill_node(name)
-                await asyncio.sleep(0.1)
                 assert list(await asyncio.wait_for(all_of(reader), 1)) == KEYS
                 assert reader.is_partial != are_back
 

@@ -16,14 +16,15 @@ from dynamo_ray.core.membership.slots import Placement
 class Holdings:
     """The partitions that nodes have named, after the scan had learnt `placement`."""
 
-    def __init__(self, placement: Placement, held: Mapping[bytes, Iterable[int]]) -> None:
+    def __init__(self, placement: Placement, to_ask: Iterable[bytes]) -> None:
         self._placement = placement
         self._held: dict[bytes, frozenset[int]] = {}
-        self.add(held)
+        self.unanswered = list(to_ask)
 
     def add(self, held: Mapping[bytes, Iterable[int]]) -> None:
-        """Take further answers. They are later than `placement` too, which is all that counts."""
+        """Take answers, which may come at any time after `placement`."""
         self._held |= {node: frozenset(partitions) for node, partitions in held.items()}
+        self.unanswered = [node for node in self.unanswered if node not in held]
 
     def covers(self, placement: Placement, partition: int) -> bool:
         """Return whether the answers still hold for `partition`, or the nodes must answer anew."""
