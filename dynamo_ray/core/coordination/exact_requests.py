@@ -267,8 +267,11 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
         if is_long and not results.is_read(row):
             return
         if code == Code.EXPIRED and results.copies[row] > 1:
-            # The owners no longer remember whether an earlier attempt took effect.
-            results.fail(row, failure._replace(code=Code.UNKNOWN))
+            if request.is_awaited:
+                # The owners no longer remember whether an earlier attempt took effect.
+                results.fail(row, failure._replace(code=Code.UNKNOWN))
+            else:  # this attempt had no effect, so the reply to the later one decides
+                results.copies[row] -= 1
         elif is_long or code == Code.EXPIRED or code in ALWAYS_REFUSED:
             results.fail(row, failure)
         else:

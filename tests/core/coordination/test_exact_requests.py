@@ -236,6 +236,22 @@ def test_write_with_an_expired_id_fails_definitely_unless_an_earlier_attempt_may
     assert answer.message.failures == (Failure(0, Code.UNKNOWN, 0, 0),)
 
 
+@pytest.mark.parametrize(
+    ("again", "second", "codes"),
+    [
+        (False, failed(Code.EXPIRED, 0, 0), [Code.EXPIRED]),
+        (False, DONE, []),
+        (True, failed(Code.EXPIRED, 0, 0), [Code.UNKNOWN]),
+    ],
+)
+def test_expired_id_from_a_late_owner_leaves_the_outcome_to_the_next(again, second, codes) -> None:
+    at = Coordinating(put_of(KEY, again=again))
+    at.requests.on_suspected(frozenset([A]), frozenset([A]), 0.1, WALL)
+    assert at.reply(1, failed(Code.EXPIRED, 0, 0)) == []
+    (answer,) = at.reply(2, second)
+    assert [failure.code for failure in answer.message.failures] == codes
+
+
 def test_request_fails_as_unsupported_if_the_owners_predate_linearizable_keys() -> None:
     at = Coordinating()
     for call in (1, 2):
