@@ -154,9 +154,11 @@ def test_coordinator_in_the_client_still_detects_failures_after_the_cancellation
             client = await open_client(cluster, "client")
             await cancel_tasks(spared)
             await asyncio.sleep(2)
-            for name in cluster.owners_of(b"key")[:2]:
-                cluster.hang(name)
-            assert (await client.put("key", b"value")).degraded
+            cluster.hang(cluster.owners_of(b"key")[0])
+            detector = client.session.channels.here._server.detector
+            # Much later, the silent connection would be closed even without ticks.
+            await asyncio.sleep(2 * cluster.config.settings.times.suspect_s)
+            assert len(detector.suspected) == 1
 
     run(scenario())
 
