@@ -285,9 +285,8 @@ class Replica:
 
     def _effective_context(self, key: bytes, held: bytes | None, context: bytes) -> bytes:
         """Return `context` without pruned entries, and with the hidden duplicates of its puts."""
-        if (
-            filtered := self.pruned.filter(key, context)
-        ) != CONCURRENT:  # which has another meaning
+        filtered = self.pruned.filter(key, context)
+        if filtered != CONCURRENT:  # which has another meaning
             context = filtered
         return context if held is None else with_outdated_covered(context, held)
 
