@@ -15,6 +15,7 @@ from typing import Any
 import msgpack
 import pytest
 
+from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone, FetchedExact, FetchExact
@@ -234,7 +235,7 @@ def test_client_fast_path_survives_damaged_answers(parts: int) -> None:
         payload = pack((101, reply.KIND, *to_fields(reply)))[HEADER_BYTES:]
         for _ in range(1000):
             if not sender.waiting:
-                assert sender.submit(row, (2.0, (0, False)), reply is exact[1]) is not None
+                assert sender.submit(row, BatchOptions(2.0), reply is exact[1]) is not None
             answered += sender.take(damaged(rng, payload, 30))
     assert 10_000 < answered * parts < 900_000
 
