@@ -93,7 +93,7 @@ def test_node_that_holds_nothing_still_records_a_backup(tmp_path: Path) -> None:
 
 
 def test_node_of_an_earlier_release_is_not_asked_for_its_partitions(tmp_path: Path) -> None:
-    """It would tell a reader with the read-only token that the request is a write."""
+    """An older node takes the request for a write, and refuses it with a read-only token."""
 
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=ONE) as cluster:

@@ -18,7 +18,7 @@ VIEW = View().with_records(RECORDS)
 
 
 def poll(session, member, view, request=None):
-    """Let `session` learn from a member that has `view`, and return the reply."""
+    """Refresh `session` from a member that has `view`, and return the reply."""
     reply = member.reply(request or session.view_request, view, Gossip(view).digests.digests)
     session.learn(list(reply))
     return reply

@@ -85,7 +85,7 @@ def zipf(trial: Trial) -> Curve:
 
 
 def hot(trial: Trial) -> Curve:
-    """One key that all callers read"""
+    """Throughput if all callers read the same key"""
     return curve(replace(trial, load=ONE, machines=trial.sizes(12, 24)))
 
 

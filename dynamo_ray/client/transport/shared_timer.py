@@ -1,4 +1,4 @@
-"""One timer for all calls of a session.
+"""The timer that all calls of a session share.
 
 Nearly all calls end before their first wake-up, and starting and cancelling a timer would be a
 large part of their cost.

@@ -1,4 +1,4 @@
-"""One attempt of a client's call (call.py), and the pings that tell whether to wait for it.
+"""An attempt of a client's call (call.py), and the pings that tell whether to wait for it.
 
     sent ──no reply yet──► ping ──after `_patience_s`──┬─ not heard ─► LATE or SILENT
                              ▲                         ├─ heard, but waited long ─► OVERDUE
@@ -154,7 +154,7 @@ class Attempt(Generic[C]):
         return size > 0 and is_overdue and all_.try_hedge(one, len(self.rows), now)
 
     def on_reply(self, now: float) -> None:
-        """Let the record of the coordinators learn from this attempt's duration."""
+        """Report this attempt's duration to the record of the coordinators."""
         all_, one, took_s = self.coordinators, self.coordinator, now - self.sent_at
         if self.is_given_up:
             all_.on_heard(one, now)

@@ -46,7 +46,7 @@ C = TypeVar("C", bound=Coordinator)
 
 @dataclass(slots=True)
 class Health:
-    """One coordinator's health."""
+    """The client's record of a coordinator's health."""
 
     unhealthy_since: float = -inf
     unhealthy_until: float = -inf  # infinite while it is silent
