@@ -117,6 +117,7 @@ class _InnerClient:
         self.background.soon(self.close, 0.0)
 
     def disconnect(self) -> None:
+        self._refuse_calls()
         if self.client is not None:
             self.client.session.close()
 
@@ -124,11 +125,14 @@ class _InnerClient:
         if self.direct is not None and self.background.may_lend:
             self.direct.requests.lend()
 
-    async def _close(self, wait_s: float) -> None:
+    def _refuse_calls(self) -> None:
         direct, self.direct = self.direct, None
         if direct is not None:
             direct.requests.reclaim()  # an operation in another thread becomes a running call
         self.is_closed = True
+
+    async def _close(self, wait_s: float) -> None:
+        self._refuse_calls()
         running = self.background.tasks_of(self)
         if running and wait_s > 0:
             await asyncio.wait(running, timeout=wait_s)

@@ -503,6 +503,19 @@ for _ in range(4):
     threading.Thread(target=write, daemon=True).start()
 time.sleep(0.2)
 """,
+    "a daemon thread that writes while the client's loop ends": """
+import asyncio
+is_ending = threading.Event()
+async def delay_the_end():
+    try:
+        await asyncio.sleep(60)
+    finally:
+        is_ending.set()
+        await asyncio.sleep(0.5)
+client._inner_client().background.begin(delay_the_end())
+threading.Thread(target=lambda: is_ending.wait() and client.put("late", b"x"), daemon=True).start()
+client.get_many(["late"])
+""",
     "a __del__ that closes": """
 class Owner:
     def __del__(self):
