@@ -295,16 +295,23 @@ class Connection(LendableConnection):
         self.chunks += 1
         self.arrived_at = self._clock()
         try:
-            interceptor = self._interceptor
-            if interceptor is None or self._reading_paused or not interceptor.begin(len(chunk)):
-                self._handle_messages(self._reader.feed(chunk))
-            else:
+            # The fast path goes on after each message that it declines. Otherwise a late member,
+            # whose chunks are long, would serve most requests in Python, and so stay late.
+            while True:
+                interceptor = self._interceptor
+                if interceptor is None or self._reading_paused or not interceptor.begin(len(chunk)):
+                    self._handle_messages(self._reader.feed(chunk))
+                    break
                 try:
                     messages = self._intercept(interceptor, chunk)
                 finally:
                     interceptor.end(self)
-                if messages:
-                    self._handle_messages(messages)
+                if not messages:
+                    break
+                self._handle_messages(messages)
+                if self.closed_by is not None or not self._reader.has_more:
+                    break
+                chunk = self._reader.rest()
         except FrameError as error:
             self.fault = error
             self.abort(f"invalid data received: {error}")

@@ -74,8 +74,8 @@ class FrameReader:
         """Add received bytes to the stream, and return up to `most` complete, decoded messages.
 
         The callback `take` can intercept a message before decoding, by returning True. That message
-        is neither returned nor counted. With `in_order`, interception stops at the first non-ping
-        message that this call will return, so none overtakes it. Raises FrameError on invalid data.
+        is neither returned nor counted. With `in_order`, the call ends at the first non-ping
+        message that it will return, so none overtakes it. Raises FrameError on invalid data.
         """
         if self._fault:
             raise self._fault
@@ -85,7 +85,6 @@ class FrameReader:
                 return []
             chunk, self._buffer = self._buffer, bytearray()
         messages: list[Message] = []
-        has_declined = False
         view = memoryview(chunk)
         start, size, need = 0, len(chunk), HEADER_BYTES
         while size - start >= HEADER_BYTES and len(messages) < most:
@@ -104,12 +103,14 @@ class FrameReader:
                     f"received a corrupt frame: its {length}-byte payload failed the CRC check;"
                     " if this repeats, check the network between the two machines",
                 )
-            if take is None or has_declined or not take(payload):
+            start = end
+            if take is None:
+                messages.append(self._decode(payload))
+            elif not take(payload):
                 messages.append(message := self._decode(payload))
                 # Later messages may overtake a ping, because its order does not matter.
-                if not has_declined and message[1] != PING:
-                    has_declined = in_order(message) if callable(in_order) else in_order
-            start = end
+                if message[1] != PING and (in_order(message) if callable(in_order) else in_order):
+                    break
         if start < size:
             self._buffer += view[start:]
         self._need = need
@@ -118,6 +119,11 @@ class FrameReader:
     @property
     def at_boundary(self) -> bool:
         return not self._buffer and self._fault is None
+
+    @property
+    def has_more(self) -> bool:
+        """Whether `feed` has ended before it had looked at all frames that it was given."""
+        return len(self._buffer) >= self._need
 
     def rest(self) -> bytes:
         """Remove and return the buffered bytes that have not been decoded yet."""

@@ -158,9 +158,8 @@ async def test_lingering_is_limited_in_bytes(clock):
 
 def test_only_an_expired_request_may_be_overtaken_at_a_node():
     in_order = partial(NodeFastPath.in_order, SimpleNamespace(_began=5.0))
-    for expires_ms, left in (4999, 1), (5000, 2), (0, 2):
+    for expires_ms, is_overtaken in (4999, True), (5000, False), (0, False):
         chunk = pack((1, Mint.KIND, expires_ms)) + pack((3, Mint.KIND, 9000))
-        assert (
-            len(FrameReader().feed(chunk, take=lambda body: body[1] == 3, in_order=in_order))
-            == left
-        )
+        reader = FrameReader()
+        assert len(reader.feed(chunk, take=lambda body: body[1] == 3, in_order=in_order)) == 1
+        assert reader.at_boundary is is_overtaken

@@ -30,7 +30,7 @@ from dynamo_ray.server.node.durable_log import size_of
 from dynamo_ray.storage.codec import Columns, encode_columns
 from dynamo_ray.storage.frames import BATCH, DELTAS
 from dynamo_ray.storage.frames import frame as frame_of_log
-from dynamo_ray.wire.frames import HEADER_BYTES, PING, FrameReader, pack
+from dynamo_ray.wire.frames import HEADER_BYTES, FrameReader, pack
 from tests.core.histories import placement
 
 compiled = pytest.mark.skipif(module() is None, reason="the C library is not built")
@@ -428,26 +428,6 @@ def test_fast_path_declines_a_request_with_the_wrong_ring_epoch_for_any_key() ->
         frame = frame_of(1, Fetch([b"one", b"two"], partitions))
         assert node.fast_path.take(frame[HEADER_BYTES:]) is is_known
     node.fast_path.end()
-
-
-def test_fast_path_request_does_not_overtake_a_slow_path_message() -> None:
-    """After a slow-path message, later frames take the slow path too. A ping is exempt."""
-    frames = [
-        pack((call, kind)) for call, kind in ((7, PING), (1, 12), (3, 99), (9, PING), (5, 12))
-    ]
-    tried: list[int] = []
-
-    def take(payload: memoryview) -> bool:
-        tried.append(payload[1])
-        return payload[2] == 12
-
-    assert FrameReader().feed(b"".join(frames), take=take) == [
-        [7, PING],
-        [3, 99],
-        [9, PING],
-        [5, 12],
-    ]
-    assert tried == [7, 1, 3]
 
 
 @compiled

@@ -661,3 +661,51 @@ def count_writes(connection: Any) -> list[int]:
 
     connection._write = counting
     return counted
+
+
+class EchoesOnly:
+    """A fast path that takes only ECHO. As in C, its work takes effect at `end`."""
+
+    in_order = True
+
+    def __init__(self, served):
+        self.served, self.batch = served, []
+
+    def begin(self, size):
+        return True
+
+    def take_frames(self, chunk):
+        return 0
+
+    def take(self, payload):
+        self.batch += [("fast", payload[1])] * (payload[2] == ECHO)
+        return payload[2] == ECHO
+
+    def end(self, connection):
+        self.served += self.batch
+        self.batch = []
+
+
+@pytest.mark.parametrize("closes", [False, True])
+def test_fast_path_goes_on_in_order_after_a_declined_message(on_one_loop, new_pair, closes):
+    kinds = ECHO, SILENT, ECHO, PING, ECHO, SILENT, SILENT, ECHO
+    stream = b"".join(pack((2 * at + 1, kind)) for at, kind in enumerate(kinds))
+    paths = "fast", "slow", "fast", "fast", "slow", "slow", "fast"
+    expected = list(zip(paths, (1, 3, 5, 9, 11, 13, 15), strict=True))
+    served = []
+
+    def handler(connection, call, kind, fields):
+        served.append(("slow", call))
+        if closes:
+            connection.abort()
+
+    @on_one_loop
+    async def _(net):
+        for cut in range(len(stream)):
+            served.clear()
+            far = new_pair(handler).far
+            far.interceptor = EchoesOnly(served)
+            for chunk in stream[:cut], stream[cut:]:
+                if far.connected:
+                    far.data_received(chunk)
+            assert served == (expected[:2] if closes else expected)

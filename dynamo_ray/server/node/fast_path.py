@@ -57,7 +57,7 @@ class NodeFastPath:
 
     def in_order(self, message: Message) -> bool:
         """Return whether later requests must wait for `message`, which Python will handle."""
-        # After a hang, expired requests lie between the others, and would take all to Python.
+        # After a hang, expired requests lie between the others, and each would end a batch.
         expires_ms = message[2] if len(message) > 2 and message[1] in EXPIRING else None
         return not (type(expires_ms) is int and 0 < expires_ms < int(self._began * 1000))
 
