@@ -8,18 +8,21 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
 from pathlib import PurePath
 from typing import Any
 
 from dynamo_ray.codecs import arrays, objects, times
+from dynamo_ray.codecs.redefined import has_same_name
 
 
 class MismatchError(ValueError):
     """A part of a value does not fit its type. `path` leads from the whole value to that part."""
 
     path = ""
+    redefined: type | None = None  # the class whose redefinition is the cause
 
     def __str__(self) -> str:
         return f"value{self.path} {self.args[0]}"
@@ -28,6 +31,23 @@ class MismatchError(ValueError):
 def wrong_type(expected: str, value: Any) -> MismatchError:
     """Return the error for a value that does not have the expected type."""
     return MismatchError(f"must be {expected}, not {type(value).__name__}")
+
+
+def wrong_class(kind: type, value: Any) -> MismatchError:
+    """Return the error for a value that is not an instance of the user's class `kind`."""
+    if has_same_name(kind, type(value)):
+        return other_version(kind)
+    if kind.__name__ == type(value).__name__:
+        expected, given = (f"{one.__module__}.{one.__qualname__}" for one in (kind, type(value)))
+        return MismatchError(f"must be {expected}, not {given}")
+    return wrong_type(kind.__name__, value)
+
+
+def other_version(kind: type, difference: str = "") -> MismatchError:
+    """Return the error for a value that an earlier or later definition of `kind` has created."""
+    error = MismatchError(f"is from another version of {kind.__name__}{difference}")
+    error.redefined = kind
+    return error
 
 
 class Converter:
@@ -93,7 +113,12 @@ class Choice(Converter):
             stored = choice.value if isinstance(choice, Enum) else choice
             given, result = (choice, stored) if storing else (stored, choice)
             if type(value) is type(given) and value == given:
+                if storing and isinstance(choice, Enum):
+                    _check_member(type(choice), choice)
                 return result
+        for kind in map(type, self.choices):
+            if kind is not type(value) and has_same_name(kind, type(value)):
+                raise other_version(kind)
         raise MismatchError(f"must be {' or '.join(map(repr, self.choices))}")
 
 
@@ -106,9 +131,22 @@ class EnumMember(Converter):
 
     def convert(self, value: Any, storing: bool) -> Any:
         if storing and type(value) is not self.kind and not self.accepts_values:
-            raise wrong_type(self.kind.__name__, value)
+            raise wrong_class(self.kind, value)
         member = construct(self.kind, value)
-        return member.value if storing else member
+        if not storing:
+            return member
+        _check_member(self.kind, member)
+        return member.value
+
+
+def _check_member(kind: type[Enum], member: Enum) -> None:
+    """Raise MismatchError if an enum was changed, so that `member` would not be read back."""
+    name = getattr(member, "_name_", "")  # a member from `_missing_` may have none
+    if kind._member_map_.get(name) is not member:
+        with suppress(ValueError):
+            if getattr(kind(member._value_), "_name_", "") == name:
+                return
+        raise other_version(kind)
 
 
 @dataclass
@@ -173,7 +211,7 @@ class OneOf(Converter):
     def convert(self, value: Any, storing: bool) -> Any:
         if value is None and self.is_optional:
             return None
-        errors = []
+        errors, redefined = [], None
         for member in self.members:
             try:
                 return member.convert(value, storing)
@@ -181,7 +219,10 @@ class OneOf(Converter):
                 if len(self.members) == 1:
                     raise
                 errors.append(f"{error!s:.200}")
-        raise MismatchError(f"fits no type of its union ({'; '.join(errors)})")
+                redefined = redefined or error.redefined
+        mismatch = MismatchError(f"fits no type of its union ({'; '.join(errors)})")
+        mismatch.redefined = redefined
+        raise mismatch
 
 
 def construct(make: Callable[..., Any], /, *args: Any, **options: Any) -> Any:

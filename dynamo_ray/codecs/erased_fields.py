@@ -154,7 +154,7 @@ def _has_rule_for_extra(value: Any, schema: Any) -> bool:
         return bool(config.get("extra"))
     rules = [
         one.get("config", {}).get("extra_fields_behavior")
-        for one in _schemas(schema)
+        for one in schemas(schema)
         if one.get("type") == "typed-dict"
         and value.keys() <= one["fields"].keys()
         and all(name in value for name, field in one["fields"].items() if field.get("required"))
@@ -162,11 +162,11 @@ def _has_rule_for_extra(value: Any, schema: Any) -> bool:
     return bool(rules) and all(rules)
 
 
-def _schemas(schema: Any) -> Iterator[dict[str, Any]]:
+def schemas(schema: Any) -> Iterator[dict[str, Any]]:
     """Yield a pydantic core schema and the schemas within it."""
     if isinstance(schema, dict):
         if isinstance(schema.get("type"), str):
             yield schema
         schema = list(schema.values())
     for one in schema if isinstance(schema, list | tuple) else ():
-        yield from _schemas(one)
+        yield from schemas(one)

@@ -13,8 +13,15 @@ from functools import cache, partial
 from pathlib import PurePath
 from typing import Any, cast
 
-from dynamo_ray.codecs import objects
-from dynamo_ray.codecs.converters import Converter, MismatchError, construct, wrong_type
+from dynamo_ray.codecs import objects, redefined
+from dynamo_ray.codecs.converters import (
+    Converter,
+    MismatchError,
+    construct,
+    other_version,
+    wrong_class,
+    wrong_type,
+)
 from dynamo_ray.codecs.erased_fields import (
     copy_containers,
     dropped,
@@ -82,14 +89,32 @@ class Instance(Record):
     def __init__(self, kind: Any) -> None:
         super().__init__()
         self.kind = kind
+        self.removed = redefined.removed_fields(kind)  # which older instances may still have
+        self.length = len(kind._fields) if hasattr(kind, "_field_defaults") else None
 
     def _store(self, value: Any, extra: dict[str, Any]) -> Any:
         # A subclass would lose its class and its own fields.
-        if type(value) is not self.kind:
-            raise wrong_type(self.kind.__name__, value)
+        if type(value) is not self.kind and not redefined.is_same_definition(
+            self.kind, type(value)
+        ):
+            raise wrong_class(self.kind, value)
+        if self.length is not None and tuple.__len__(value) != self.length:
+            raise other_version(self.kind)
         if twice := self.fields.keys() & extra:
             raise MismatchError(f"has {min(twice)!r} also as an extra field; remove it there")
-        return super().convert({name: getattr(value, name) for name in self.fields} | extra, True)
+        try:
+            fields = {name: getattr(value, name) for name in self.fields}
+        except AttributeError as error:
+            raise MismatchError(
+                f"lacks a field ({error}); set it, or create the value again if its class was"
+                " redefined or reloaded"
+            ) from error
+        stored = super().convert(fields | extra, True)
+        if self.removed and (left := self.removed.intersection(getattr(value, "__dict__", ()))):
+            # The class may now compute such an attribute, as in `__post_init__`.
+            if lost := left.difference(vars(self.convert(stored, False))):
+                raise other_version(self.kind, f", which had the field {min(lost)!r}")
+        return stored
 
     def _unknown_field(self, name: Any, remedy: str) -> MismatchError:
         return MismatchError(

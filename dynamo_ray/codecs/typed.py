@@ -14,8 +14,9 @@ from pathlib import PurePath
 from types import NoneType, UnionType
 from typing import Any, get_args, get_origin
 
-from dynamo_ray.codecs import arrays, converters, objects, records, times
+from dynamo_ray.codecs import arrays, converters, objects, records, redefined, times
 from dynamo_ray.codecs.converters import Converter, MismatchError
+from dynamo_ray.codecs.erased_fields import schemas
 from dynamo_ray.errors import BadRequestError, WrongTypeError
 
 _COLLECTIONS: dict[Any, tuple[type, ...]] = {
@@ -33,26 +34,41 @@ class TypedCodec:
     """Encodes the values of one Python type in the msgpack-based format of the "objects" codec.
 
     `reads_back` is True if a union or a validator could change or refuse a value during decoding.
-    `encode` then decodes its own output, to check that the value round-trips.
+    `encode` then decodes its own output, to check that the value round-trips. It refuses all
+    values once the fields of one of its `classes` have changed.
     """
 
     name: str
     converter: Converter
     reads_back: bool
-    has_models: bool = False
+    has_models: bool
+    classes: redefined.Classes
 
     def encode(self, value: Any) -> bytes:
+        if (changed := self.classes.changed()) is not None:
+            raise WrongTypeError(redefined.explanation(changed))
         try:
             data = objects.encode(self.converter.convert(value, True))
             if self.reads_back:
                 _check_same(value, self._read_back(data), "value")
         except MismatchError as error:
-            raise WrongTypeError(str(error)) from error
+            raise WrongTypeError(self.explain(error)) from error
+        except (BadRequestError, TypeError, AttributeError) as error:
+            if self.classes.replaced() is None:
+                raise
+            raise WrongTypeError(self.explain(error)) from error
         return data
+
+    def explain(self, error: Exception) -> str:
+        """Return the message of `error`, and name a class that was redefined, if there is one."""
+        kind = (
+            getattr(error, "redefined", None) or self.classes.changed() or self.classes.replaced()
+        )
+        return str(error) if kind is None else f"{error}; {redefined.explanation(kind)}"
 
     def _read_back(self, data: bytes) -> Any:
         try:
-            return self.decode(data)
+            return self.converter.convert(objects.decode(data, self.has_models), False)
         except MismatchError as error:
             raise WrongTypeError(
                 f"{self.name} does not accept its own fields when they are read back; its"
@@ -61,20 +77,47 @@ class TypedCodec:
             ) from error
 
     def decode(self, data: bytes) -> Any:
-        return self.converter.convert(objects.decode(data, self.has_models), False)
+        if (changed := self.classes.changed()) is not None:
+            raise ValueError(redefined.explanation(changed))
+        stored = objects.decode(data, self.has_models)
+        try:
+            return self.converter.convert(stored, False)
+        except (MismatchError, TypeError, AttributeError) as error:
+            if self.classes.replaced() is None:
+                raise
+            raise ValueError(self.explain(error)) from error
 
 
 def for_type(kind: Any) -> TypedCodec:
     """Return the codec of a type. Raises BadRequestError if the type is not supported."""
+    name = _name(kind)
     try:
         hash(kind)
     except TypeError:
-        return _for_type.__wrapped__(kind, _name(kind))
-    return _for_type(kind, _name(kind))
+        return _build(kind, name)
+    return _cached(kind, name).current()
 
 
-@lru_cache(256)
-def _for_type(kind: Any, name: str) -> TypedCodec:
+class _CacheEntry:
+    """The latest codec of the type `kind`, and a snapshot of the classes that it was built from."""
+
+    def __init__(self, kind: Any, name: str) -> None:
+        self.kind = kind
+        self.codec = _build(kind, name)
+        self.snapshot = redefined.Snapshot(self.codec.classes)
+
+    def current(self) -> TypedCodec:
+        """Return the codec, after building it again if one of its classes has changed."""
+        if not self.snapshot.is_current():
+            self.codec = _build(self.kind, self.codec.name)
+            self.snapshot = redefined.Snapshot(self.codec.classes)
+        return self.codec
+
+
+_cached = lru_cache(256)(_CacheEntry)
+
+
+def _build(kind: Any, name: str) -> TypedCodec:
     builder = _Builder()
     try:
         converter = builder.build(kind, _Scope(name, {}))
@@ -85,7 +128,8 @@ def _for_type(kind: Any, name: str) -> TypedCodec:
         ) from error
     for model in builder.models:
         model.converts = not builder.has_union_of_records
-    return TypedCodec(name, converter, builder.reads_back, bool(builder.models))
+    classes = redefined.Classes(builder.classes)
+    return TypedCodec(name, converter, builder.reads_back, bool(builder.models), classes)
 
 
 def _name(kind: Any) -> str:
@@ -116,6 +160,7 @@ class _Builder:
         self.reads_back = False
         self.models: list[records.Model] = []
         self.has_union_of_records = False
+        self.classes: list[type] = []  # the records and enums within the type
         # Records and aliases can refer to themselves. Their arguments may be unhashable.
         self._named: list[tuple[Any, Converter]] = []
 
@@ -138,6 +183,7 @@ class _Builder:
         if args and getattr(kind, "__name__", None) in _QUALIFIERS:
             return self.build(args[0], scope)
         if kind is typing.Literal:
+            self.classes += [type(arg) for arg in args if isinstance(arg, Enum)]
             return converters.Choice(args)
         if kind is typing.Union or kind is UnionType:
             members = [self.build(arg, scope) for arg in args if arg is not NoneType]
@@ -155,6 +201,8 @@ class _Builder:
             if scope.config.get("extra") == "ignore":
                 config["extra"] = "ignore"  # for the TypedDicts within the field
             adapter = TypeAdapter(hint, config=config)
+            inner = [one.get("cls") for one in schemas(adapter.core_schema)]
+            self.classes += [one for one in inner if isinstance(one, type)]
             return records.PydanticField(adapter)
         place = "" if scope.field == _name(hint) else f" in {scope.field}"
         raise BadRequestError(
@@ -177,6 +225,7 @@ class _Builder:
             made = kind if kind in objects.DICTS else dict
             return converters.Dictionary(self._hashable(key, scope), self.build(item, scope), made)
         if issubclass(kind, Enum):
+            self.classes.append(kind)
             by_value = scope.config and scope.config.get("use_enum_values")
             return converters.EnumMember(kind, bool(by_value))
         if objects.is_leaf_type(kind):
@@ -220,6 +269,7 @@ class _Builder:
         else:
             return None
         self._named.append(((kind, args), record))
+        self.classes.append(kind)
         self.reads_back |= _may_change_fields(kind, hints)
         variables = dict(zip(getattr(kind, "__parameters__", ()), args, strict=False))
         config = records.pydantic_config(kind)
@@ -273,6 +323,7 @@ def _typed_dict(kind: Any) -> tuple[records.Record, dict[str, Any]]:
 
 
 def _dataclass(kind: Any) -> tuple[records.Record, dict[str, Any]]:
+    redefined.check_bases(kind)
     names = kind._fields if hasattr(kind, "_fields") else [f.name for f in dataclasses.fields(kind)]
     parameters, hints = dict(inspect.signature(kind).parameters), _hints(kind)
     hints = {name: hints.get(name, Any) for name in names}
@@ -337,7 +388,11 @@ def _check_same(value: Any, back: Any, path: str) -> None:
 
 
 def _is_same_class(value: Any, back: Any) -> bool:
-    return type(value) is type(back) or (type(value) in objects.DICTS and isinstance(back, dict))
+    return (
+        type(value) is type(back)
+        or (type(value) in objects.DICTS and isinstance(back, dict))
+        or redefined.is_same_definition(type(value), type(back))
+    )
 
 
 def _is_same_leaf(value: Any, back: Any) -> bool:

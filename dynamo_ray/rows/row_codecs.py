@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 from dynamo_ray.codecs import codec
-from dynamo_ray.codecs.converters import Converter, MismatchError
+from dynamo_ray.codecs.converters import MismatchError
 from dynamo_ray.codecs.records import field_names
 from dynamo_ray.codecs.typed import TypedCodec
 from dynamo_ray.errors import WrongTypeError
@@ -20,9 +20,10 @@ def row_encoder(given: Any, key: Sequence[str] = ()) -> Callable[[Any], bytes]:
     If the codec is a class, each row (a dict) is first converted to an instance of it. The columns
     named in `key` are left out of the instance, unless the class declares them.
     """
-    found, converter = codec(given), _converter(given)
-    if converter is None:
+    found = codec(given)
+    if (typed := _typed(found)) is None:
         return found.encode
+    converter = typed.converter
     left_out = set(key).difference(field_names(converter))
 
     def encode(value: Any) -> bytes:
@@ -31,7 +32,9 @@ def row_encoder(given: Any, key: Sequence[str] = ()) -> Callable[[Any], bytes]:
         try:
             value = from_cell(converter, value)
         except MismatchError as error:
-            raise WrongTypeError(f"the row is not a valid {found.name}: {error}") from None
+            raise WrongTypeError(
+                f"the row is not a valid {found.name}: {typed.explain(error)}"
+            ) from None
         return found.encode(value)
 
     return encode
@@ -42,8 +45,9 @@ def row_converter(given: Any, key: Sequence[str] = ()) -> Callable[[Any], Any] |
 
     The dict has the names of the fields, except where `key` names a field by its alias.
     """
-    if (converter := _converter(given)) is None:
+    if (typed := _typed(given)) is None:
         return None
+    converter = typed.converter
     to_dict, fields = partial(converter.convert, storing=True), field_names(converter)
     own = getattr(converter, "fields", ())
     if aliases := {fields[name]: name for name in key if fields.get(name) and name not in own}:
@@ -51,7 +55,7 @@ def row_converter(given: Any, key: Sequence[str] = ()) -> Callable[[Any], Any] |
     return to_dict
 
 
-def _converter(given: Any) -> Converter | None:
+def _typed(given: Any) -> TypedCodec | None:
     unchecked = getattr(codec(given).encode, "encode", None)
     owner = getattr(unchecked, "__self__", None)
-    return owner.converter if isinstance(owner, TypedCodec) else None
+    return owner if isinstance(owner, TypedCodec) else None
