@@ -162,6 +162,31 @@ def skip_wait_for_agent(block: ExitStack) -> None:
     block.enter_context(_replaced(kind, "start_raylet", start_raylet))
 
 
+@_falls_back(None)
+def skip_missing_metrics_agent(block: ExitStack) -> None:
+    """Tell a new Ray node without Ray's extras that it has no metrics agent, until `block` closes.
+
+    Given a port for that agent, Ray's processes try it for 30 s, and then each print an error.
+    """
+    if not hasattr(_ray("_raylet"), "persist_port"):
+        return  # earlier releases have no way to say so
+    if _ray("_private.utils").get_dashboard_dependency_error() is None:
+        return
+    kind = _ray("_private.node").Node
+
+    def with_port(original: Callable[..., object], port: int) -> Callable[..., object]:
+        def start(node: Any, *args: object, **options: object) -> object:
+            with suppress(*CHANGED):
+                node._ray_params.metrics_agent_port = port
+            return original(node, *args, **options)
+
+        return start
+
+    # With 0, the GCS takes the port from the raylet, for which -1 means that there is none.
+    for name, port in ("start_gcs_server", 0), ("start_raylet", -1):
+        block.enter_context(_replaced(kind, name, with_port(getattr(kind, name), port)))
+
+
 @_needed_to("launch a Ray cluster (one that you start with `ray start` works)")
 def command_line() -> Any:
     return _ray("scripts.scripts").cli

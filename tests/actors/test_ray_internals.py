@@ -37,7 +37,8 @@ FALLBACKS = {
 } | dict.fromkeys(
     "skip_uv_upload uses_token reread_token_settings other_versions connected_worker"
     " create_in keep_output_from_drivers filter_messages task_worker tell_driver"
-    " tell_ancestors_driver print_messages_to_stderr use_ports skip_wait_for_agent".split()
+    " tell_ancestors_driver print_messages_to_stderr use_ports skip_wait_for_agent"
+    " skip_missing_metrics_agent".split()
 )
 
 

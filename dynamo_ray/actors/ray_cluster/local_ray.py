@@ -115,6 +115,7 @@ def start_here(options: Mapping[str, Any] = QUIET) -> None:
             ports = zip(AGENT_PORTS.values(), _free_ports(len(AGENT_PORTS)), strict=True)
             ray_internals.use_ports(block, dict(ports))
             ray_internals.skip_wait_for_agent(block)
+            ray_internals.skip_missing_metrics_agent(block)
             ray.init(address="local", **settings)
     except Exception as error:  # Ray has no specific type for this error
         if STARTUP_TIMEOUT not in str(error) and not failed_starts.cause(temp_dir):
