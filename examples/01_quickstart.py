@@ -33,7 +33,7 @@ def main() -> None:
         squares = client.get_many(f"feature:{i}" for i in range(1000))
         print("many      ", sum(int(found.value or 0) for found in squares.values()))
 
-        client.put("session:7", b"short-lived", ttl_s=60)
+        client.put("cache:7", b"short-lived", ttl_s=60)
         client.delete("cart:14075")
         print("deleted   ", client.get("cart:14075").found)
 

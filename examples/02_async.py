@@ -16,8 +16,8 @@ import dynamo_ray
 
 
 async def visit(client: dynamo_ray.AsyncClient, visitor: int) -> None:
-    """Handle one web request: read the visitor's session, then store the visited page in it."""
-    key = f"session:{visitor % 500}"
+    """Handle one web request: read the visitor's last page, then store the new one."""
+    key = f"last-page:{visitor % 500}"
     found = await client.get(key)
     before = found.values[0] if found.found else b"nothing"
     await client.put(key, b"page %d after %s" % (visitor, before.split(b" after ")[0]))
@@ -33,7 +33,7 @@ async def serve(addresses: list[str], token: str) -> None:
 
         # `with_options` returns a copy of the client that shares its connections.
         quick = client.with_options(r=1, timeout_s=5)
-        print("one answer is enough:", (await quick.get("session:7")).found)
+        print("one answer is enough:", (await quick.get("last-page:7")).found)
 
         try:
             await client.get("x" * 2000)

@@ -1,4 +1,4 @@
-"""Merge concurrent changes of a cart: first with a shared set, then with a resolver of your own.
+"""Merge concurrent changes of a wish list with a shared set, and of a cart with a resolver.
 
     python examples/03_conflicts.py
 
@@ -38,7 +38,7 @@ def main() -> None:
 
 def with_a_shared_set(phone: Client, laptop: Client) -> None:
     """Change a shared set from two threads at once. It needs no contexts and no resolver."""
-    on_phone, on_laptop = phone.shared_set("cart:1"), laptop.shared_set("cart:1")
+    on_phone, on_laptop = phone.shared_set("wishes:1"), laptop.shared_set("wishes:1")
     on_phone.update(["milk", "eggs"])
     with ThreadPoolExecutor() as threads:
         changes = [threads.submit(on_phone.add, "bread"), threads.submit(on_laptop.discard, "eggs")]

@@ -3,8 +3,8 @@
     pip install 'ray[serve]'
     python examples/07_shop.py
 
-The replicas of the shop hold no state. Sessions and carts are ordinary keys, which stay writable
-during failures. Order numbers and the lock are exact keys, on which all replicas agree.
+The replicas of the shop hold no state. Carts are ordinary keys, which stay writable during
+failures. Sessions, order numbers and the lock are exact keys, on which all replicas agree.
 """
 
 import secrets
@@ -42,20 +42,19 @@ def most_of_each(siblings: Sequence[dynamo_ray.Sibling[Cart]]) -> Cart:
 @serve.ingress(api)
 class Shop:
     def __init__(self, cluster: str) -> None:
-        self.store = dynamo_ray.connect(
-            cluster, codec="objects", resolver=dynamo_ray.last_write_wins, timeout_s=30
-        )
+        self.store = dynamo_ray.connect(cluster, codec="objects", timeout_s=30)
         self.carts = self.store.with_options(codec=Cart, resolver=most_of_each)
 
     def user_of(self, session: str) -> str:
-        if not (found := self.store.get(f"session:{session}")):
+        if len(session) > 64 or not (found := self.store.exact.get(f"session:{session}")):
             raise HTTPException(401, "please log in")
         return found.value["user"]
 
     @api.post("/login")
     def login(self, user: str) -> str:
         session = secrets.token_hex()
-        self.store.put(f"session:{session}", {"user": user, "since": datetime.now(UTC)}, ttl_s=3600)
+        login = {"user": user, "since": datetime.now(UTC)}
+        self.store.exact.put(f"session:{session}", login, ttl_s=3600)
         return session
 
     @api.post("/cart")

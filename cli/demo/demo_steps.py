@@ -211,7 +211,7 @@ class DemoScript:
     async def _fill_cart(self, client: AsyncClient, owner: str) -> None:
         """Create the demo's cart (a CRDT set) under a key that the node `owner` replicates."""
         for number in range(FIRST_CART, FIRST_CART + CART_CHOICES):
-            self._cart_key = f"cart:{number}"
+            self._cart_key = f"wishes:{number}"
             [place] = await client._ask(WHERE, [self._cart_key.encode()])
             if owner in place["owners"]:
                 break
@@ -246,7 +246,7 @@ class DemoScript:
             self.measures.cart = sorted(await cart.read())
             verdict = "came back" if "eggs" in self.measures.cart else "stayed removed"
             self._narrator.step(
-                f"read from all its owners, {self.measures.killed} too, the cart is "
+                f"read from all its owners, {self.measures.killed} too, the set is "
                 f"{json.dumps(self.measures.cart)}: the eggs {verdict}"
             )
 

@@ -1,13 +1,24 @@
 """Runs the text of docs/using/recipes.md under races and faults."""
 
 import pickle
+from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
+from datetime import date
+from decimal import Decimal
 from types import ModuleType
+from uuid import UUID
 
 import cloudpickle
+import numpy
 import pytest
 
-from dynamo_ray import ConditionFailedError, ExactKeys, OperationTimeoutError, UnavailableError
+from dynamo_ray import (
+    Client,
+    ConditionFailedError,
+    ExactKeys,
+    OperationTimeoutError,
+    UnavailableError,
+)
 from tests.testing.pages import code_of
 
 
@@ -23,17 +34,17 @@ def page(cluster):
     return module
 
 
-def after_next(monkeypatch, method, act):
-    """Call `act` once, between the next call of an exact key's `method` and its return."""
-    original = getattr(ExactKeys, method)
+def after_next(monkeypatch, method, act, kind=ExactKeys):
+    """Call `act` once, between the next call of `method` and its return."""
+    original = getattr(kind, method)
 
     def interrupted(*arguments, **options):
-        monkeypatch.setattr(ExactKeys, method, original)
+        monkeypatch.setattr(kind, method, original)
         result = original(*arguments, **options)
         act()
         return result
 
-    monkeypatch.setattr(ExactKeys, method, interrupted)
+    monkeypatch.setattr(kind, method, interrupted)
 
 
 def lose_the_reply():
@@ -46,11 +57,53 @@ def test_cart_counts_each_click_once(page, cluster, monkeypatch):
         next(clicks)
         cluster.kill("n1")
         list(clicks)
-    after_next(monkeypatch, "update", lose_the_reply)
+    after_next(monkeypatch, "put", lose_the_reply, Client)
     with pytest.raises(OperationTimeoutError):
         page.add_to_cart("ada", "tea", "again")
     page.add_to_cart("ada", "tea", "again")
     assert page.cart_of("ada") == {"milk": 40, "tea": 1}
+
+
+def test_cart_takes_clicks_on_both_sides_of_a_split(page, cluster):
+    page.add_to_cart("ada", "milk", 1)
+    cluster.split()
+    page.remove_from_cart("ada", "milk")
+    for cart in "ada", "new":
+        page.add_to_cart(cart, "tea", 2)
+    cluster.switch_side()
+    for cart in "ada", "new":
+        page.add_to_cart(cart, "tea", 3)
+    cluster.heal()
+    assert page.cart_of("ada") == page.cart_of("new") == {"tea": 2}
+    page.add_to_cart("ada", "milk", 1)  # a late repetition of the removed click
+    page.add_to_cart("ada", "milk", 4)
+    assert page.cart_of("ada") == {"milk": 1, "tea": 2}
+    assert len(page.carts.get(page.key_of("cart", "ada")).values) == 1
+
+
+ODD_NAMES = "", "x" * 5000, "Zoë \0", 0, UUID(int=7), ("shirt", "XL"), b"\xff"
+
+
+def test_recipes_take_any_name_or_id(page):
+    assert page.user_of(None) is page.user_of("\udcff") is None
+    for at, name in enumerate(ODD_NAMES):
+        assert page.cart_of(name) == {} and page.user_of(name) is None
+        for click_id in name, str(name):
+            page.add_to_cart(name, name, click_id)
+        assert page.cart_of(name) == {name: 1}
+        page.log_out(name)
+        assert page.user_of(page.log_in(name)) == name
+        assert page.computed_once(name, lambda at=at: at) == at
+        assert page.Total(name).add(0, [at]) == at
+
+
+def test_all_callers_get_the_computed_value_as_it_was(page):
+    values = {2026: 5}, (1, 2), {1}, None, 0, [], float("nan"), date(2026, 1, 2), numpy.arange(3)
+    for at, value in enumerate(values):
+        compute = iter([value]).__next__  # a second call would raise
+        assert [repr(page.computed_once(at, compute)) for _ in range(2)] == [repr(value)] * 2
+    counts = defaultdict(lambda: 7)  # the codec does not keep such a factory
+    assert page.computed_once("counts", lambda: counts).default_factory is None
 
 
 def test_session_slides_and_ends_when_idle(page, cluster):
@@ -116,3 +169,19 @@ def test_actor_resumes_and_counts_each_batch_once(page, cluster, monkeypatch):
     with pytest.raises(ConditionFailedError):
         old.add(1, [10])
     assert page.Total("sales").add(3, []) == 113
+
+
+@pytest.mark.parametrize("number", [int, Decimal, numpy.int64])
+def test_actor_refuses_a_batch_after_a_gap(page, number):
+    total = page.Total("sales")
+    total.add(0, [number(1)])
+    with pytest.raises(ValueError, match="batch 1 is missing"):
+        total.add(2, [number(100)])
+    assert [total.add(1, [number(10)]), page.Total("sales").add(2, [number(100)])] == [11, 111]
+
+
+def test_keys_behave_like_the_dict_of_an_actor(page):
+    with ThreadPoolExecutor(4) as threads:
+        assert sorted(threads.map(page.new_job, [{}] * 3)) == [1, 2, 3]
+        list(threads.map(lambda name: page.change_job(2, **{name: 1}), "abcd"))
+    assert page.all_jobs() == {1: {}, 2: dict.fromkeys("abcd", 1), 3: {}}

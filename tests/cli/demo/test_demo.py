@@ -191,7 +191,7 @@ def test_demo_removes_a_cart_item_while_a_replica_of_the_cart_is_down(tmp_path: 
         async with Loopback(tmp_path) as cluster:
             await cluster.settled()
             client = await cluster.connect()
-            key = b"cart:14075"
+            key = b"wishes:14075"
             away = next(name for name in cluster.nodes if name not in cluster.owners_of(key))
             await story._fill_cart(client, away)
             assert b"eggs" in cluster.states_of(story._cart_key.encode())[away]
