@@ -250,14 +250,9 @@ def test_links_have_existing_targets(page: str) -> None:
             assert anchor in anchors(file.read_text("utf-8")), f"{page} links to {target}"
 
 
-def test_contents_list_every_page() -> None:
-    listed = {f"docs/{path}" for path in re.findall(r"\]\((.+?)\)", PAGES["docs/README.md"])}
-    assert {page for page in PAGES if page.startswith("docs/")} - listed == {"docs/README.md"}
-
-
 def test_readme_has_a_table_of_all_pages() -> None:
     listed = set(re.findall(r"\]\((.+?)\)", README.split("## The manual")[1]))
-    assert {page for page in PAGES if page.startswith("docs/")} - listed == {"docs/README.md"}
+    assert {page for page in PAGES if page.startswith("docs/")} <= listed
 
 
 def test_pages_named_in_code_and_messages_exist() -> None:
@@ -292,7 +287,20 @@ def test_each_documented_guarantee_and_invariant_names_its_test() -> None:
     assert [rule for rule in rules if "`tests/" not in rule] == []
     promises = re.findall(r"^- \*\*(.+?)\.?\*\*", README.split("## Promises")[1], re.MULTILINE)
     assert len(promises) >= 5
-    assert [promise for promise, tests in rows(table) if "`tests/" in tests] == promises
+    assert [promise for promise, _, tests in rows(table) if "`tests/" in tests] == promises
+    assert set(judge(Calls(), Limits())) <= set(re.findall(r"`(\w+)`", table))
+
+
+@pytest.mark.parametrize("file", ["answers", "items", "limits", "promises", "values"])
+def test_checkers_quote_the_manual_as_it_is(file: str) -> None:
+    def words(text: str) -> str:
+        return " ".join(re.findall(r"\w+", re.sub(r"\]\(.*?\)", "", text.lower())))
+
+    manual = words(" ".join(PAGES.values()))
+    tree = ast.parse((ROOT / f"dynamo_ray/sim/outside/{file}.py").read_text("utf-8"))
+    texts = [ast.get_docstring(x) or "" for x in ast.walk(tree) if isinstance(x, ast.FunctionDef)]
+    quotes = [words(quote) for text in texts for quote in text.split('"')[1::2]]
+    assert quotes and [quote for quote in quotes if quote not in manual] == []
 
 
 def test_every_page_starts_with_title() -> None:

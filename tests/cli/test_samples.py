@@ -107,7 +107,7 @@ def test_trace_of_a_put_whose_first_owner_hangs(
     output = capsys.readouterr().err
     [took_ms] = re.findall(r"put 'cart:42': ([\d.]+) ms", output)
     assert 10 <= float(took_ms) < 30, "the guide says that another owner is asked after 10 ms"
-    check("using/guide.md", "trace", output)
+    check("reference/traces.md", "trace", output)
 
 
 def test_dry_runs_of_restores(

@@ -28,7 +28,7 @@ These rules of docs/internals/invariants.md protect writes:
   leaves a marker in the key, which hides the put's duplicates once it is overwritten. A first
   attempt lacks the flag, so if it succeeds, its hedge could bring back an overwritten value. The
   call therefore repeats it before it answers: FLAG. If that fails, the first success stands, with
-  the limits of resent puts in docs/using/limits.md.
+  the limits of resent puts in docs/internals/rare-limits.md.
 - known-outcomes: if any attempt may have written a row, its failure is an unknown outcome.
 
 The fast path sends a first attempt without this class, and hands it over when a ping is due or the

@@ -1,6 +1,6 @@
 """Decides what the manual promises for a call, given the settings and the injected faults.
 
-Every excuse of the checkers is here, and quotes docs/using/limits.md or the page that it names.
+Every excuse of the checkers is here, and quotes docs/internals/rare-limits.md or a named page.
 """
 
 from __future__ import annotations
@@ -141,8 +141,8 @@ class Limits:
     def must_overwrite(self, write: Put, earlier: Put) -> bool:
         """Return whether a write without a context must replace an earlier one.
 
-        It need not "if the two writes have no owner in common that has kept its data: one was
-        sloppy, or their W add up to no more than N".
+        It need not "if the two writes have no owner in common that has kept its data. That can
+        happen if one of them was degraded, or if their W add up to no more than N".
         """
         if not self.overwrites or earlier.outcome != OK or earlier.ended > write.began:
             return False

@@ -33,9 +33,9 @@ class KeyCalls:
     def _hit_late_by(self, put: Put) -> list[Put]:
         """Return the writes that `put`, which has no context, may replace after it has returned.
 
-        limits.md: "A write with CONCURRENT or an older context counts as concurrent for the whole
-        time-out, if the call was resent", and "A write that timed out appears later". The first
-        also holds for a write without a context, if it or the resent call was `degraded`.
+        rare-limits.md: a resent call's delayed attempt "affects a later write with CONCURRENT or an
+        older context. It affects any later write if one of the two was degraded". limits.md: "A
+        write that timed out can appear later".
         """
         later = [one for one in self.puts if put.ended <= one.began < self.last_effect[put]]
         if put.outcome != OK or not self.limits.overwrites:
@@ -82,9 +82,8 @@ class KeyCalls:
     def may_return(self, put: Put, get: Get) -> bool:
         """Return whether a read may show a value although it was replaced.
 
-        limits.md: "After a resent put, a replaced or deleted value is a sibling again: if nodes
-        cannot tell which put came last, they show both." Once the cluster has settled, they can
-        tell, unless the put had no context and another write ran at the same time.
+        rare-limits.md: "After a resent put, a replaced or deleted value can be a sibling again",
+        until "the cluster has settled, unless the put had no context and overlapped another write".
         """
         if not self.limits.may_be_resent(put):
             return False
@@ -124,7 +123,7 @@ def contexts_replace(key: KeyCalls) -> Iterator[str]:
     """guide.md: a put with `found.context` replaces "exactly the versions that this get returned",
     and one with `written.context` "that put's value". They never come back.
 
-    limits.md: the value of a put without a context stays "if that read was made before the put
+    rare-limits.md: the value of a put without a context stays "if that read was made before the put
     returned or with R + W ≤ N".
     """
     for get in key.gets:
@@ -139,8 +138,7 @@ def contexts_replace(key: KeyCalls) -> Iterator[str]:
 
 def puts_overwrite(key: KeyCalls) -> Iterator[str]:
     """README: "A put or delete without a context overwrites every value that was acknowledged
-    before it began. If both writes are strict, with the default quorums, that holds through
-    failures too."""
+    before it began, if neither write is degraded."""
     limits, without_context = key.limits, [put for put in key.puts if put.context is None]
     for get in key.gets:
         for old in (one for one in key.shown(get) if not key.may_return(one, get)):
