@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import dynamo_ray
+from dynamo_ray.cluster.redirection import check_may_manage
 from dynamo_ray.errors import ClusterNotFoundError
 from dynamo_ray.profiles.files import Profile, existing_ray, load_profile
 from dynamo_ray.profiles.lookup import missing
@@ -29,6 +30,7 @@ def managed(target: Target, name: str | None = None, changes: bool = True, **mor
     No member sees such a command's address or token, so both are checked here. `changes` is false
     if it only reads. `more` goes to `choose`.
     """
+    check_may_manage()
     if changes and not name:
         check_not_empty(target)
     choice = chosen(target, name, **more)

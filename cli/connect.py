@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from dynamo_ray.cluster.redirection import check_may_manage
 from dynamo_ray.profiles.files import data_dirs_of, load_profile
 from dynamo_ray.profiles.ray_addresses import other_ray
 
@@ -48,6 +49,7 @@ def chosen(target: Target, name: str | None = None, **more: Any) -> Choice:
 
 def chosen_by_name(target: Target, name: str | None, **more: Any) -> Choice:
     """Return the choice for a command on a stopped cluster, which has no address."""
+    check_may_manage()
     if target.address:
         raise UsageError(
             "this command takes no --address; give the cluster's name, and --ray-address if it"

@@ -6,6 +6,8 @@ import asyncio
 import os
 import signal
 
+from dynamo_ray.cluster.redirection import check_may_manage
+
 from .. import render
 from ..attach import attached
 from ..confirm import confirmed
@@ -136,6 +138,7 @@ async def kill(target: Target, change: Change, node: str = NODE, as_json: bool =
     from dynamo_ray.cluster import running
 
     check_not_empty(target)
+    check_may_manage()  # the process of an in-process node is that of the test
     chosen(target).check_may_change()  # a signal needs no token
     async with connected(target, members_only=True) as connection:
         connection.announce()

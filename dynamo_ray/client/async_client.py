@@ -383,6 +383,8 @@ class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
         return await measure_staleness(self._raw, timeout_of(for_s, "for_s"))
 
     def _direct_calls(self, background: BackgroundLoop, user: User) -> DirectCalls | None:
+        if self._in_flight.move is not None:  # direct calls are bound to one session
+            return None
         options = self._get_options, self._put_options
         ids = self._shared.exact_writes.generator
         terms = ids, *options, self._resolver, self._opened, background, user
@@ -400,6 +402,8 @@ class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
         if not self._in_flight.closed:
             self._check_loop()
             self._in_flight.closed = True
+            if self._in_flight.move is not None:  # a copy of this client may have a newer session
+                self._in_flight.move(self)
             try:
                 await self._in_flight.drain(wait_s)
             except asyncio.CancelledError:

@@ -61,6 +61,8 @@ class BaseClient:
         self._check_loop()
         if self._in_flight.closed:
             raise ClosedError("the client is closed; connect again")
+        if self._in_flight.move is not None:
+            self._in_flight.move(self)
         if quorum is None and strict is None and timeout_s is None:  # saves a call
             return usual
         return usual.overridden(name, quorum, strict, timeout_s)
@@ -179,11 +181,12 @@ class BaseClient:
 
 
 class _InFlight:
-    __slots__ = ("_idle", "closed", "count")
+    __slots__ = ("__weakref__", "_idle", "closed", "count", "move")
 
     def __init__(self) -> None:
         self.closed = False
         self.count = 0
+        self.move: Callable[[BaseClient], None] | None = None  # set only in tests (moving.py)
         self._idle: asyncio.Event | None = None
 
     def __enter__(self) -> None:

@@ -294,7 +294,7 @@ class _BulkWrite:
         while pending:
             wait_s = backoff.next_s()
             if is_retry:
-                await asyncio.sleep(wait_s)
+                await runtime.sleep(wait_s)
             failures = await self._try(pending)
             self._count(pending, failures)
             to_retry = {key for key, error in failures.items() if _is_temporary(error)}
@@ -324,7 +324,7 @@ class _BulkWrite:
                 self._retries[request] = offset
                 return
             if pending and not is_retry:
-                await asyncio.sleep(wait_s)
+                await runtime.sleep(wait_s)
             checked_at = now
 
     def _count(self, tried: dict[bytes, Item], failures: dict[Any, DynamoError]) -> None:

@@ -26,6 +26,7 @@ from dynamo_ray.errors import (
     UnavailableError,
     shown,
 )
+from dynamo_ray.process import runtime
 
 T = TypeVar("T")
 Fetch = TypeVar("Fetch")
@@ -242,7 +243,7 @@ async def _page(
             if partial and short is not None:
                 return short
             raise fault or _error(short, refusal, timeout_s)
-        await asyncio.sleep(pause_s)
+        await runtime.sleep(pause_s)
 
 
 def _incompleteness(page: RangeDone) -> tuple[int, int, int]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
@@ -18,7 +17,7 @@ async def retried(
     backoff: Backoff,
     for_s: float,
     also: tuple[type[DynamoError], ...] = (),
-    sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
+    sleep: Callable[[float], Awaitable[None]] = runtime.sleep,
 ) -> T:
     """Await `call`, retrying for `for_s` seconds after retryable errors and those in `also`."""
     while True:

@@ -5,7 +5,7 @@ Connecting by address and token does not need Ray. A cluster name is looked up i
 1. in the Ray cluster that this process is connected to, or else in the one at RAY_ADDRESS,
 2. in the cluster's profile, a file that `start` saved on this machine.
 
-In an application's tests, dynamo_ray.testing sets `redirection`, which replaces all lookups.
+In an application's tests, redirection.py replaces all lookups.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
 from weakref import WeakKeyDictionary
 
 import uvloop
@@ -36,14 +36,18 @@ from dynamo_ray.actors.ray_cluster import address_lookup
 from dynamo_ray.actors.ray_cluster.process_state import is_connected, is_worker, parents_ray
 from dynamo_ray.client.arguments import bool_of, quorum_of, timeout_of
 from dynamo_ray.client.async_client import AsyncClient
+from dynamo_ray.client.base import _InFlight
 from dynamo_ray.client.blocking.client import Client, _Shared
 from dynamo_ray.client.blocking.kept_sessions import kept_sessions
+from dynamo_ray.client.moving import Mover
 from dynamo_ray.client.options import ConnectOptions, TypedCodec
 from dynamo_ray.client.transport.channels import Channel, OpenChannel
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.client.transport.shared_sessions import SharedSession, share_session
+from dynamo_ray.cluster import redirection
 from dynamo_ray.cluster.choice import Choice, choose, parse_address, wrong_token
 from dynamo_ray.cluster.choice import credentials_of as credentials_of
+from dynamo_ray.cluster.redirection import Redirection
 from dynamo_ray.codecs import CodecName
 from dynamo_ray.core.membership.cluster_config import config_from
 from dynamo_ray.core.membership.membership import view_from
@@ -73,7 +77,7 @@ from dynamo_ray.profiles.other_machines import other_machine, runs_on
 from dynamo_ray.profiles.ray_addresses import other_ray
 from dynamo_ray.resolvers import Resolver, resolver_of
 from dynamo_ray.wire.errors import RefusalCode, RefusedError
-from dynamo_ray.wire.keys import Credentials, is_read_only, token_id
+from dynamo_ray.wire.keys import Credentials, is_read_only, read_only_token, token_id
 from dynamo_ray.wire.open_files import AT_LIMIT
 from dynamo_ray.wire.options import Options
 
@@ -86,6 +90,7 @@ CACHED_ADDRESS_S = 2.0  # shorter timeout for cached addresses, which may be out
 RAY_REQUERY_S = 15.0
 NO_ADDRESS = "found no address for cluster {!r}; check that it is running"
 TRANSPORTS = "wire", "ray"
+OPTIONS = Options(interval_s=0.5, missed_pings=10)
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,6 +108,18 @@ class ConnectArguments:
     """The cluster's name and id, if `token` was looked up, and may be looked up again."""
     expected_name: str = ""
     """The name that the cluster at `address` must have, if a command was given both."""
+    test: Redirection | None = None
+    """The way to the cluster of a test that has used these arguments. They then find no other."""
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        # The receiver may not be isolated, such as a worker that was started before the test.
+        if test := self.redirected:
+            return partial(ConnectArguments, test=test), tuple(self.__getstate__())  # type: ignore[arg-type]
+        return object.__reduce_ex__(self, protocol)
+
+    @property
+    def redirected(self) -> Redirection | None:
+        return redirection.current or self.test
 
     @property
     def given_token(self) -> str | None:
@@ -118,22 +135,13 @@ class ConnectArguments:
 # The pickles of earlier releases lack the last fields, which then get their defaults.
 ConnectArguments.__setstate__ = lambda self, state: self.__init__(*state)  # type: ignore[attr-defined]
 # Those releases fail on further fields, and no client that is pickled has one.
-ConnectArguments.__getstate__ = lambda self: [getattr(self, one) for one in self.__slots__[:-1]]  # type: ignore[method-assign, attr-defined]
+ConnectArguments.__getstate__ = lambda self: [getattr(self, one) for one in self.__slots__[:-2]]  # type: ignore[method-assign, attr-defined]
 Way = ConnectArguments  # its name in the clients that earlier releases have pickled
 
 
-class Redirection(Protocol):
-    """A replacement of all lookups, which leads to a cluster inside this process."""
-
-    @property
-    def has_cluster(self) -> bool: ...
-
-    def locate(self, arguments: ConnectArguments) -> Location: ...
-
-
-redirection: Redirection | None = None
 # Unlike a WeakSet, this can be listed while other threads connect.
 _blocking_clients: WeakKeyDictionary[_Shared, None] = WeakKeyDictionary()
+_async_clients: WeakKeyDictionary[_InFlight, ConnectArguments] = WeakKeyDictionary()
 
 
 @overload
@@ -208,7 +216,12 @@ async def connect_async(
     """Connect to a cluster and return an AsyncClient. Takes the same arguments as `connect`."""
     arguments = connect_args(name, address, token, resolver, coordination, transport, defaults)
     chosen = codecs.codec(bytes if codec is None else codec)
-    return (await open_async(arguments))._share().with_options(codec=chosen)
+    if arguments.redirected:
+        client = await _moving_client(arguments)
+    else:
+        client = await open_async(arguments)
+        _async_clients[client._in_flight] = arguments
+    return client._share().with_options(codec=chosen)
 
 
 def connect_found(
@@ -236,38 +249,56 @@ def client_of(arguments: ConnectArguments, lazily: bool = False) -> Client:
     With `lazily`, the client does not connect until its first request.
     """
     known: Location | None = None  # lets a forked process reconnect without a lookup
-    redirected = redirection  # a client that a test has used must never again find a real cluster
-    if redirected and not redirected.has_cluster:  # the application is being imported
+    arguments = replace(arguments, test=arguments.redirected)
+    if arguments.test and not arguments.test.has_cluster:  # the application is being imported
         lazily = True
+    # An unpickled client must be lazy: Ray unpickles under a lock that a lookup by name needs.
+    pickled = [arguments, True]
 
     async def connected() -> AsyncClient:
-        nonlocal known, redirected
-        if redirected := redirected or redirection:
-            return _client(arguments, (await _connect_redirected(redirected, arguments))[0])
+        nonlocal known, arguments
+        if test := arguments.redirected:
+            pickled[0] = arguments = replace(arguments, test=test)
+            # Only the test's own process is told when a cluster ends.
+            return await (open_async if test.is_own else _moving_client)(arguments)
         shared, known = await _reuse_or_connect(arguments, known)
         return _client(arguments, shared)
 
-    # An unpickled client must be lazy: Ray unpickles under a lock that a lookup by name needs.
     client: Client = Client(
-        connected, (client_of, (arguments, True)), lazily, arguments.coordination == "client"
+        connected, (client_of, pickled), lazily, arguments.coordination == "client"
     )
     _blocking_clients[client._shared] = None
     return client
 
 
-def disconnect_blocking_clients() -> None:
-    """Close the connections of all blocking clients. Each connects again at its next call."""
+def redirect_open_clients() -> None:
+    """Make every client of this process look for the test's cluster at its next call."""
+    for in_flight in [one() for one in _async_clients.keyrefs()]:
+        if in_flight and (arguments := _async_clients.pop(in_flight, None)):
+            in_flight.move = _mover(arguments, None)
     for shared in [one() for one in _blocking_clients.keyrefs()]:
         if shared and (inner := shared.held.pop(os.getpid(), None)):
             inner.close(0)
 
 
-async def _connect_redirected(
-    to: Redirection, arguments: ConnectArguments, members_only: bool = False
-) -> tuple[Session, Location]:
-    """Open a session with a test's coordinator. It has no name, so it never makes a lookup."""
-    location = to.locate(arguments)
-    return await _session(ConnectArguments(token=location.token), location, members_only), location
+async def _moving_client(arguments: ConnectArguments) -> AsyncClient:
+    """Return a client of the present test's cluster, if one runs, and of each later one."""
+    if (test := arguments.redirected) and test.has_cluster:
+        session, location = await _connect_first(arguments)
+    else:
+        session, location = Session([], None), None
+    client = _client(arguments, session)
+    client._in_flight.move = _mover(arguments, location)
+    return client
+
+
+def _mover(arguments: ConnectArguments, location: Location | None) -> Mover[Location]:
+    def session_at(new: Location) -> Session:
+        seeds = [parse_address(one) for one in new.addresses]
+        return Session(seeds, credentials_of(new.token), options=OPTIONS)
+
+    arguments = replace(arguments, test=arguments.redirected)
+    return Mover(lambda: next(locations_of(arguments)), session_at, location)
 
 
 async def _reuse_or_connect(
@@ -376,8 +407,10 @@ async def _connect_first(
     arguments: ConnectArguments, members_only: bool = False, known: Location | None = None
 ) -> tuple[Session, Location]:
     """Try each place where the cluster may be; return (session, addresses and token used)."""
-    if redirection:
-        return await _connect_redirected(redirection, arguments, members_only)
+    if arguments.redirected:
+        location = next(locations_of(arguments))
+        nameless = ConnectArguments(token=location.token)  # so that the session makes no lookup
+        return await _session(nameless, location, members_only), location
     if arguments.transport == "ray" and parents_ray():
         raise BadRequestError(
             "transport='ray' does not work in a process that was forked after connecting to Ray;"
@@ -469,9 +502,8 @@ async def _session(arguments: ConnectArguments, location: Location, members_only
         channels = {
             "here": EmbeddedCoordinator(await _embedded(location), finder.embedded, finder.secrets)
         }
-    options = Options(interval_s=0.5, missed_pings=10)
     session = Session(
-        seeds, credentials_of(location.token), channels, options, opens, finder if name else None
+        seeds, credentials_of(location.token), channels, OPTIONS, opens, finder if name else None
     )
     # Connecting to an unreachable cluster must not take longer than the caller's request timeout.
     timeout_s = dict(arguments.defaults).get("timeout_s") or CONNECT_S
@@ -517,8 +549,12 @@ def locations_of(
     `remembered=False` skips cached locations, and `by_ray=False` skips the slow lookup in Ray.
     Raises ClusterNotFoundError or AuthenticationError if no location is found.
     """
-    if redirection:
-        yield redirection.locate(arguments)
+    if test := arguments.redirected:
+        address, token = test.read()
+        # An application may be configured with a real token, of which only the kind counts here.
+        yield Location(
+            [address], read_only_token(token) if is_read_only(arguments.token) else token
+        )
         return
     name = check_name(arguments.name or "")
     needs_ray = arguments.coordination == "client" or arguments.transport == "ray"

@@ -26,6 +26,7 @@ from dynamo_ray.cluster import directory
 from dynamo_ray.cluster.choice import choose
 from dynamo_ray.cluster.directory import StoredCluster, cluster_of, node_folders, read_stored
 from dynamo_ray.cluster.finding import on_disks
+from dynamo_ray.cluster.redirection import check_may_manage
 from dynamo_ray.cluster.running import clear_abandoned, end_leftover_ray, profile_of_running
 from dynamo_ray.core.leases import holders_among
 from dynamo_ray.core.membership.cluster_config import data_id
@@ -104,6 +105,7 @@ def find_stopped(
 
     Raises ClusterExistsError if the cluster is running, and ClusterNotFoundError if there is none.
     """
+    check_may_manage()
     choice = choose(check_name(name), data_dir=data_dir)
     folder = choice.data_dir().absolute()
     if data_dir is None and (unused := unused_default(name)):

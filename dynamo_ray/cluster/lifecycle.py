@@ -22,6 +22,7 @@ from dynamo_ray.cluster.arguments import wrong_type_text
 from dynamo_ray.cluster.choice import choose
 from dynamo_ray.cluster.finding import on_disks, originals
 from dynamo_ray.cluster.handle import Cluster
+from dynamo_ray.cluster.redirection import check_may_manage
 from dynamo_ray.cluster.running import clear_abandoned
 from dynamo_ray.cluster.start_arguments import StartArguments, coordinator_pool
 from dynamo_ray.cluster.start_plan import Plan, Request, plan_members, plan_running, plan_start
@@ -122,6 +123,7 @@ def start(
     SettingsError, BadRequestError or DataDirectoryError for unusable arguments or directories.
     """
     ray_selection.check_options(start, ray_options)
+    check_may_manage()
     choice = choose(files.check_name(name), data_dir=data_dir)
     exist_ok = bool_of("exist_ok", exist_ok)
     for what, given in (("host", host), ("ray_address", ray_address)):
@@ -287,6 +289,7 @@ def attach(
     raise BadRequestError, unless `ignore_reinit_error` is set.
     """
     ray_selection.check_options(attach, ray_options)
+    check_may_manage()
     choice = choose(name)
     name = choice.name
     if not ray_selection.is_chosen(ray_address) and is_out_of_reach(name) and other_machine(name):

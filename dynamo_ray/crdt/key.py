@@ -20,7 +20,6 @@ A retried put may be stored twice. That is harmless, because both copies hold th
 
 from __future__ import annotations
 
-import asyncio
 import math
 import warnings
 from collections.abc import Collection, Hashable, Iterator
@@ -547,7 +546,7 @@ class _Change:
 
     async def _sleep(self, seconds: float) -> None:
         with self._budget.step():
-            await asyncio.sleep(seconds)
+            await runtime.sleep(seconds)
 
     async def _get(self) -> Found:
         began = runtime.monotonic(), runtime.wall_ms()

@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable, Mapping, Sized
 from decimal import Decimal
 from hashlib import blake2b
@@ -275,5 +274,5 @@ class SeenSet:
                 if may_have_run and reply.code in {*ALWAYS_REFUSED, Code.NO_MEMORY}:
                     raise error_of_key(failures_of(reply, 1)[0], True, session.settings.limits)
             self._may_have_added |= may_have_run
-            await asyncio.sleep(PAUSE_S)
+            await runtime.sleep(PAUSE_S)
         raise OperationTimeoutError(0, 0, True, problem, REPEAT)

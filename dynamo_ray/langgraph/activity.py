@@ -146,9 +146,9 @@ def _is_drained(graph: Chain | None) -> bool:
 
 async def _sleep_on_loop(seconds: float) -> None:
     """Sleep, then let the event loop run several more iterations, so LangGraph's tasks catch up."""
-    await asyncio.sleep(seconds)
+    await runtime.sleep(seconds)
     for _ in range(GAP_ITERATIONS):
-        await asyncio.sleep(0)
+        await runtime.sleep(0)
 
 
 def settle(thread: Thread) -> None:

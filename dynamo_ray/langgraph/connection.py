@@ -323,7 +323,7 @@ class AsyncConnection(ExactConnection):
     def repeat(self, work: Callable[[], Work[None]], interval_s: float) -> Callable[[], object]:
         async def loop() -> None:
             while True:
-                await asyncio.sleep(interval_s)
+                await runtime.sleep(interval_s)
                 await work()
 
         return self._start(loop()).cancel
@@ -342,7 +342,7 @@ class AsyncConnection(ExactConnection):
         await lock.release(self.client._raw.exact)
 
     async def sleep(self, seconds: float) -> None:
-        await asyncio.sleep(seconds)
+        await runtime.sleep(seconds)
 
     async def _call(self, name: str, *args: Any, **options: Any) -> Any:
         return await getattr(self.client._raw.exact, name)(*args, **options)

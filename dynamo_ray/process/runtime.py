@@ -25,11 +25,11 @@ T = TypeVar("T")
 
 # Lifetimes and deadlines must go on while the machine sleeps. The clock of `time.monotonic` and of
 # asyncio's timers does not, so never compare the two. The C code reads the same clock.
-monotonic: Callable[[], float] = time.monotonic
-if hasattr(time, "CLOCK_BOOTTIME"):
-    monotonic = partial(time.clock_gettime, time.CLOCK_BOOTTIME)
+# macOS has no CLOCK_BOOTTIME, but there CLOCK_MONOTONIC goes on, and `time.monotonic` is another.
+_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+monotonic: Callable[[], float] = partial(time.clock_gettime, _CLOCK)
 uptime_s = monotonic  # the clock of a lock's holder, which tests let drift
-wall_s = time.time
+sleep = asyncio.tasks.sleep  # applications' tests often replace `asyncio.sleep`
 thread_s = time.thread_time  # processor time of the calling thread
 random_bytes = os.urandom
 process_id = os.getpid
@@ -40,6 +40,10 @@ Executor = WorkerThread
 
 _random = Random()
 forks.on_fork(_random.seed)  # or all workers of a server would choose and back off alike
+
+
+def wall_s() -> float:
+    return time.time()
 
 
 def wall_ms() -> int:

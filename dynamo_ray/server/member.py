@@ -427,7 +427,7 @@ class Member:
                 _log.exception("unexpected error in the periodic tick; retrying at the next tick")
             wait_s = self._schedule.wait_s(tick_s)
             due = runtime.monotonic() + wait_s
-            await asyncio.sleep(wait_s)
+            await runtime.sleep(wait_s)
             self._stalls.on_tick(runtime.monotonic(), due)
 
     def _run_tick(self, now: float) -> None:

@@ -10,7 +10,13 @@ Imports are lazy, because every run of pytest loads this package.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import builtins
+import os
+import socket
+import sys
+from contextlib import suppress
+from types import ModuleType
+from typing import TYPE_CHECKING, Any
 
 from dynamo_ray.process.lazy_imports import names_from
 
@@ -19,4 +25,24 @@ if TYPE_CHECKING:
     from dynamo_ray.testing.isolation import isolate
 
 __all__ = ["InProcessCluster", "isolate"]
-__getattr__ = names_from(__name__, {"cluster": ["InProcessCluster"], "isolation": ["isolate"]})
+_load = names_from(__name__, {"cluster": ["InProcessCluster"], "isolation": ["isolate"]})
+
+
+def __getattr__(name: str) -> Any:
+    if name in __all__ and f"{__name__}.cluster" not in sys.modules:
+        if mocked := _mocked():  # the store's modules would keep the mocks for ever
+            raise ImportError(
+                f"the in-process cluster cannot be loaded while {mocked} are mocked or disabled;"
+                " call dynamo_ray.testing.isolate() at the top of conftest.py, which loads it"
+            )
+        _load("InProcessCluster")
+    return _load(name)
+
+
+def _mocked() -> str:
+    if not isinstance(os, ModuleType) or hasattr(builtins.open, "mock_calls"):
+        return "files"
+    with suppress(Exception), socket.socket() as one:
+        if isinstance(one.fileno(), int):
+            return ""
+    return "sockets"

@@ -13,6 +13,7 @@ from unittest.mock import patch
 from dynamo_ray.process import runtime
 from dynamo_ray.process.worker_thread import WorkerThread
 from dynamo_ray.server.coordinator.server import CoordinatorServer
+from dynamo_ray.testing import unmocked
 from dynamo_ray.wire.connections import Connection
 
 
@@ -38,7 +39,8 @@ class _MembersWorker(WorkerThread):
 def use_members_time() -> None:
     """Give the running event loop and its threads the members' monotonic time."""
     _thread.mark()
-    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(initializer=_thread.mark))
+    threads = ThreadPoolExecutor(thread_name_prefix="dynamo_ray-testing", initializer=_thread.mark)
+    asyncio.get_running_loop().set_default_executor(threads)
 
 
 class Clock:
@@ -66,7 +68,12 @@ class Clock:
 
     @contextmanager
     def installed(self) -> Iterator[None]:
-        monotonic, wall_s = runtime.monotonic, runtime.wall_s
+        monotonic = runtime.monotonic
+        booted_s = unmocked.wall_s() - monotonic()
+
+        def wall_s() -> float:  # no mock of the time moves this
+            return booted_s + monotonic()
+
         # Deadlines go by the time in the other side's last ping. If the clock moved while that was
         # under way, all requests until the next ping would arrive expired. So each side uses its
         # own time instead.

@@ -2,31 +2,27 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any, Self
 from unittest.mock import patch
 
 import uvloop
 
-from dynamo_ray.cluster.connecting import Location, disconnect_blocking_clients
-from dynamo_ray.core.node import disk_check
+from dynamo_ray.cluster import redirection
+from dynamo_ray.cluster.connecting import redirect_open_clients
 from dynamo_ray.core.settings import settings_from
 from dynamo_ray.errors import BadRequestError, ClosedError, ClusterExistsError, shown
-from dynamo_ray.server.node import housekeeping, storage, synced_appends
-from dynamo_ray.storage import disk
 from dynamo_ray.testing.clock import Clock
-from dynamo_ray.testing.faults import FIRST_SIDE, NODES, FaultyLoopback
-from dynamo_ray.testing.isolation import LOOKUP, NAME, isolated
-from dynamo_ray.testing.loopback import Threaded, powered_disk_at
+from dynamo_ray.testing.faults import FIRST_SIDE, NODES, STAND_INS, FaultyLoopback
+from dynamo_ray.testing.isolation import NAME, isolated
+from dynamo_ray.testing.loopback import Threaded
+from dynamo_ray.testing.machine import own_machine
 from dynamo_ray.wire.keys import read_only_token
 
 PARTITIONS = 8  # few, so that starts and repairs are quick
-RESIDENT_BYTES = 64 << 20
-ALONE_MS = 1000  # after which a restarted node serves although it reaches no other
+FOLDER = Path("/dynamo_ray-testing")  # exists only in memory
 MAX_ADVANCE_S = 10**9
 
 
@@ -53,7 +49,7 @@ class InProcessCluster:
         self._running: FaultyLoopback | None = None
 
     def __enter__(self) -> Self:
-        if LOOKUP.has_cluster:
+        if (test := redirection.current) and test.is_own and test.has_cluster:
             raise ClusterExistsError(
                 "an in-process cluster is already running, and a process can have only one; use"
                 " that one, or override the fixture dynamo_ray_cluster"
@@ -61,21 +57,22 @@ class InProcessCluster:
         clock = Clock()
         with ExitStack() as stack:
             enter = stack.enter_context
-            enter(isolated())
+            self._test = test = enter(isolated())
             enter(clock.installed())
-            _adapt_nodes(stack)
-            folder = Path(enter(TemporaryDirectory(prefix="dynamo_ray-testing-")))
-            members = FaultyLoopback(folder, NAME, self._settings, clock)
+            enter(own_machine())
+            members = FaultyLoopback(FOLDER, NAME, self._settings, clock)
             # The members' usual loop reads the system's clocks in C, where they cannot be moved.
             self._thread = enter(Threaded(members, uvloop.new_event_loop))
             enter(patch.object(self, "_running", members))
-            stack.callback(disconnect_blocking_clients)
-            enter(patch.object(LOOKUP, "location", Location([self.address], self.token)))
+            stack.callback(redirect_open_clients)
+            test.publish(self.address, self.token)
+            stack.callback(test.withdraw)
             self._stack = stack.pop_all()
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._stack.close()
+        if self._test.is_own:  # a forked child also gets here, if it calls sys.exit
+            self._stack.close()
 
     @property
     def address(self) -> str:
@@ -95,35 +92,41 @@ class InProcessCluster:
 
     def kill(self, node: str) -> None:
         """Kill a node as SIGKILL would. It stays down until `restart`."""
-        members = self._members()
-        if _checked(node) in members.nodes:
+        members = self._own_members()
+        if _checked(node, members.names) in members.nodes:
             self._thread.run(members.kill(node))
 
     def restart(self, node: str) -> None:
         """Start a node from its log, after killing it if it is running."""
-        members = self._members()
-        self._thread.run(members.restart(_checked(node)))
+        members = self._own_members()
+        self._thread.run(members.restart(_checked(node, members.names)))
 
-    def split(self) -> None:
-        """Cut n1 and n2 off from n3 and n4, and put all clients on the side of n1 and n2."""
-        members = self._members()
-        self._thread.run(members.move_to(FIRST_SIDE))
+    def split(self, *, owners: bool = True) -> None:
+        """Cut n1 and n2 off from the other nodes, and put all clients on the side of n1 and n2.
+
+        With `owners=False`, the clients' side has n5 and n6 instead. These nodes own no key; they
+        join the cluster for this, and stay in it.
+        """
+        members = self._own_members()
+        if not owners:
+            self._thread.run(members.add_stand_ins())
+        self._thread.run(members.move_to(FIRST_SIDE if owners else STAND_INS))
 
     def switch_side(self) -> None:
         """Move all clients to the other side of the split."""
-        members = self._members()
+        members = self._own_members()
         if members.side == NODES:
             raise BadRequestError("the network is not split; call split() first")
         self._thread.run(members.move_to(NODES - members.side))
 
     def heal(self) -> None:
         """End the split, and wait until the owners have the writes of both sides."""
-        members = self._members()
+        members = self._own_members()
         self._thread.run(members.move_to(NODES))
 
     def advance(self, seconds: float) -> None:
         """Move the store's time forward, so that lifetimes and leases end."""
-        members = self._members()
+        members = self._own_members()
         if not isinstance(seconds, int | float) or not 0 <= seconds <= MAX_ADVANCE_S:
             raise BadRequestError(
                 f"cannot advance the time by {shown(seconds)}; give a number of seconds from 0 to"
@@ -136,34 +139,19 @@ class InProcessCluster:
             raise ClosedError("the in-process cluster is not running; use it in a `with` block")
         return self._running
 
-
-def _adapt_nodes(stack: ExitStack) -> None:
-    """Make nodes independent of this machine's disk and memory, until `stack` is closed."""
-    enter = stack.enter_context
-    opened = enter(ExitStack())
-
-    def disk_at(folder: Path) -> disk.RealDisk:
-        one = powered_disk_at(folder)
-        opened.callback(_close, one._root)
-        return one
-
-    enter(patch.object(disk, "disk_at", disk_at))
-    enter(patch.object(synced_appends, "new_thread", lambda *_: None))  # it would fsync
-    # The nodes would take the application's memory for their own, and refuse writes.
-    enter(patch.object(housekeeping, "resident", lambda: RESIDENT_BYTES))
-    enter(patch.object(storage, "warm_up", lambda: None))  # few tests need pandas
-    enter(patch.object(disk_check, "ALONE_MS", ALONE_MS))
+    def _own_members(self) -> FaultyLoopback:
+        members = self._members()
+        if not self._test.is_own:
+            raise BadRequestError(
+                "a forked process cannot control the in-process cluster; call this method in the"
+                " test's own process"
+            )
+        return members
 
 
-def _close(handle: disk.FileHandle) -> None:
-    """Close a descriptor that would otherwise wait for the garbage collector."""
-    fd, handle.fd = handle.fd, -1
-    os.close(fd)
-
-
-def _checked(node: str) -> str:
-    if not isinstance(node, str) or node not in NODES:
+def _checked(node: str, names: set[str]) -> str:
+    if not isinstance(node, str) or node not in names:
         raise BadRequestError(
-            f"the cluster has no node {shown(node)}; use one of {', '.join(sorted(NODES))}"
+            f"the cluster has no node {shown(node)}; use one of {', '.join(sorted(names))}"
         )
     return node

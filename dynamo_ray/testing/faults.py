@@ -6,6 +6,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.process import runtime
 from dynamo_ray.server.node.server import NodeServer
@@ -15,20 +16,23 @@ from dynamo_ray.testing.loopback import Loopback, until
 # A key has one owner in each zone. So for every key, the first side has two owners, and the second
 # has one owner and a stand-in, which is enough for W=2.
 ZONES = {"n1": "a", "n2": "b", "n3": "c", "n4": "c"}
-NODES = frozenset(ZONES)
+STAND_INS = frozenset({"n5", "n6"})  # they join only on demand, and get no partitions
+NODES = frozenset(ZONES) | STAND_INS
 FIRST_SIDE = frozenset({"n1", "n2"})
 
 
 class FaultyLoopback(Loopback):
     """Four nodes and a coordinator, in a network that can be split in two.
 
-    `side` holds the nodes on the side of the coordinator, and thus of all clients.
+    `side` holds the nodes on the side of the coordinator, and thus of all clients. `names` holds
+    those that have joined, whether they run or not.
     """
 
     def __init__(self, folder: Path, name: str, settings: Settings, clock: Clock) -> None:
         super().__init__(folder, len(ZONES), 1, settings, tuple(ZONES.values()))
         self.config = replace(self.config, name=name)
         self.side = NODES
+        self.names = set(ZONES)
         self._clock = clock
 
     async def start_all(self) -> None:
@@ -47,6 +51,17 @@ class FaultyLoopback(Loopback):
         await self.start_node(name, first_start=False)
         await self._rewire()
         await self._repaired()
+
+    async def add_stand_ins(self) -> None:
+        for name in sorted(STAND_INS - self.names):
+            await self.start_node(name)
+            self.names.add(name)
+        for server in self._servers().values():
+            server.learn(self.view())
+        await self._rewire()
+
+    def _member(self, name: str) -> Member:
+        return Member(name.encode() * 4, name, "c") if name in STAND_INS else super()._member(name)
 
     async def move_to(self, side: frozenset[str]) -> None:
         await self._copied()  # or the coordinator would carry a write to the other side
@@ -90,7 +105,7 @@ class FaultyLoopback(Loopback):
 
     async def _repaired(self) -> None:
         """Wait until all owners have the writes that they missed, if nothing is down or split."""
-        if self.side != NODES or self.nodes.keys() != NODES:
+        if self.side != NODES or self.nodes.keys() != self.names:
             return
         await until(lambda: not self.hints())
         maps = [one for server in self.nodes.values() for one in server.node.replica.maps]

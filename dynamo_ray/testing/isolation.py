@@ -1,98 +1,124 @@
-"""Hides real clusters from a test's process, and leads its clients to the test's cluster."""
+"""Hides real clusters from a test's process and from the processes that it starts."""
 
 from __future__ import annotations
 
 import atexit
+import multiprocessing
 import os
+import posix  # unlike `os`, not replaced by a test's mocks
+import shutil
+import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from dataclasses import replace
-from tempfile import TemporaryDirectory
-from typing import NoReturn
+from functools import cache, wraps
+from subprocess import Popen
+from typing import Any
 from unittest.mock import patch
 
-from dynamo_ray.cluster import connecting, deleting, lifecycle
+from dynamo_ray.cluster import connecting, redirection
 from dynamo_ray.cluster.choice import CLUSTER_VARIABLE, TOKEN_VARIABLE
-from dynamo_ray.cluster.connecting import ConnectArguments, Location
-from dynamo_ray.errors import BadRequestError, ClusterNotFoundError
+from dynamo_ray.cluster.redirection import VARIABLE, Redirection, set_variables
 from dynamo_ray.server import host
 from dynamo_ray.wire.keys import client_token, is_read_only, read_only_token
 from dynamo_ray.wire.tls import encryption
 
 NAME = "test"
+HOME_VARIABLE = "DYNAMO_RAY_HOME"
 UNSET = (
     "RAY_ADDRESS",
     encryption.ENVIRONMENT,
     encryption.AUTHORITY,
     host.ENVIRONMENT,
 )
-
-
-class Lookup:
-    """Finds the in-process cluster for any name or address. `location` is None without one."""
-
-    def __init__(self) -> None:
-        self.location: Location | None = None
-
-    @property
-    def has_cluster(self) -> bool:
-        return self.location is not None
-
-    def locate(self, arguments: ConnectArguments) -> Location:
-        if (location := self.location) is None:
-            raise ClusterNotFoundError(
-                "no in-process cluster is running, and dynamo_ray.testing hides all others; give"
-                " the test the fixture dynamo_ray_cluster, or use `with InProcessCluster():`"
-            )
-        # An application may be configured with a real token, of which only the kind counts here.
-        if is_read_only(arguments.token):
-            return replace(location, token=read_only_token(location.token))
-        return location
-
-
-LOOKUP = Lookup()
+TEMPORARY = tempfile.gettempdir()
 
 
 def isolate() -> None:
     """Hide all real clusters until this process ends. Call it at the top of conftest.py.
 
-    While no in-process cluster runs, `connect` then returns a client that connects on first use,
-    so an application that connects at import can be imported.
+    Child processes inherit this. While no in-process cluster runs, `connect` and `connect_async`
+    return a client that connects on first use, so an application can connect at import.
     """
+    is_starting = getattr(multiprocessing.current_process(), "_inheriting", False)
+    if redirection.current and (is_starting or multiprocessing.parent_process()):
+        return  # a worker imports the test's modules again, and must keep the test's cluster
     stack = ExitStack()
     stack.enter_context(isolated())
-    atexit.register(stack.close)
+    _never_closed.append(stack)  # an application's exit handlers must find no real cluster either
+
+
+_never_closed: list[ExitStack] = []
 
 
 @contextmanager
-def isolated() -> Iterator[None]:
+def isolated() -> Iterator[Redirection]:
     """Hide all real clusters during a `with` block."""
-    with ExitStack() as stack:
-        # A subprocess inherits only the variables, and finds no profile in this empty folder.
-        home = stack.enter_context(TemporaryDirectory(prefix="dynamo_ray-testing-"))
-        variables = {**dict.fromkeys(UNSET), "DYNAMO_RAY_HOME": home, CLUSTER_VARIABLE: NAME}
-        token = client_token(os.urandom(32))  # an address needs some token
-        was_read_only = is_read_only(os.environ.get(TOKEN_VARIABLE))
-        variables[TOKEN_VARIABLE] = read_only_token(token) if was_read_only else token
-        stack.callback(_set_variables, {name: os.environ.get(name) for name in variables})
-        _set_variables(variables)
-        stack.enter_context(patch.object(connecting, "redirection", LOOKUP))
-        for module in lifecycle, deleting:
-            stack.enter_context(patch.object(module, "choose", _refuse))
-        connecting.disconnect_blocking_clients()
+    pid = posix.getpid()
+    link, home = f"{_folder_of(pid)}/{pid}", _new_folder(f"{_folder_of(pid)}/home")
+    token = client_token(posix.urandom(32))  # an address needs some token
+    was_read_only = is_read_only(os.environ.get(TOKEN_VARIABLE))
+    variables = {
+        VARIABLE: link,
+        HOME_VARIABLE: home,
+        CLUSTER_VARIABLE: NAME,
+        TOKEN_VARIABLE: read_only_token(token) if was_read_only else token,
+    }
+    before = _present_variables()
+    set_variables(dict.fromkeys(UNSET) | variables)
+    try:
+        vars(multiprocessing.current_process())["_config"][VARIABLE] = _WorkersVariables()
+        connecting.redirect_open_clients()
+        with _passed_to_subprocesses({VARIABLE: link, HOME_VARIABLE: home}):
+            yield Redirection(link)
+    finally:
+        set_variables(before)
+
+
+def _present_variables() -> dict[str, str | None]:
+    names = *UNSET, HOME_VARIABLE, CLUSTER_VARIABLE, TOKEN_VARIABLE
+    link = redirection.current.link if redirection.current else None
+    return {name: os.environ.get(name) for name in names} | {VARIABLE: link}
+
+
+class _WorkersVariables:
+    """Sets the parent's present variables in a worker of multiprocessing, which unpickles it.
+
+    The workers of a fork server would otherwise have those from the time of the server's start.
+    """
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return set_variables, (_present_variables(),)
+
+
+@contextmanager
+def _passed_to_subprocesses(variables: Mapping[str, str]) -> Iterator[None]:
+    """Add `variables` to the environment of each subprocess that would not be isolated."""
+    start = Popen.__init__
+
+    @wraps(start)
+    def start_isolated(*args: Any, **options: Any) -> None:
+        given = os.environ if options.get("env") is None else options["env"]
+        if VARIABLE not in given:
+            options["env"] = {**given, **variables}
+        start(*args, **options)
+
+    with patch.object(Popen, "__init__", start_isolated):
         yield
 
 
-def _set_variables(values: Mapping[str, str | None]) -> None:
-    for name, value in values.items():
-        if value is None:
-            os.environ.pop(name, None)
-        else:
-            os.environ[name] = value
+@cache
+def _folder_of(pid: int) -> str:
+    """Return a private folder, which lasts until the process `pid` exits, not one of its forks."""
+    folder = _new_folder(f"{TEMPORARY}/dynamo_ray-testing")
+
+    @atexit.register
+    def remove() -> None:
+        if posix.getpid() == pid:
+            shutil.rmtree(folder, ignore_errors=True)
+
+    return folder
 
 
-def _refuse(*_: object, **__: object) -> NoReturn:
-    raise BadRequestError(
-        "start, attach and delete_cluster act on real clusters, which dynamo_ray.testing hides;"
-        " let the code under test call only connect or connect_async"
-    )
+def _new_folder(prefix: str) -> str:
+    posix.mkdir(folder := f"{prefix}-{posix.urandom(8).hex()}", 0o700)
+    return folder

@@ -21,6 +21,7 @@ from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member, partition_of
 from dynamo_ray.core.settings import Settings
+from dynamo_ray.process import runtime
 from dynamo_ray.server.coordinator.server import CoordinatorServer, open_coordinator
 from dynamo_ray.server.node.server import NodeServer, open_node
 from dynamo_ray.storage.disk import RealDisk
@@ -132,8 +133,11 @@ class Loopback:
         """Return the running nodes that the network lets a member reach."""
         return list(self.nodes.values())
 
+    def _member(self, name: str) -> Member:
+        return self.config.member(name)
+
     async def start_node(self, name: str, first_start: bool = True) -> NodeServer:
-        member = self.config.member(name)
+        member = self._member(name)
         folder = str(self.folder / name)
         server = await open_node(
             self.deployed, self.secrets, member, folder, HOST, self.view(), first_start
@@ -251,7 +255,7 @@ async def until(condition: Callable[[], object], timeout_s: float = 60.0) -> Non
     while not condition():
         if asyncio.get_running_loop().time() > deadline:
             raise TimeoutError(f"not within {timeout_s:g} s: {condition}")
-        await asyncio.sleep(0.01)
+        await runtime.sleep(0.01)
 
 
 class Threaded:

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import pytest
+
+from dynamo_ray import testing
 
 if TYPE_CHECKING:
     from dynamo_ray.testing.cluster import InProcessCluster
@@ -14,10 +17,15 @@ if TYPE_CHECKING:
 @pytest.fixture
 def dynamo_ray_cluster() -> Iterator[InProcessCluster]:
     """An empty cluster inside this process, which `dynamo_ray.connect` finds under any name."""
-    from dynamo_ray.testing.cluster import InProcessCluster
-
-    with InProcessCluster() as cluster:
+    with testing.InProcessCluster() as cluster:
         yield cluster
+
+
+def pytest_collection_finish(session: pytest.Session) -> None:
+    """Load the store if a test needs it, before any fixture has mocked what it imports."""
+    if any("dynamo_ray_cluster" in getattr(one, "fixturenames", ()) for one in session.items):
+        with suppress(ImportError):  # the fixture raises it again, and only its tests fail
+            _ = testing.InProcessCluster
 
 
 def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:

@@ -81,6 +81,8 @@ LAYERS |= {
         "server",
         "wire",
         "storage",
+        "native",
+        GREEN,
         LAZY_IMPORTS,
         RUNTIME,
         WORKER_THREAD,

@@ -2,14 +2,17 @@
 
 import ctypes
 import os
+import runpy
 import shutil
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
 
 import dynamo_ray
+from dynamo_ray.process import forks, runtime
 from tests.support.loopback import Threaded
 
 # As in a real sleep, CLOCK_MONOTONIC stands still. The machine has also slept before the test.
@@ -42,6 +45,15 @@ def sleep_between_writes_and_reads(folder):
         for keys in 10 * (client, client.exact):
             assert not keys.get("over").found and keys.get("live").found
             assert HOUR_S - 300 < client.exact.get("live").left_s <= HOUR_S
+
+
+def test_clock_of_a_mac_is_the_one_that_goes_on_in_its_sleep(monkeypatch):
+    monkeypatch.setattr(forks, "on_fork", lambda _: None)
+    with monkeypatch.context() as mac:
+        mac.delattr(time, "CLOCK_BOOTTIME", raising=False)
+        mac.setattr(time, "clock_gettime", {time.CLOCK_MONOTONIC: 8 * HOUR_S}.get)
+        clocks = runpy.run_path(runtime.__file__)
+    assert clocks["monotonic"]() == clocks["uptime_s"]() == 8 * HOUR_S
 
 
 @pytest.mark.extended

@@ -132,6 +132,29 @@ def test_holder_loses_its_lock_to_a_waiter(cluster):
             assert waiter.result(60) > lock.version
 
 
+@pytest.mark.extended
+def test_side_without_an_owner_deletes_only_what_a_context_names(cluster):
+    client = connect("shop")
+    client.put_many(dict.fromkeys(KEYS, b"old"))
+    for _ in range(2):  # the second time, n5 and n6 have already joined
+        context = client.put("read", b"old").context
+        cluster.split(owners=False)
+        with pytest.raises(UnavailableError):
+            client.get(KEYS[0])
+        with pytest.raises(UnavailableError):
+            client.delete(KEYS[0], strict=True)
+        assert all(client.delete(key).degraded for key in KEYS)
+        client.delete("read", context=context)
+        cluster.restart("n5")
+        cluster.switch_side()
+        assert client.get("read", r=3).value == b"old"
+        cluster.heal()
+        assert {found.value for found in client.get_many(KEYS).values()} == {b"old"}
+        assert not client.get("read").found
+    cluster.split()
+    assert client.exact.add("n") == 1
+
+
 def test_mistakes_are_explained(cluster):
     with pytest.raises(BadRequestError, match="n1, n2, n3, n4"):
         cluster.kill("n5")

@@ -34,6 +34,22 @@ def test_that_forgets_the_fixture():
         shop.wish("ada", "milk")
     assert "ray" not in sys.modules
 """
+MOCKED_FIRST = """
+import dynamo_ray, pytest
+
+@pytest.mark.parametrize("turn", range(2))
+def test_mocks_come_first(fs, dynamo_ray_cluster, turn):
+    assert dynamo_ray.connect("shop").exact.add("n") == 1
+"""
+LOADED_LATE = """
+import pytest
+from unittest.mock import mock_open, patch
+
+def test_cause_is_named():
+    for cause, name in ("sockets", "socket.socket"), ("files", "builtins.open"):
+        with pytest.raises(ImportError, match=cause), patch(name, mock_open()):
+            from dynamo_ray.testing import InProcessCluster
+"""
 
 
 def run_pytest(folder, files, **variables):
@@ -62,11 +78,16 @@ def run_pytest(folder, files, **variables):
 
 
 def test_run_without_the_fixture_does_not_load_the_store(tmp_path):
-    assert "1 passed" in run_pytest(tmp_path, {"test_other.py": UNUSED})
+    assert "2 passed" in run_pytest(tmp_path, {"test_other.py": UNUSED + LOADED_LATE})
+
+
+def test_store_is_loaded_before_the_mocks_of_the_first_test(tmp_path):
+    options = "-p pyfakefs.pytest_plugin -p pytest_socket --disable-socket"
+    assert "2 passed" in run_pytest(tmp_path, {"test_it.py": MOCKED_FIRST}, PYTEST_ADDOPTS=options)
 
 
 @pytest.mark.parametrize("native", ["", "0"], ids=["as built", "pure Python"])
 def test_page_runs_as_printed_without_ray_or_files_in_home(tmp_path, native):
     _, *parts = re.split(r"^# (\w+\.py)\n", code_of("testing.md"), flags=re.MULTILINE)
     files = dict(zip(parts[::2], parts[1::2], strict=True)) | {"test_z.py": AFTERWARDS}
-    assert "5 passed" in run_pytest(tmp_path, files, DYNAMO_RAY_NATIVE=native)
+    assert "6 passed" in run_pytest(tmp_path, files, DYNAMO_RAY_NATIVE=native)

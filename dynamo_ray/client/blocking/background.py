@@ -17,7 +17,7 @@ from typing import Any, Protocol
 import uvloop
 
 from dynamo_ray.errors import ClosedError
-from dynamo_ray.process import forks, green
+from dynamo_ray.process import forks, green, runtime
 from dynamo_ray.wire.event_loop import new_event_loop
 
 # This module uses no locks, because a signal handler that calls a client could deadlock on a lock
@@ -357,7 +357,7 @@ def run_in_new_loop(work: Coroutine[Any, Any, Any]) -> Any:
     try:
         return loop.run_until_complete(work)
     finally:
-        loop.run_until_complete(asyncio.sleep(CLOSING_S))
+        loop.run_until_complete(runtime.sleep(CLOSING_S))
         loop.close()
 
 

@@ -5,7 +5,6 @@ Each write has a unique id, so it is applied at most once even if it is resent.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import Any, Generic, Literal, Unpack, overload
 
@@ -255,7 +254,7 @@ class AsyncExactKeys(ExactWriter, AsyncExactAddOns, Generic[V]):
             if tries >= UPDATE_TRIES or budget.is_exhausted:
                 raise
         with budget.step():
-            await asyncio.sleep(Backoff(PAUSE_S, MAX_PAUSE_S, runtime.rng()).nth_s(tries))
+            await runtime.sleep(Backoff(PAUSE_S, MAX_PAUSE_S, runtime.rng()).nth_s(tries))
         with budget.step() as left_s:
             return await self._raw.get(key, timeout_s=left_s)
 

@@ -26,6 +26,7 @@ from dynamo_ray.core.coordination.staleness import (
 from dynamo_ray.core.messages.kinds import STATUS, STATUS_SUMMARY
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import BadRequestError, DynamoError, UnavailableError
+from dynamo_ray.process import runtime
 
 KEY = "dynamo-ray:staleness:%d"
 KEYS = 32  # enough to cover many sets of owners; the keys are overwritten repeatedly
@@ -259,7 +260,7 @@ async def _sleep_until(deadline: float) -> None:
     # Spin at the end, because timers have only 1 ms precision.
     loop = asyncio.get_running_loop()
     while (left_s := deadline - loop.time()) > 0:
-        await asyncio.sleep(left_s - TIMER_S if left_s > 2 * TIMER_S else 0)
+        await runtime.sleep(left_s - TIMER_S if left_s > 2 * TIMER_S else 0)
 
 
 async def _read_counters(client: ProbedClient) -> tuple[int | None, Counter[str]]:

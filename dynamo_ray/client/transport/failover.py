@@ -50,6 +50,9 @@ class Request:
 
     def send(self) -> None:
         session, call = self.traffic.session, self.call
+        if session.opening is not None:
+            session.opening.add_done_callback(lambda _: self.send())
+            return
         session.begun()
         ordered = session.ordered(call.message.keys)
         self._perform(call.start(ordered[0] if ordered else None, self.traffic.loop.time()))

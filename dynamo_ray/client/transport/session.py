@@ -111,6 +111,7 @@ class Session:
         self._lost = asyncio.Event()
         self._connected = asyncio.Event()
         self._refreshing: LastingTask | None = None
+        self.opening: asyncio.Task[None] | None = None  # set while `open_soon` is at work
         self._find = find
         self._finding: asyncio.Task[None] | None = None
 
@@ -193,6 +194,17 @@ class Session:
             start = asyncio.get_running_loop().create_task
             self._refreshing = LastingTask(lambda: start(self._refresh_loop()), self._pause_peers)
 
+    def open_soon(self, timeout_s: float, on_failure: Callable[[], None]) -> None:
+        """Open the session in the background. Requests wait for that."""
+
+        def on_done(task: asyncio.Task[None]) -> None:
+            self.opening = None
+            if task.cancelled() or task.exception():
+                on_failure()
+
+        self.opening = asyncio.get_running_loop().create_task(self.open(timeout_s))
+        self.opening.add_done_callback(on_done)
+
     async def _connect(self, timeout_s: float, members_only: bool) -> None:
         assert self._credentials is not None
         seeds = self._seed_peers
@@ -223,7 +235,7 @@ class Session:
 
     def close(self) -> None:
         """Close all connections. Requests in flight end with an unknown outcome."""
-        for task in (self._refreshing, self._finding, self._renewing):
+        for task in (self.opening, self._refreshing, self._finding, self._renewing):
             if task is not None:
                 task.cancel()
         self._seed_peers.close()
@@ -266,6 +278,8 @@ class Session:
             await _wait_for(self._idle, timeout_s)
 
     async def request(self, kind: int, fields: Sequence[Any], timeout_s: float) -> list[Any]:
+        if self.opening is not None:
+            await asyncio.wait([self.opening], timeout=timeout_s)
         for channel in self.ordered():
             answer = await call_channel(channel, kind, fields, timeout_s)
             if answer is not None:
@@ -310,7 +324,7 @@ class Session:
             if not all(channel.connected for channel in self.channels.values()):
                 backoff.reset()
             await _wait_for(self._lost, backoff.next_s())
-            await asyncio.sleep(LOST_S)
+            await runtime.sleep(LOST_S)
             self._lost.clear()
             self.channels.update()  # the refresh may wait long for silent coordinators
             if not await self._refresh() and self._is_remote:
@@ -353,7 +367,7 @@ class Session:
         except Exception as error:
             _log.debug("failed to look up the cluster's new token: %s", error)
         self._refusal.on_looked_up("token", began_s)
-        await asyncio.sleep(FIND_S)
+        await runtime.sleep(FIND_S)
 
     def _try_nodes(self) -> None:
         nodes = [(record.host, record.port) for record in self.view.nodes().values()]
@@ -368,7 +382,7 @@ class Session:
         except Exception as error:
             _log.debug("failed to look up the cluster's addresses: %s", error)
         self._refusal.on_looked_up("addresses", began_s)  # Ray's answer has the token too
-        await asyncio.sleep(FIND_S)
+        await runtime.sleep(FIND_S)
 
     def _try(self, addresses: Sequence[Address]) -> None:
         self._seed_peers.add(addresses)

@@ -83,7 +83,7 @@ class EmbeddedCoordinator(EmbeddedChannel):
     async def _watch(self) -> None:
         self._close_draining()  # if this task was cancelled during a switch
         while not self._closed:
-            await asyncio.sleep(POLL_S)
+            await runtime.sleep(POLL_S)
             config, self._new_config = self._new_config, None
             is_cut_off, now_s = not _reaches_a_node(self._server), runtime.monotonic()
             refusals = (isinstance(one.problem, RefusedError) for one in self.node_peers())
@@ -167,9 +167,9 @@ class EmbeddedCoordinator(EmbeddedChannel):
         self._use(found)
         if self._server.config != old.config:
             self.call(VIEW, (), lambda _, fields: self._on_view(fields), ignore)
-        await asyncio.sleep(DRAIN_S)
+        await runtime.sleep(DRAIN_S)
         while old.in_flight and self._server.config != old.config:
-            await asyncio.sleep(POLL_S)  # every request ends by its deadline
+            await runtime.sleep(POLL_S)  # every request ends by its deadline
         self._close_draining()
 
     def _close_draining(self) -> None:

@@ -281,9 +281,9 @@ class CoordinatorFastPath:
         task ends when the queue is empty, or when C has a request in flight again.
         """
         try:
-            await asyncio.sleep(RESTART_S)
+            await runtime.sleep(RESTART_S)
             while not self._compiled.unanswered and self._admit_waiting(math.inf):
-                await asyncio.sleep(RESTART_S)
+                await runtime.sleep(RESTART_S)
         finally:
             self._restarting = None
 

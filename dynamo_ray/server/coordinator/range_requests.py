@@ -87,7 +87,7 @@ class RangeRequests:
             elif isinstance(effects[0], FetchView):
                 for node in effects[0].nodes:
                     server.exchange(node)
-                await asyncio.sleep(max(MIN_PAUSE_S, effects[0].after_s))
+                await runtime.sleep(max(MIN_PAUSE_S, effects[0].after_s))
                 effects = machine.on_ring(server.ring, server.detector.suspected)
             else:
                 pages = await self._pages(request, effects, until, machine.has_quorum)

@@ -316,8 +316,8 @@ class CoordinatorServer(SlowPath):
         loop = asyncio.get_running_loop()
         begun = loop.time()
         while self.in_flight and loop.time() < begun + timeout_s:
-            await asyncio.sleep(LEAVE_POLL_S)
-        await asyncio.sleep(min(timeout_s, begun + GRACE_S - loop.time()))
+            await runtime.sleep(LEAVE_POLL_S)
+        await runtime.sleep(min(timeout_s, begun + GRACE_S - loop.time()))
 
     async def close(self) -> None:
         """Close all connections at once. Clients cannot tell whether pending requests succeeded."""

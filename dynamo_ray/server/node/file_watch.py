@@ -22,6 +22,12 @@ CHECK_EVERY_S = 1.0
 _log = logging.getLogger("dynamo_ray.server")
 
 
+def config_file_of(node_dir: str) -> Path | None:
+    """Return the cluster's config file beside a node's directory, if there is one."""
+    path = Path(node_dir).absolute().parent / "CLUSTER.json"
+    return path if os.path.exists(path) else None
+
+
 class FileWatch:
     def __init__(self, member: Member, log: LogDriver, registers: RegisterStore) -> None:
         self._member, self._driver, self._registers = member, log, registers
@@ -29,8 +35,7 @@ class FileWatch:
         self._next_check_s = 0.0
         self._logged_loss = ""
         self._is_rewriting = False
-        path = Path(log.storage.disk.name).absolute().parent / "CLUSTER.json"
-        self._config_file = path if os.path.exists(path) else None
+        self._config_file = config_file_of(log.storage.disk.name)
 
     def on_tick(self) -> None:
         storage = self._driver.storage

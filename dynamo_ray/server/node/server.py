@@ -358,7 +358,7 @@ class NodeServer(Member):
     async def _retry_renew(self) -> None:
         renew = self.storage.new_incarnation
         while not (incarnation := await self.log.run(renew, wall_ms())):
-            await asyncio.sleep(RENEW_EVERY_S)
+            await runtime.sleep(RENEW_EVERY_S)
         self.begin(incarnation)
         self._renewing = False
 

@@ -1,0 +1,72 @@
+"""Makes the in-process cluster independent of this machine, and of a test's mocks of it."""
+
+from __future__ import annotations
+
+import logging
+import socket
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any
+from unittest.mock import patch
+
+from dynamo_ray import native
+from dynamo_ray.client.exact import locks
+from dynamo_ray.core.node import disk_check
+from dynamo_ray.process import runtime
+from dynamo_ray.server import host, process_metrics
+from dynamo_ray.server.node import file_watch, housekeeping, storage, synced_appends
+from dynamo_ray.storage import disk
+from dynamo_ray.testing import unmocked
+from dynamo_ray.testing.loopback import HOST
+from dynamo_ray.testing.memory_disk import Files, MemoryDisk
+from dynamo_ray.testing.timers import real_timers
+
+MEMORY_BYTES, RESIDENT_BYTES = 16 << 30, 64 << 20
+ALONE_MS = 1000  # after which a restarted node serves although it reaches no other
+
+native.module()  # loading it reads files, so that must not wait for a test
+
+
+class _TimeOfLogs:
+    """The module `time` for `logging`, so that the store's threads do not call a test's mock."""
+
+    def __getattr__(self, name: str) -> Any:
+        is_ours = threading.current_thread().name.startswith("dynamo_ray")
+        return getattr(unmocked.clocks if is_ours else time, name)
+
+
+@contextmanager
+def own_machine() -> Iterator[None]:
+    """Give the store its own disks, memory, sockets and timers, during a `with` block."""
+    files: Files = {}
+    usual_connect = runtime.connect
+
+    async def connect(to: str, port: int) -> socket.socket:
+        return await (unmocked.connect if to == HOST else usual_connect)(to, port)
+
+    with ExitStack() as stack:
+
+        def replace(where: object, **replacements: Any) -> None:
+            stack.enter_context(patch.multiple(where, **replacements))
+
+        stack.callback(files.clear)
+        replace(disk, disk_at=partial(MemoryDisk, files), boot_id=lambda: "testing")
+        replace(synced_appends, new_thread=lambda *_: None)  # it needs a real file
+        replace(file_watch, config_file_of=lambda _: None)
+        # The nodes would take the application's memory for their own, and refuse writes.
+        replace(housekeeping, resident=lambda: RESIDENT_BYTES)
+        replace(host, resident=lambda: RESIDENT_BYTES, memory=lambda: MEMORY_BYTES)
+        # These read /proc.
+        replace(process_metrics, _started_at=unmocked.wall_s)
+        replace(process_metrics.ProcessMetrics, metrics=lambda _: {})
+        replace(runtime, thread_times_s=lambda: (runtime.thread_s(), 0.0))
+        replace(runtime, connect=connect)
+        replace(locks, time=unmocked.clocks)
+        replace(logging, time=_TimeOfLogs())
+        replace(storage, warm_up=lambda: None)  # few tests need pandas
+        replace(disk_check, ALONE_MS=ALONE_MS)
+        stack.enter_context(real_timers())
+        yield

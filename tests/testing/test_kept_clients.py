@@ -1,0 +1,56 @@
+"""An application's AsyncClient outlives its tests."""
+
+import asyncio
+
+import pytest
+
+from dynamo_ray import ClosedError, ClusterNotFoundError, connect_async
+from dynamo_ray.testing import InProcessCluster
+from dynamo_ray.testing.isolation import isolated
+
+
+async def listed(keys):
+    return [key async for key in keys]
+
+
+async def locked(client):
+    async with client.exact.lock("job", wait_s=0):
+        pass
+
+
+FIRST_CALLS = [
+    lambda client: client.get("a"),
+    lambda client: client.put_many({"a": b"1"}),
+    lambda client: client.update("a", lambda _: b"1"),
+    lambda client: client.exact.wait("n", after=0, timeout_s=30),
+    lambda client: listed(client.keys()),
+    lambda client: listed(client.exact.keys()),
+    lambda client: client.shared_set("s").add("a"),
+    lambda client: client.exact.first_seen(["a"]),
+    locked,
+]
+
+
+@pytest.mark.extended
+def test_client_from_before_the_first_test_moves_with_its_copies():
+    async def story():
+        client, *others = [await connect_async("shop") for _ in range(len(FIRST_CALLS) + 1)]
+        traces = []
+        exact, traced = client.exact, client.with_options(trace=traces.append)
+        for turn in 1, 2:
+            with pytest.raises(ClusterNotFoundError, match="wider scope"):
+                await client.get("a")
+            with InProcessCluster():
+                assert await exact.add("n") == 1
+                assert not (await traced.get("a")).found and len(traces) == turn
+                for call, other in zip(FIRST_CALLS, others, strict=True):
+                    await call(other)
+        for one in client, *others:
+            await one.close()
+        with pytest.raises(ClosedError):
+            await traced.get("a")
+        if tasks := asyncio.all_tasks() - {asyncio.current_task()}:
+            assert not (await asyncio.wait(tasks, timeout=30))[1]
+
+    with isolated():
+        asyncio.run(story())
