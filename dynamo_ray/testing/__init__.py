@@ -42,7 +42,8 @@ def __getattr__(name: str) -> Any:
 def _mocked() -> str:
     if not isinstance(os, ModuleType) or hasattr(builtins.open, "mock_calls"):
         return "files"
-    with suppress(Exception), socket.socket() as one:
-        if isinstance(one.fileno(), int):
-            return ""
-    return "sockets"
+    try:
+        with socket.socket() as one:
+            return "" if isinstance(one.fileno(), int) else "sockets"
+    except Exception as error:  # each library that blocks sockets has an error of its own
+        return f"sockets ({type(error).__name__})"

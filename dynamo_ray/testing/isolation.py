@@ -71,7 +71,8 @@ def isolated() -> Iterator[Redirection]:
         with _passed_to_subprocesses({VARIABLE: link, HOME_VARIABLE: home}):
             yield Redirection(link)
     finally:
-        set_variables(before)
+        if posix.getpid() == pid:  # a forked child stays isolated
+            set_variables(before)
 
 
 def _present_variables() -> dict[str, str | None]:
