@@ -14,7 +14,6 @@ import builtins
 import os
 import socket
 import sys
-from contextlib import suppress
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 

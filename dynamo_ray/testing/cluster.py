@@ -16,7 +16,7 @@ from dynamo_ray.core.settings import settings_from
 from dynamo_ray.errors import BadRequestError, ClosedError, ClusterExistsError, shown
 from dynamo_ray.testing.clock import Clock
 from dynamo_ray.testing.faults import FIRST_SIDE, NODES, STAND_INS, FaultyLoopback
-from dynamo_ray.testing.isolation import NAME, isolated
+from dynamo_ray.testing.isolation import NAME, isolate_until
 from dynamo_ray.testing.loopback import Threaded
 from dynamo_ray.testing.machine import own_machine
 from dynamo_ray.wire.keys import read_only_token
@@ -57,7 +57,7 @@ class InProcessCluster:
         clock = Clock()
         with ExitStack() as stack:
             enter = stack.enter_context
-            self._test = test = enter(isolated())
+            self._test = test = isolate_until(stack)
             enter(clock.installed())
             enter(own_machine())
             members = FaultyLoopback(FOLDER, NAME, self._settings, clock)

@@ -8,8 +8,8 @@ import os
 import posix  # unlike `os`, not replaced by a test's mocks
 import shutil
 import tempfile
-from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from collections.abc import Mapping
+from contextlib import AbstractContextManager, ExitStack
 from functools import cache, wraps
 from subprocess import Popen
 from typing import Any
@@ -42,17 +42,12 @@ def isolate() -> None:
     is_starting = getattr(multiprocessing.current_process(), "_inheriting", False)
     if redirection.current and (is_starting or multiprocessing.parent_process()):
         return  # a worker imports the test's modules again, and must keep the test's cluster
-    stack = ExitStack()
-    stack.enter_context(isolated())
-    _never_closed.append(stack)  # an application's exit handlers must find no real cluster either
+    isolate_until(ExitStack())  # never closed, so exit handlers find no real cluster either
 
 
-_never_closed: list[ExitStack] = []
-
-
-@contextmanager
-def isolated() -> Iterator[Redirection]:
-    """Hide all real clusters during a `with` block."""
+def isolate_until(stack: ExitStack) -> Redirection:
+    """Hide all real clusters until `stack` is closed."""
+    # This is no generator, because the garbage collector would end that, even in a forked child.
     pid = posix.getpid()
     link, home = f"{_folder_of(pid)}/{pid}", _new_folder(f"{_folder_of(pid)}/home")
     token = client_token(posix.urandom(32))  # an address needs some token
@@ -63,16 +58,12 @@ def isolated() -> Iterator[Redirection]:
         CLUSTER_VARIABLE: NAME,
         TOKEN_VARIABLE: read_only_token(token) if was_read_only else token,
     }
-    before = _present_variables()
+    stack.callback(set_variables, _present_variables())
     set_variables(dict.fromkeys(UNSET) | variables)
-    try:
-        vars(multiprocessing.current_process())["_config"][VARIABLE] = _WorkersVariables()
-        connecting.redirect_open_clients()
-        with _passed_to_subprocesses({VARIABLE: link, HOME_VARIABLE: home}):
-            yield Redirection(link)
-    finally:
-        if posix.getpid() == pid:  # a forked child stays isolated
-            set_variables(before)
+    vars(multiprocessing.current_process())["_config"][VARIABLE] = _WorkersVariables()
+    stack.enter_context(_passed_to_subprocesses({VARIABLE: link, HOME_VARIABLE: home}))
+    connecting.redirect_open_clients()
+    return Redirection(link)
 
 
 def _present_variables() -> dict[str, str | None]:
@@ -91,8 +82,7 @@ class _WorkersVariables:
         return set_variables, (_present_variables(),)
 
 
-@contextmanager
-def _passed_to_subprocesses(variables: Mapping[str, str]) -> Iterator[None]:
+def _passed_to_subprocesses(variables: Mapping[str, str]) -> AbstractContextManager[object]:
     """Add `variables` to the environment of each subprocess that would not be isolated."""
     start = Popen.__init__
 
@@ -103,8 +93,7 @@ def _passed_to_subprocesses(variables: Mapping[str, str]) -> Iterator[None]:
             options["env"] = {**given, **variables}
         start(*args, **options)
 
-    with patch.object(Popen, "__init__", start_isolated):
-        yield
+    return patch.object(Popen, "__init__", start_isolated)
 
 
 @cache

@@ -41,7 +41,9 @@ def pool_of(method):
     return ProcessPoolExecutor(1, multiprocessing.get_context(method))
 
 
-@pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
+@pytest.mark.parametrize(
+    "method", ["fork", "forkserver", pytest.param("spawn", marks=pytest.mark.slow)]
+)
 def test_worker_follows_from_test_to_test(real, method, request):
     if method == "forkserver":  # which keeps the environment from before the isolation
         from multiprocessing import forkserver

@@ -1,12 +1,13 @@
 """An application's AsyncClient outlives its tests."""
 
 import asyncio
+from contextlib import ExitStack
 
 import pytest
 
 from dynamo_ray import ClosedError, ClusterNotFoundError, connect_async
 from dynamo_ray.testing import InProcessCluster
-from dynamo_ray.testing.isolation import isolated
+from dynamo_ray.testing.isolation import isolate_until
 
 
 async def listed(keys):
@@ -52,5 +53,6 @@ def test_client_from_before_the_first_test_moves_with_its_copies():
         if tasks := asyncio.all_tasks() - {asyncio.current_task()}:
             assert not (await asyncio.wait(tasks, timeout=30))[1]
 
-    with isolated():
+    with ExitStack() as stack:
+        isolate_until(stack)
         asyncio.run(story())
