@@ -1,4 +1,4 @@
-/* CRC-32, by carry-less multiplication or "slicing by 8". Python gets it if it beats zlib's. */
+/* CRC-32, by the CPU's instructions or "slicing by 8". Python gets it if it beats zlib's. */
 #include "hash/hashes.h"
 #include "functions.h"
 
@@ -70,6 +70,23 @@ TARGET_CLMUL static uint32_t fold(uint32_t crc, const uint8_t *pos, size_t size)
 static bool can_fold(void) {
     return __builtin_cpu_supports("pclmul") && __builtin_cpu_supports("sse4.1");
 }
+#elif defined(__AARCH64EL__) && (defined(__linux__) || defined(__ARM_FEATURE_CRC32))
+/* Arm has an instruction for this polynomial. It is written as assembly, because GCC and Clang
+ * differ in how a single function enables the intrinsic. */
+static uint32_t fold(uint32_t crc, const uint8_t *pos, size_t size) {
+    for (uint64_t word; size; pos += sizeof word, size -= sizeof word) {
+        memcpy(&word, pos, sizeof word);
+        __asm__ volatile(".arch_extension crc\n\tcrc32x %w0, %w0, %x1" : "+r"(crc) : "r"(word));
+    }
+    return crc;
+}
+
+#ifdef __ARM_FEATURE_CRC32
+static bool can_fold(void) { return true; }
+#else
+#include <sys/auxv.h>
+static bool can_fold(void) { return getauxval(AT_HWCAP) & HWCAP_CRC32; }
+#endif
 #else
 static uint32_t fold(uint32_t crc, const uint8_t *Py_UNUSED(pos), size_t Py_UNUSED(size)) {
     return crc;
