@@ -49,4 +49,6 @@ def _is_another_thread_importing() -> bool:
     return any(getattr(lock, "owner", None) not in (None, threading.get_ident()) for lock in ours)
 
 
-os.register_at_fork(before=_finish_imports)
+# The store does not work on Windows, but every run of pytest imports this module for our plugin.
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(before=_finish_imports)

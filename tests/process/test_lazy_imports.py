@@ -1,0 +1,17 @@
+"""Tests of what merely importing the package needs from the system."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+AS_ON_WINDOWS = """
+import os, sys, pytest
+del os.fork, os.register_at_fork
+sys.modules.update(fcntl=None, resource=None, uvloop=None)
+import dynamo_ray.testing.plugin
+"""
+
+
+def test_pytest_plugin_loads_on_a_system_without_fork() -> None:
+    subprocess.run([sys.executable, "-c", AS_ON_WINDOWS], check=True, timeout=200)
