@@ -1,4 +1,4 @@
-# `make demo` and `make test` need only Python 3.11 or newer. They install what they need in .venv,
+# `make demo` and `make test` need only Python 3.11 to 3.14. They install what they need in .venv,
 # at the versions in constraints.txt, with uv if it is present. PYTHON=... chooses the interpreter.
 
 export RAY_USAGE_STATS_ENABLED := 0
@@ -41,7 +41,7 @@ help:
 	@echo 'make redis-test    run the tests of Redis clients against a cluster (needs npm)'
 	@echo 'make soak          run all tests, with seeds=$(seeds) simulated clusters'
 	@echo 'make docs          generate docs/reference/api.md from the docstrings'
-	@echo 'make wheel         build a manylinux wheel and a source archive in build/packages'
+	@echo 'make wheel         build a wheel for this system and a source archive in build/packages'
 	@echo 'make clean         remove caches and built packages, but not .venv'
 
 demo:
@@ -82,11 +82,12 @@ python-test: setup
 sanitize: setup
 	@.ci/sanitize
 
+# On macOS, mypy would otherwise report the Linux calls that the code tries and can do without.
 lint: setup
 	@$(run) ruff check --quiet --output-format concise .
 	@$(run) ruff format --check --quiet .
 	@.venv/bin/clang-format --dry-run --Werror $(c_files)
-	@$(run) mypy
+	@$(run) mypy --platform linux
 
 format: setup
 	@$(run) ruff check --quiet --select I --fix .
@@ -114,14 +115,19 @@ soak: setup
 	@HYPOTHESIS_PROFILE=soak $(run) pytest --seeds $(seeds) --timeout 14400
 
 # Public indexes refuse the tag `linux` of a compiled wheel. auditwheel finds the oldest glibc that
-# the wheel works with, and tags it so.
+# the wheel works with, and tags it so. The wheels of a release come from .ci/cibuildwheel.toml.
 wheel:
 	@.ci/setup runtime
 	@rm -rf build/packages build/untagged
-	@$(run) venv build/tools && build/tools/bin/pip install --quiet auditwheel build patchelf twine
+	@$(run) venv build/tools && build/tools/bin/pip install --quiet build twine
 	@DYNAMO_RAY_NATIVE=1 build/tools/bin/python -m build --outdir build/untagged
+ifeq ($(shell uname),Linux)
+	@build/tools/bin/pip install --quiet auditwheel patchelf
 	@PATH="$(CURDIR)/build/tools/bin:$$PATH" auditwheel repair -w build/packages build/untagged/*.whl
 	@mv build/untagged/*.tar.gz build/packages
+else
+	@mv build/untagged build/packages
+endif
 	@build/tools/bin/twine check --strict build/packages/*
 
 packages: wheel

@@ -4,36 +4,33 @@ name: Wheels
 on:
   push:
     tags: ["v*"]
+  schedule:
+    - cron: "43 3 * * 2" # so that a broken build shows before a release
   workflow_dispatch:
 
 permissions:
   contents: read
 
 jobs:
-  wheel:
+  wheels:
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 30
+    timeout-minutes: 60
     strategy:
       fail-fast: false
       matrix:
-        # A wheel may need a glibc as new as that of its runner.
-        runner: [ubuntu-22.04, ubuntu-22.04-arm]
-        python: ["3.11", "3.12", "3.13"]
+        runner: [ubuntu-24.04, ubuntu-24.04-arm, macos-15]
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: ${{ matrix.python }}
-      - run: make wheel PYTHON=python${{ matrix.python }}
-      - name: Try the wheel outside the checkout
-        run: |
-          cd "$RUNNER_TEMP"
-          python -m venv trial
-          trial/bin/pip install --constraint "$GITHUB_WORKSPACE/constraints.txt" "$GITHUB_WORKSPACE"/build/packages/*.whl
-          trial/bin/python -c 'from dynamo_ray.native import module, why_unused; assert module(), why_unused()'
-          trial/bin/dynamo-ray demo
+          python-version: "3.13"
+      - run: python -m pip install build cibuildwheel==4.4.0 twine
+      - run: python -m build --sdist --outdir build/packages
+      # Building from the source archive shows that it is complete.
+      - run: cibuildwheel --config-file '{package}/.ci/cibuildwheel.toml' --output-dir build/packages build/packages/*.tar.gz
+      - run: twine check --strict build/packages/*
       - uses: actions/upload-artifact@v4
         with:
-          name: python${{ matrix.python }}-${{ runner.arch }}
+          name: ${{ runner.os }}-${{ runner.arch }}
           path: build/packages/
           if-no-files-found: error

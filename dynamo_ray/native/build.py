@@ -86,11 +86,12 @@ def compiled(sources: Path, folder: str, flags: list[str]) -> Path:
     Path(folder, "formats.h").write_bytes(_header(sources.parents[1]))
     extension = Extension(
         MODULE,
-        sorted(map(str, sources.rglob("*.c"))),
+        sorted(map(str, sources.rglob("[!.]*.c"))),  # not macOS's ._x.c or Emacs's .#x.c
         include_dirs=[str(sources), folder],
         define_macros=[("_GNU_SOURCE", "1")],
         # Calls to hidden functions are direct, and can be inlined within a file.
-        extra_compile_args=["-O2", "-std=c11", "-fvisibility=hidden", *flags],
+        # Python.h must come before the system's headers, or it conflicts with a recent glibc's.
+        extra_compile_args=["-O2", "-std=c11", "-fvisibility=hidden", "-includeobjects.h", *flags],
         extra_link_args=flags,
     )
     command: Any = Distribution({"ext_modules": [extension]}).get_command_obj("build_ext")

@@ -75,6 +75,7 @@ def test_failed_stage_is_named_and_fails_the_run_after_the_other_stages(
 
 
 def test_wheels_are_built_for_each_supported_python() -> None:
-    workflow = yaml.safe_load((ROOT / ".github/workflows/wheels.yml").read_text())
-    supported = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
-    assert workflow["jobs"]["wheel"]["strategy"]["matrix"]["python"] == supported
+    settings = tomllib.loads((ROOT / ".ci/cibuildwheel.toml").read_text())["tool"]["cibuildwheel"]
+    [built] = re.findall(r"^cp3\{(.*?)\}", settings["build"])
+    supported = re.findall(r"Python :: 3\.(\d+)", (ROOT / "pyproject.toml").read_text())
+    assert supported and {*supported} <= {*built.split(",")}

@@ -246,6 +246,7 @@ def test_failed_fsync_raises_an_error(real: RealDisk, monkeypatch: pytest.Monkey
         raise OSError(5, "Input/output error")
 
     real.write("log", [b"1"])
+    monkeypatch.setattr(disks, "FULL_SYNC", None)  # macOS would not call fsync
     monkeypatch.setattr(os, "fsync", fails)
     for path in ("log", ""):
         with pytest.raises(SyncFailedError, match=r"node.*\(Input/output error\)"):
@@ -342,13 +343,13 @@ def test_fsync_during_appends_never_uses_a_closed_file(real: RealDisk) -> None:
 
 
 def test_removed_files_leave_no_open_descriptors(real: RealDisk) -> None:
-    before = len(os.listdir("/proc/self/fd"))
+    before = len(os.listdir("/dev/fd"))
     for n in range(20):
         real.write(f"f{n}", [b"1"])
         real.append(f"f{n}", b"2")
         real.sync(f"f{n}")
         real.remove(f"f{n}")
-    assert len(os.listdir("/proc/self/fd")) == before
+    assert len(os.listdir("/dev/fd")) == before
 
 
 def test_file_descriptor_is_closed_when_the_last_reference_to_its_handle_is_dropped() -> None:

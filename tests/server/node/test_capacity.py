@@ -334,6 +334,7 @@ def test_default_memory_bound_is_divided_among_nodes_on_a_machine(
     monkeypatch.setenv(ENVIRONMENT, "300 MB")
     assert MemoryBudget().bound(9) == 300 * 10**6
     monkeypatch.delenv(ENVIRONMENT)
+    monkeypatch.setattr(host, "resident", lambda: 10**8)  # macOS does not report it
     assert MemoryBudget().bound(10**6) > MIN_DATA_BYTES, "the limit should fit an empty node"
     monkeypatch.setattr(host, "memory", lambda: 0)
     assert MemoryBudget().bound(3) == 0

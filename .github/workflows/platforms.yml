@@ -1,0 +1,32 @@
+# Runs `make test` on the systems and Pythons that .ci/run does not use.
+name: Platforms
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+jobs:
+  test:
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 40
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { runner: ubuntu-24.04-arm, python: "3.12" }
+          - { runner: macos-15, python: "3.13" }
+          - { runner: ubuntu-24.04, python: "3.14" }
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+      - uses: actions/setup-python@v5
+        with:
+          python-version: ${{ matrix.python }}
+      - run: make test PYTHON=python${{ matrix.python }}
+        env:
+          DYNAMO_RAY_NATIVE: "1" # fail if the C extension does not compile
