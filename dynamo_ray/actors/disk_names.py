@@ -18,6 +18,7 @@ from dynamo_ray.core.membership.machines import Disk
 from dynamo_ray.errors import DataDirectoryError
 from dynamo_ray.profiles.files import sync_folder, write_private
 from dynamo_ray.server.host import cores
+from dynamo_ray.storage.empty_folders import remove_if_empty
 from dynamo_ray.storage.identity import PATH as IDENTITY
 
 NAME_FILE = "MACHINE"
@@ -75,7 +76,7 @@ def delete_name(folder: Path) -> None:
     if not any(folder.glob(f"*/{IDENTITY}")):
         (folder / NAME_FILE).unlink(missing_ok=True)
         with suppress(OSError):
-            folder.rmdir()
+            remove_if_empty(folder)
 
 
 def check(folder: Path, machine: str) -> None:

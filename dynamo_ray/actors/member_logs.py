@@ -81,7 +81,7 @@ def record(temp_dir: str, cluster: str, member: str, worker: str) -> Path | None
         folder = log.parent / "dynamo_ray" / cluster / member
         folder.mkdir(parents=True, exist_ok=True)
         (folder / log.stem).touch()
-        for old in sorted(folder.iterdir(), key=os.path.getmtime)[:-MAX_PROCESSES]:
+        for old in sorted(folder.glob("worker-*"), key=os.path.getmtime)[:-MAX_PROCESSES]:
             _, its_worker, *_ = old.name.split("-")
             for pattern in (f"{old.name}.*", f"python-core-worker-{its_worker}_*"):
                 for path in log.parent.glob(pattern):

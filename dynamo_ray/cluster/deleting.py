@@ -45,6 +45,7 @@ from dynamo_ray.profiles.lookup import is_kept, missing, mount_missing, unused_d
 from dynamo_ray.profiles.other_machines import check_not_elsewhere
 from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage.disk import RealDisk
+from dynamo_ray.storage.empty_folders import remove_if_empty
 from dynamo_ray.storage.errors import DirectoryInUseError, StorageError
 from dynamo_ray.storage.ownership import LOCK
 from dynamo_ray.storage.views import read_view
@@ -90,7 +91,7 @@ def delete_cluster(
                 )
         directory.delete_record(stopped.folder)
         with suppress(OSError):  # keep the directory if it contains unrelated files
-            stopped.folder.rmdir()
+            remove_if_empty(stopped.folder)
     remove_profile(name, ray_goes_on=True)  # after a reboot, Ray's folder and token are left
     end_leftover_ray(name)
     clear_abandoned()
@@ -226,7 +227,7 @@ def delete_nodes(folder: Path, cluster_id: bytes, names: Collection[str] = ()) -
                 ) from error
     delete_copy(folder, cluster_id)
     with suppress(OSError):  # CLUSTER.json is still there on the machine that started it
-        folder.rmdir()
+        remove_if_empty(folder)
     return node_folders(folder)
 
 

@@ -33,6 +33,7 @@ from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import Placement, placed
 from dynamo_ray.core.setting_changes import with_values
 from dynamo_ray.errors import DataDirectoryError, UnavailableError
+from dynamo_ray.leftovers import is_leftover
 from dynamo_ray.profiles import copies
 from dynamo_ray.profiles.copies import Content
 from dynamo_ray.profiles.files import (
@@ -44,6 +45,7 @@ from dynamo_ray.profiles.files import (
 )
 from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage.disk import RealDisk
+from dynamo_ray.storage.empty_folders import remove_if_empty
 from dynamo_ray.storage.errors import StorageError
 from dynamo_ray.storage.identity import PATH as IDENTITY
 from dynamo_ray.storage.ownership import has_records, is_in_use
@@ -382,7 +384,7 @@ def remove(nodes: Sequence[Path]) -> None:
     if not node_folders(nodes[0].parent):
         copies.delete_copy(nodes[0].parent)
     with suppress(OSError):  # not empty, for example because of CLUSTER.json
-        nodes[0].parent.rmdir()
+        remove_if_empty(nodes[0].parent)
 
 
 def _exists(path: Path) -> bool:
@@ -399,7 +401,7 @@ def holds_other_files(folder: Path) -> bool:
         return False
     try:
         # Ignore temporary files from a concurrent attempt to write CLUSTER.json.
-        names = {file.name for file in folder.iterdir()} - {NAME_FILE}
+        names = {file.name for file in folder.iterdir() if not is_leftover(file.name)} - {NAME_FILE}
         is_empty = all(name.startswith(f".{CONFIG_FILE}.") for name in names)
     except OSError as error:
         raise DataDirectoryError(

@@ -19,6 +19,7 @@ from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.errors import BadRequestError, DataDirectoryError, DynamoError
+from dynamo_ray.leftovers import is_leftover
 from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage import registers
 from dynamo_ray.storage.damage import NODE, Damage
@@ -257,7 +258,7 @@ def _is_damaged(found: Recovery) -> bool:
 
 def _examine_registers(home: RealDisk, place: NodeDir) -> Recovery:
     folder = registers.open_exact_dir(home)
-    if folder is None or not folder.names(""):
+    if folder is None or all(map(is_leftover, folder.names(""))):
         return Recovery([], damages=[registers.LOST] if has_voted(home) else [])
     opening = registers.exact_options(home, _opening(home, place))
     try:

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from pathlib import Path
 
+from dynamo_ray.leftovers import is_leftover
 from dynamo_ray.monitor.access import Access, is_loopback, token_for
 from dynamo_ray.monitor.exposition import CONTENT_TYPE, render_metrics
 from dynamo_ray.monitor.http_server import HttpReply, Request, Server, text_reply
@@ -107,7 +108,7 @@ def _files() -> dict[str, HttpReply]:
     return {
         f"/page/{file.name}": HttpReply(file.read_bytes(), CONTENT_TYPES[file.suffix])
         for file in (PAGE.iterdir() if PAGE.is_dir() else ())
-        if file.suffix in CONTENT_TYPES
+        if file.suffix in CONTENT_TYPES and not is_leftover(file.name)
     }
 
 

@@ -158,7 +158,7 @@ def _offsets(layout: Struct, pattern: str, names: str) -> dict[str, int]:
 
 def checksum_of(folder: Path) -> int:
     """Return the checksum of formats.h and the C sources in `folder`, or 0 if it has no sources."""
-    files = sorted(folder.rglob("*.[ch]"))
+    files = sorted(folder.rglob("[!.]*.[ch]"))  # not macOS's ._x.c or Emacs's .#x.c
     checksum = zlib.crc32(formats_header().encode()) if files else 0
     for file in files:
         checksum = zlib.crc32(file.read_bytes(), checksum)

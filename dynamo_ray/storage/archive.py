@@ -24,6 +24,7 @@ from dynamo_ray.core.scan.listing import ExactColumns
 from dynamo_ray.core.scan.partition_scan import Rows, lacking_writes
 from dynamo_ray.core.versions.columns import Shape, rows_with
 from dynamo_ray.core.versions.version import Kind, MalformedStateError, decode, decode_strict
+from dynamo_ray.leftovers import is_leftover
 from dynamo_ray.native.columns import are_canonical, partitions_of, shapes_of
 from dynamo_ray.storage.checksummed import read_checksummed, write_checksummed
 from dynamo_ray.storage.codec import Columns
@@ -214,7 +215,7 @@ def is_backup(folder: Folder, name: str) -> bool:
         return bool(NAME.fullmatch(name)) or _has_our_manifest(folder, name)
     # People delete an unfinished backup, so it must hold nothing else, such as a sound one.
     return bool(NAME.fullmatch(name)) and all(
-        one == MANIFEST or one.startswith(".") or OWN_FILE.fullmatch(one)
+        one == MANIFEST or one.startswith(".") or is_leftover(one) or OWN_FILE.fullmatch(one)
         for one in folder.names(name)
     )
 

@@ -66,9 +66,9 @@ class DryRunDisk:
         known = [*self._files, *self._directories]
         here = {one.rpartition("/")[2] for one in known if one.rpartition("/")[0] == path}
         before = f"{path}/" if path else ""
-        return sorted(
-            name for name in {*self._disk.names(path), *here} if self.exists(before + name)
-        )
+        # Only changed names are looked up, because the disk refuses names such as .DS_Store.
+        removed = {name for name in here if not self.exists(before + name)}
+        return sorted({*self._disk.names(path), *here} - removed)
 
     def make_dir(self, path: str) -> None:
         if not self.exists(path):

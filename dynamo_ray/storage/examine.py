@@ -23,9 +23,8 @@ from dynamo_ray.storage.dry_run import DryRunDisk, FileChange
 from dynamo_ray.storage.errors import MissingFileError, StorageError
 from dynamo_ray.storage.frames import Frame, scan
 from dynamo_ray.storage.identity import Identity
-from dynamo_ray.storage.log import NAME as SEGMENT_NAME
 from dynamo_ray.storage.log import list_segments, segment_path
-from dynamo_ray.storage.markers import EARLIER, ENDED, REACHED, UNSYNCED, VOTED
+from dynamo_ray.storage.markers import EARLIER, ENDED, REACHED, SEGMENT_NAME, UNSYNCED, VOTED
 from dynamo_ray.storage.markers import FOLDER as EXACT
 from dynamo_ray.storage.old_copies.backed_up import PATH as BACKUPS
 from dynamo_ray.storage.old_copies.bookmarks import PATH as BOOKMARKS
@@ -157,7 +156,7 @@ def count_data(found: Recovery, now_ms: int) -> DataCounts:
 
 
 def quarantined_files(disk: Disk) -> list[tuple[str, int]]:
-    names = disk.names(quarantine.FOLDER)
+    names = quarantine.names_in(disk)
     return [(name, size_or_zero(disk, quarantine.path_for(name))) for name in names]
 
 

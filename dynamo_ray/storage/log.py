@@ -12,7 +12,6 @@ Calls must not overlap, except that `sync` may run in another thread during `app
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import pairwise
@@ -39,6 +38,7 @@ from dynamo_ray.storage.frames import (
     frame,
     segment_header,
 )
+from dynamo_ray.storage.markers import SEGMENT_NAME
 
 SEGMENT_BYTES_MAX = 64 << 20
 # Frames are kept small, because damage to any part of a payload loses all of its records.
@@ -46,7 +46,6 @@ PAYLOAD_BYTES_MAX = 16 << 20
 # The largest frame that is encoded in C, enough for a value at the default limit. Python is just as
 # fast for larger ones. Must not exceed PAYLOAD_BYTES_MAX.
 PACKED_BYTES_MAX = (1 << 20) + (16 << 10)
-NAME = re.compile(r"log-([0-9a-f]{16})\.dynr")
 
 
 class Segment(NamedTuple):
@@ -90,7 +89,7 @@ def segment_path(number: int) -> str:
 
 
 def list_segments(disk: Disk) -> list[int]:
-    found = map(NAME.fullmatch, disk.names(""))
+    found = map(SEGMENT_NAME.fullmatch, disk.names(""))
     return sorted(int(match[1], 16) for match in found if match)
 
 

@@ -15,6 +15,7 @@ EARLIER   The node must keep its data readable by releases before 0.3. The file 
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 from typing import Any
 
@@ -28,7 +29,8 @@ REACHED = "REACHED"
 """The file that records how far the log extends, so that recovery notices a missing tail."""
 FOLDER = "exact"
 """The subfolder of a node's data directory that holds the store of exact keys."""
-SEGMENTS = "log-"  # not imported from log.py, which would load pyarrow into the watchdog
+# This is not in log.py, because importing that would load pyarrow into the watchdog.
+SEGMENT_NAME = re.compile(r"log-([0-9a-f]{16})\.dynr")
 TEXT = b"A release before 0.3 may open this directory again, until all nodes run a later one.\n"
 JOINED = b"The other nodes may run a release before 0.3; until all are known to run a later one.\n"
 
@@ -88,7 +90,7 @@ def has_ended(disk: Disk) -> bool:
 
 
 def _segments(disk: Disk) -> list[str]:
-    return [name for name in disk.names("") if name.startswith(SEGMENTS)]
+    return [name for name in disk.names("") if SEGMENT_NAME.fullmatch(name)]
 
 
 def _log_end(disk: Disk) -> dict[str, Any]:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from dynamo_ray.leftovers import is_leftover
 from dynamo_ray.storage.checksummed import read_checksummed, write_checksummed
 from dynamo_ray.storage.disk import Disk, size_or_zero
 from dynamo_ray.storage.errors import StorageError, UnsafePathError, WriteFailedError
@@ -23,6 +24,10 @@ KEEP_MS = 7 * 24 * 3600 * 1000
 
 def path_for(path: str) -> str:
     return f"{FOLDER}/{path.replace('/', '-')}"
+
+
+def names_in(disk: Disk) -> list[str]:
+    return [name for name in disk.names(FOLDER) if not is_leftover(name)]
 
 
 def copy(disk: Disk, name: str, content: bytes) -> None:
@@ -39,7 +44,7 @@ def move(disk: Disk, path: str) -> None:
 
 def move_snapshot(disk: Disk, number: int) -> None:
     try:
-        names = set(disk.names(directory(number))) - {MANIFEST}
+        names = {one for one in disk.names(directory(number)) if not is_leftover(one)} - {MANIFEST}
     except StorageError:  # the snapshot's name is a symlink or a file, not a directory
         move(disk, directory(number))
         return
@@ -71,7 +76,7 @@ def sweep(disk: Disk, now_ms: int, free_bytes: int | None, is_rebuilt: bool) -> 
     All are due if they exceed the disk's `free_bytes`. Otherwise those that have been here for a
     week are due, provided that the node's data `is_rebuilt`.
     """
-    names = [name for name in disk.names(FOLDER) if not name.startswith(SINCE)]
+    names = [name for name in names_in(disk) if not name.startswith(SINCE)]
     known: dict[str, int] = {}
     with suppress(StorageError, KeyError):
         known = read_checksummed(disk, path_for(SINCE))["files"]
@@ -95,7 +100,7 @@ def sweep(disk: Disk, now_ms: int, free_bytes: int | None, is_rebuilt: bool) -> 
 def make_durable(disk: Disk) -> None:
     """Fsync the quarantine folder and all files in it."""
     disk.make_dir(FOLDER)
-    for name in disk.names(FOLDER):
+    for name in names_in(disk):
         with suppress(UnsafePathError):  # a quarantined symlink or pipe has nothing to sync
             disk.sync(f"{FOLDER}/{name}")
     disk.sync_dir(FOLDER)

@@ -163,8 +163,12 @@ class SnapshotWriter:
 def remove(disk: Disk, number: int) -> None:
     """Delete a snapshot. Errors are ignored, because the next snapshot retries the deletion."""
     with suppress(StorageError):
-        for name in disk.names(directory(number)):
-            disk.remove(f"{directory(number)}/{name}")
+        names = disk.names(directory(number))
+        if MANIFEST in names:  # it goes first, or the rest would look like a damaged snapshot
+            disk.remove(f"{directory(number)}/{MANIFEST}")
+        for name in sorted({*names} - {MANIFEST}):
+            with suppress(StorageError):  # another program's file must not keep ours here
+                disk.remove(f"{directory(number)}/{name}")
         disk.remove(directory(number))
 
 

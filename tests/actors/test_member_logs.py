@@ -14,6 +14,8 @@ from dynamo_ray.actors import member_logs
 def test_only_the_files_of_a_members_oldest_processes_are_deleted(tmp_path: Path) -> None:
     (logs := tmp_path / "session_1/logs").mkdir(parents=True)
     names = "worker-{}-01-7.err", "worker-{}-01-7.out", "python-core-worker-{}_7.log"
+    (finders := logs / "dynamo_ray/shop/n1/.DS_Store").parent.mkdir(parents=True)
+    finders.touch()
     for worker in range(23):
         for name in names:
             (logs / name.format(worker)).touch()

@@ -24,7 +24,7 @@ LAYERS["core.client"] = LAYERS["core.scan"] = LAYERS["core.coordination"]
 LAYERS["core.metrics"] = {"core"}
 LAYERS["add_ons"] = set()
 PURE = set(LAYERS)
-BASE = PURE | {"errors", "uris"}
+BASE = PURE | {"errors", "leftovers", "uris"}
 
 GREEN, WORKER_THREAD, MEMORY = "process.green", "process.worker_thread", "process.memory"
 RUNTIME, LAZY_IMPORTS = "process.runtime", "process.lazy_imports"
@@ -45,6 +45,7 @@ LAYERS |= {
     "process.forks": {RAY_INTERNALS},
     RAY_INTERNALS: {"errors"},
     "uris": set(),
+    "leftovers": set(),
     "errors": {"uris"} | PURE,
     "resolvers": BASE,
     "codecs": BASE,

@@ -18,6 +18,7 @@ from dynamo_ray.profiles.locks import starting
 from dynamo_ray.profiles.lookup import known_clusters
 from dynamo_ray.storage.disk import RealDisk
 from tests.cluster.test_directory import identity_of
+from tests.support.leftovers import litter
 
 
 @pytest.fixture(autouse=True)
@@ -128,3 +129,13 @@ def test_deletion_that_is_interrupted_inside_a_directory_can_be_repeated(
         dynamo_ray.delete_cluster("carts")
     dynamo_ray.delete_cluster("carts")
     assert not carts.exists()
+
+
+def test_leftovers_among_profiles_and_data_do_not_keep_a_cluster(
+    at_home: Path, carts: Path
+) -> None:
+    litter(at_home)
+    litter(carts)
+    assert known_clusters() == ["carts"]
+    dynamo_ray.delete_cluster("carts")
+    assert known_clusters() == [] and not carts.exists()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import json
 import os
+import sys
 import threading
 from contextlib import nullcontext
 from dataclasses import replace
@@ -48,6 +49,7 @@ from dynamo_ray.storage.identity import Identity
 from dynamo_ray.storage.ownership import OpenOptions, has_records
 from dynamo_ray.storage.store import Store
 from dynamo_ray.storage.views import save_view
+from tests.support.leftovers import litter
 
 
 def arguments(
@@ -602,8 +604,9 @@ def test_unwritable_directory_is_refused(tmp_path: Path) -> None:
     """A directory that cannot be written is refused, even for root."""
     check_writable(tmp_path / "not" / "there" / "yet")
     assert list(tmp_path.iterdir()) == [], "the check must leave no files"
-    with pytest.raises(DataDirectoryError, match="nothing can be written in /proc"):
-        check_writable(Path("/proc/carts"))
+    read_only = "/System" if sys.platform == "darwin" else "/proc"
+    with pytest.raises(DataDirectoryError, match=f"nothing can be written in {read_only}"):
+        check_writable(Path(read_only, "carts"))
 
 
 @pytest.mark.parametrize(("reason", "starts"), [(errno.ENOSPC, True), (errno.EROFS, False)])
@@ -632,3 +635,9 @@ def test_running_node_is_detected_by_its_lock(
     assert is_running(tmp_path)
     disk.close()
     assert not is_running(tmp_path)
+
+
+def test_directory_with_only_leftovers_can_take_a_new_cluster(tmp_path: Path) -> None:
+    (folder := tmp_path / "carts").mkdir()
+    litter(folder)
+    assert check_start(folder, "carts", arguments()) is None

@@ -16,7 +16,8 @@ from dynamo_ray.core import frame_layouts
 from dynamo_ray.core.messages import messages, read_replies
 from dynamo_ray.native import ENVIRONMENT, FOLDER, found, has_poller, module, why_unused
 from dynamo_ray.native.openssl import has_native_cipher
-from dynamo_ray.native.sources import formats_header
+from dynamo_ray.native.sources import checksum_of, formats_header
+from tests.support.leftovers import litter
 
 BUILD = os.environ.get(ENVIRONMENT, "")
 compiled = pytest.mark.skipif(module() is None, reason="the C library is not built")
@@ -76,7 +77,8 @@ def public(names) -> set[str]:
 def test_type_stub_declares_exactly_the_names_of_the_module() -> None:
     stub = ast.parse((FOLDER / "_compiled.pyi").read_text())
     classes = {one.name: one.body for one in stub.body if isinstance(one, ast.ClassDef)}
-    absent = {"Poller", "crc32", "pack"} - vars(module()).keys()  # these depend on the machine
+    # These depend on the system or the CPU.
+    absent = {"Poller", "SyncThread", "crc32", "pack"} - vars(module()).keys()
     for name in classes.keys() - absent:
         methods = {one.name for one in classes[name] if isinstance(one, ast.FunctionDef)}
         fields = {one.target.id for one in classes[name] if isinstance(one, ast.AnnAssign)}
@@ -112,3 +114,11 @@ def test_generating_the_c_header_needs_only_the_standard_library() -> None:
     code = "from dynamo_ray.native.sources import print_header; print_header()"
     text = subprocess.check_output([sys.executable, "-Sc", code], cwd=FOLDER.parents[1], text=True)
     assert text.startswith(formats_header())
+
+
+def test_leftovers_among_the_sources_do_not_make_the_library_look_outdated(tmp_path) -> None:
+    (tmp_path / "module.c").write_text("int one;")
+    before = checksum_of(tmp_path)
+    litter(tmp_path)
+    (tmp_path / ".#module.c").symlink_to("me@laptop.123")  # Emacs's lock
+    assert checksum_of(tmp_path) == before

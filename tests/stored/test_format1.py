@@ -68,7 +68,7 @@ def test_data_directory_and_context_tokens_of_the_first_release_remain_valid(
 
 def test_backup_of_first_release_is_restored(old: StoredCluster, tmp_path: Path) -> None:
     async def scenario() -> None:
-        folder, backup = opened(str(next((FIXTURES / "backups").iterdir())))
+        folder, backup = opened(str(next((FIXTURES / "backups").glob("*Z"))))
         assert verify(folder, backup, lambda *progress: None) == {}
         async with Loopback(tmp_path / "another", nodes=3) as cluster:
             inside = ClusterInternals(cluster.config, cluster.view(), cluster.secrets)

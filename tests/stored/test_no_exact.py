@@ -13,7 +13,7 @@ FIXTURES = Path(__file__).parent / "no_exact"
 def test_restore_warns_if_the_backup_skipped_linearizable_keys(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SMALL) as cluster:
-            done = await restored(cluster, next(FIXTURES.iterdir()))
+            done = await restored(cluster, next(FIXTURES.glob("*Z")))
             assert "made without exact keys" in done.advice()
             assert (await (await cluster.connect()).get("k")).value == b"v"
 

@@ -14,7 +14,7 @@ FIXTURES = Path(__file__).parent / "partial"
 def test_partial_backup_is_restored_and_says_what_it_may_lack(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SMALL) as cluster:
-            done = await restored(cluster, next(FIXTURES.iterdir()))
+            done = await restored(cluster, next(FIXTURES.glob("*Z")))
             assert "may lack writes and deletes that only n1, n4 had" in done.advice()
             client = await cluster.connect()
             assert (await client.get("k")).value == (await client.exact.get("k")).value == b"v"

@@ -19,9 +19,8 @@ from dynamo_ray.storage.codec import Columns, decode_payload
 from dynamo_ray.storage.disk import Disk
 from dynamo_ray.storage.frames import CLOSED, Frame, scan
 from dynamo_ray.storage.loader import StateLoader
-from dynamo_ray.storage.log import NAME as SEGMENT
 from dynamo_ray.storage.log import list_segments, segment_path
-from dynamo_ray.storage.markers import FOLDER, mark_voted
+from dynamo_ray.storage.markers import FOLDER, SEGMENT_NAME, mark_voted
 from dynamo_ray.storage.old_copies.backed_up import load_backed_up, save_backed_up
 from dynamo_ray.storage.old_copies.bookmarks import load_bookmarks, save_bookmarks
 from dynamo_ray.storage.ownership import OpenOptions
@@ -97,6 +96,6 @@ class _KeepingDisk:
         return getattr(self._disk, name)
 
     def remove(self, path: str) -> None:
-        if "/" in path or SEGMENT.fullmatch(path):
+        if "/" in path or SEGMENT_NAME.fullmatch(path):
             quarantine.move(self._disk, path)
         self._disk.remove(path)

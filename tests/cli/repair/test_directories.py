@@ -32,6 +32,7 @@ from dynamo_ray.storage.ownership import LOCK, OpenOptions
 from dynamo_ray.storage.store import Store
 from tests.cli.conftest import Command
 from tests.core import histories
+from tests.support.leftovers import litter
 
 PARTITIONS = 8
 WRITER = b"w" * 30
@@ -399,3 +400,26 @@ def test_data_verify_does_not_import_ray(dr_in_a_process: Command, cluster: Path
     )
     done = dr_in_a_process("data", "verify", str(cluster), code=code)
     assert done.code == 0 and done.err.splitlines()[-1] == "False"
+
+
+@pytest.mark.extended
+def test_data_commands_work_among_other_programs_files(dr: Command, voter: Path) -> None:
+    cluster = voter.parent
+    (cluster / "n2" / "exact").mkdir()
+    litter(cluster)
+    (voter / "my notes (é).txt").touch()
+    nodes = dr("data", "inspect", str(cluster), "--json").json["nodes"]
+    assert [one["counts"]["keys"] for one in nodes] == [13, 13, 13]
+    assert dr("data", "verify", str(cluster)).code == 0
+    flip(min(voter.glob("snap-*/p*.arrow")))
+    assert dr("data", "verify", str(cluster)).code != 0
+    assert dr("data", "repair", str(cluster), "--yes").code == 0
+    assert dr("data", "verify", str(cluster)).code == 0
+    assert (voter / "my notes (é).txt").exists()
+
+
+def test_folder_of_exact_keys_with_only_leftovers_counts_as_gone(dr: Command, voter: Path) -> None:
+    shutil.rmtree(voter / "exact")
+    (voter / "exact").mkdir()
+    litter(voter)
+    assert b"the folder of exact keys is gone" in dr("data", "verify", str(voter), "--json").out
