@@ -26,9 +26,10 @@ def uninterrupted(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         thread.start()
     except BaseException as error:
         interruption = error
-    while thread.is_alive():
+    # An interrupted `Thread.join` can mark a running thread as stopped, so wait for the result.
+    while thread.is_alive() and not result.done():
         try:
-            thread.join()
+            result.exception()
         except BaseException as error:
             interruption = error
     if interruption is not None:
