@@ -106,17 +106,16 @@ def test_exception_in_the_servers_message_handler_reaches_the_caller(
 
 
 def test_closed_server_refuses_requests_at_once(
-    host: Callable[..., HostedServer], tmp_path: Path
+    host: Callable[..., HostedServer], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A request to a closed server is refused at once instead of waiting for the stopped loop."""
     hosted = host(opener_of(tmp_path, []))
     wait_up(hosted)
     hosted.close()
-    started = time.monotonic()
-    hosted.close()
+    monkeypatch.setattr(hosting, "REQUEST_S", 0)  # so any wait raises TimeoutError
+    hosted.close(0)
     call, kind, code, _ = msgpack.unpackb(hosted.handle(REQUEST, "client"))
     assert (call, kind, code) == (1, Refused.KIND, Code.NOT_READY)
-    assert time.monotonic() - started < 5
 
 
 def test_concurrent_close_waits_for_first_close(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import time
 from types import SimpleNamespace
 from typing import Any
 
@@ -33,6 +32,13 @@ class Actors:
         }
         self.hang, self.asked = hang, list[str]()
         self.exceptions = SimpleNamespace(RayError=OSError)
+        self.now = 0.0  # the virtual time, which only waiting moves
+
+    def monotonic(self) -> float:
+        return self.now
+
+    def sleep(self, seconds: float) -> None:
+        self.now += seconds
 
     def find(self, cluster: str, role: str, name: str) -> Any:
         def remote() -> str:
@@ -44,7 +50,7 @@ class Actors:
     def wait(self, asked: list[str], timeout: float) -> tuple[list[str], list[str]]:
         done = [name for name in asked if name not in self.hang][:1]
         if not done:
-            time.sleep(timeout)
+            self.sleep(timeout)
         return done, [name for name in asked if name not in done]
 
     def get(self, name: str) -> dict[str, Any]:
@@ -55,6 +61,7 @@ class Actors:
 def actors(monkeypatch: pytest.MonkeyPatch) -> Actors:
     fake = Actors(set())
     monkeypatch.setattr(fleet, "ray", fake)
+    monkeypatch.setattr(fleet, "time", fake)
     monkeypatch.setattr(address_lookup, "attach_to_ray_of", lambda *_: None)
     monkeypatch.setattr(fleet, "find", fake.find)
     monkeypatch.setattr(fleet, "member_names", lambda cluster, role: MEMBERS[role])
@@ -79,8 +86,7 @@ def test_cluster_lookup_asks_one_member_at_a_time_until_one_answers(actors: Acto
 
 def test_lookup_time_is_limited_if_all_members_hang(actors: Actors) -> None:
     actors.hang = {name for names in MEMBERS.values() for name in names}
-    began = time.monotonic()
     with pytest.raises(ClusterNotFoundError, match="no cluster 'carts' answers"):
         address_lookup.locate("carts")
     assert len(actors.asked) == 5
-    assert 0.4 < time.monotonic() - began < 5 * 0.5
+    assert 0.4 < actors.now < 5 * 0.5

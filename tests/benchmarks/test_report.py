@@ -18,6 +18,7 @@ from hypothesis import strategies as st
 from benchmarks.harness import report, workloads
 from benchmarks.harness.processes import family, taken_s
 from benchmarks.harness.report import Round
+from tests.support.loopback import run as run_in_virtual_time
 
 
 def a_round(milliseconds: Sequence[float], elapsed_s: float = 1.0, keys: int = 1) -> Round:
@@ -203,11 +204,13 @@ class TestRounds:
         latencies, _ = asyncio.run(workloads.closed_loop(put, 8, 100, seconds=60))
         assert (len(latencies), twin.puts, twin.most_inside) == (100, 100, 8)
 
-    def test_closed_loop_stops_at_time_limit(self) -> None:
+    def test_closed_loop_stops_at_time_limit(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(workloads, "perf_counter", lambda: asyncio.get_running_loop().time())
+
         async def slow(_: int) -> None:
             await asyncio.sleep(0.01)
 
-        latencies, elapsed = asyncio.run(workloads.closed_loop(slow, 2, 300, seconds=0.05))
+        latencies, elapsed = run_in_virtual_time(workloads.closed_loop(slow, 2, 300, seconds=0.05))
         assert 2 <= len(latencies) <= 12
         assert elapsed >= 0.05
 

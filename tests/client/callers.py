@@ -7,11 +7,12 @@ import os
 import pickle
 import select
 import signal
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Any, NamedTuple
+
+from dynamo_ray.process import runtime
 
 HANG_S = 30.0
 
@@ -33,12 +34,12 @@ Work = Callable[[], Any]
 
 
 def end_of(work: Work) -> End:
-    began = time.monotonic()
+    began = runtime.monotonic()
     try:
         result, error = work(), None
     except Exception as caught:
         result, error = None, caught
-    return End(result, error, time.monotonic() - began)
+    return End(result, error, runtime.monotonic() - began)
 
 
 def in_threads(works: list[Work]) -> list[End]:

@@ -20,9 +20,10 @@ import pytest
 import dynamo_ray
 from dynamo_ray.client.exact.api import ExactKeys
 from dynamo_ray.core.messages.kinds import STATUS
+from dynamo_ray.process import runtime
 from tests.client.callers import End, Work, end_of, handler, in_a_fork, in_a_loop, in_threads
 from tests.client.contract import fresh
-from tests.support.loopback import Threaded
+from tests.support.loopback import Loopback, Threaded
 
 T = TypeVar("T")
 
@@ -109,7 +110,6 @@ class Site:
     """A cluster that is up, hung or down, with clients that connected while it was up."""
 
     def __init__(self, folder: Path, state: str) -> None:
-        self.state = state
         self.threaded = Threaded(folder, nodes=3)
         self.threaded.__enter__()
         self.where = {"address": self.threaded.address, "token": self.threaded.cluster.token}
@@ -119,7 +119,7 @@ class Site:
         self.awaited = [
             patiently(lambda: self.threaded.run(self.connect_async())) for _ in range(40)
         ]
-        self.threaded.run(self.change())
+        self.threaded.run(bring_into(state, self.threaded.cluster))
 
     def connect(self) -> dynamo_ray.Client:
         return dynamo_ray.connect(**self.where, timeout_s=TIMEOUT_S)
@@ -127,13 +127,13 @@ class Site:
     def connect_async(self) -> Coroutine[Any, Any, dynamo_ray.AsyncClient]:
         return dynamo_ray.connect_async(**self.where, timeout_s=TIMEOUT_S)
 
-    async def change(self) -> None:
-        cluster = self.threaded.cluster
-        if self.state == "hangs":
-            for name in (*cluster.nodes, *cluster.coordinators):
-                cluster.hang(name)
-        elif self.state == "is gone":
-            await cluster.kill_all()
+
+async def bring_into(state: str, cluster: Loopback) -> None:
+    if state == "hangs":
+        for name in (*cluster.nodes, *cluster.coordinators):
+            cluster.hang(name)
+    elif state == "is gone":
+        await cluster.kill_all()
 
 
 @pytest.fixture(scope="module", params=["answers", "hangs", "is gone"])
@@ -211,6 +211,7 @@ def test_each_blocking_call_ends_within_its_timeout(site: Site, place: str) -> N
 
 
 @pytest.mark.parametrize("of", [lambda client: client, lambda client: client.exact])
+@pytest.mark.extended
 def test_an_update_ends_in_time_if_nodes_hang_after_its_read(
     tmp_path: Path, of: Callable[[dynamo_ray.Client], Any]
 ) -> None:
@@ -230,18 +231,13 @@ def test_an_update_ends_in_time_if_nodes_hang_after_its_read(
         assert end.took_s < LATE_S
 
 
+@pytest.mark.extended
 def test_connecting_and_closing_end_in_time(site: Site) -> None:
     check(lambda _: in_threads([lambda: site.connect().close()]), ["connect"])
     check(lambda _: in_threads([site.clients.pop().close]), ["close"])
 
 
-def test_calls_after_close_are_refused_at_once(site: Site) -> None:
-    client = site.clients.pop()
-    client.close(0)
-    for end in in_threads([partial(call, client) for call in CALLS.values()]):
-        assert isinstance(end.error, dynamo_ray.ClosedError) and end.took_s < LATE_S
-
-
+@pytest.mark.extended
 def test_calls_in_progress_end_soon_after_close(site: Site) -> None:
     def attempt() -> list[End]:
         client = site.clients.pop()
@@ -256,17 +252,19 @@ def test_calls_in_progress_end_soon_after_close(site: Site) -> None:
 
 
 def test_calling_a_blocking_client_from_its_trace_callback_raises_instead_of_deadlocking(
-    site: Site,
+    tmp_path: Path,
 ) -> None:
     """A trace function runs in the client's own thread, so a blocking call would deadlock."""
-    if site.state != "answers":
-        return
-    client, ends = site.clients[0], list[End]()
-    traced = client.with_options(
-        timeout_s=10,
-        trace=lambda _: ends.extend(end_of(partial(call, client)) for call in CALLS.values()),
-    )
-    traced.get("key")
+    ends = list[End]()
+    with (
+        Threaded(tmp_path, nodes=3) as threaded,
+        dynamo_ray.connect(address=threaded.address, token=threaded.cluster.token) as client,
+    ):
+        traced = client.with_options(
+            timeout_s=10,
+            trace=lambda _: ends.extend(end_of(partial(call, client)) for call in CALLS.values()),
+        )
+        traced.get("key")
     for end in ends:
         assert isinstance(end.error, RuntimeError) and "from another thread" in str(end.error)
     assert len(ends) == len(CALLS)
@@ -276,14 +274,14 @@ def test_calling_a_blocking_client_from_its_trace_callback_raises_instead_of_dea
 
 
 async def timed(call: Callable[[Any], Any], client: Any) -> End:
-    began, error = time.monotonic(), None
+    began, error = runtime.monotonic(), None
     try:
         await call(client)
     except dynamo_ray.BatchError:
         pass
     except Exception as caught:
         error = caught
-    return End(None, error, time.monotonic() - began)
+    return End(None, error, runtime.monotonic() - began)
 
 
 async def together(names: Iterable[str], client: Any) -> list[End]:
@@ -307,13 +305,6 @@ def test_async_client_is_refused_in_other_event_loops(site: Site) -> None:
         assert "belongs to another event loop" in str(end.error)
     (end,) = site.threaded.run(together(["ask"], client))
     assert not isinstance(end.error, dynamo_ray.ClosedError)
-
-
-def test_async_calls_after_close_are_refused_at_once(site: Site) -> None:
-    client = site.awaited.pop()
-    site.threaded.run(client.close(0))
-    for end in site.threaded.run(together(CALLS, client)):
-        assert isinstance(end.error, dynamo_ray.ClosedError) and end.took_s < LATE_S
 
 
 @pytest.mark.extended

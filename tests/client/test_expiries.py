@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from pathlib import Path
 from typing import Any
 
@@ -17,10 +16,10 @@ from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.clock import Clock, Dot
 from dynamo_ray.core.versions.expiry import TTL_MAX_MS, absolute_ttl, expiry_of
 from dynamo_ray.core.versions.version import Kind, State, Version, encode
+from dynamo_ray.process import runtime
 from dynamo_ray.server.coordinator import server
 from dynamo_ray.server.node import server as node
-from tests.support.loopback import Loopback
-from tests.support.loopback import run_for_real as run
+from tests.support.loopback import Loopback, run
 
 HOUR_MS = 3_600_000
 SETTINGS = Settings(partitions=4)
@@ -42,7 +41,7 @@ def test_expiry_is_computed_from_a_ttl_or_an_absolute_time() -> None:
 def test_update_keeps_expiry_despite_wrong_client_clock(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, off_ms: int
 ) -> None:
-    monkeypatch.setattr(base, "wall_ms", lambda: int(time.time() * 1000) + off_ms)
+    monkeypatch.setattr(base, "wall_ms", lambda: runtime.wall_ms() + off_ms)
 
     async def updated() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
@@ -74,7 +73,7 @@ def test_update_keeps_the_expiry_of_a_value_when_servers_run_an_earlier_release(
 ) -> None:
     """Other operations that are sent at the same time also succeed."""
     of_an_earlier_release(monkeypatch, members)
-    monkeypatch.setattr(base, "wall_ms", lambda: int(time.time() * 1000) + off_ms)
+    monkeypatch.setattr(base, "wall_ms", lambda: runtime.wall_ms() + off_ms)
 
     async def updated() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
@@ -86,7 +85,7 @@ def test_update_keeps_the_expiry_of_a_value_when_servers_run_an_earlier_release(
                 more = [keys.update(f"new {i}", append) for i in range(5)]
                 await asyncio.gather(*others, keys.update("key", append), *more)
                 assert (await keys.get("key")).value == b"."
-            left_ms = (await client.get("key")).expiry_ms - time.time() * 1000
+            left_ms = (await client.get("key")).expiry_ms - runtime.wall_ms()
             assert 30_000 < left_ms <= 60_000
             assert 30 < (await client.exact.get("key")).left_s <= 60
 

@@ -14,6 +14,7 @@ from dynamo_ray.client import ranges
 from dynamo_ray.client.ranges import AsyncRange, Range, RowBuffer, ScanCursor
 from dynamo_ray.core.messages.ranges import ClientRange, RangeDone
 from dynamo_ray.errors import UnavailableError
+from tests.support.loopback import run
 
 DEAD, ALIVE = 4500, 5500
 
@@ -104,7 +105,7 @@ def test_tasks_that_share_a_key_iterator_get_each_key_once() -> None:
         assert received == list(range(100))
         assert len(errors) == 3, "every waiting task should get the error"
 
-    asyncio.run(asyncio.wait_for(read(), 10))
+    run(read(), 10)
 
 
 @pytest.mark.parametrize("takes_part", [False, True])

@@ -30,6 +30,7 @@ from dynamo_ray.wire.tls.encryption import AUTHORITY
 from tests.client.contract import fresh
 from tests.support.loopback import Loopback, Threaded, until
 from tests.support.loopback import run_for_real as run
+from tests.support.virtual_time import run_with_blocking_clients
 
 SOON_S = 1.0
 
@@ -42,12 +43,17 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Threaded]:
 
 @pytest.fixture(autouse=True)
 def isolated(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """Isolate the test from Ray and the user's profiles, and shorten the connect timeout."""
-    monkeypatch.setattr(connecting, "CONNECT_S", SOON_S)
+    """Isolate the test from Ray and the user's profiles."""
     monkeypatch.setattr(connecting, "is_connected", lambda: False)
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
     monkeypatch.setenv("DYNAMO_RAY_HOME", str(tmp_path))
     monkeypatch.setattr(config, "_found", {})
+
+
+@pytest.fixture
+def short_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shorten the connect timeout, for a test in which no attempt has to succeed."""
+    monkeypatch.setattr(connecting, "CONNECT_S", SOON_S)
 
 
 @pytest.fixture
@@ -129,6 +135,7 @@ def test_connect_ignores_refusal_by_member_of_other_cluster(
             connect(address=[*other.address, closed_port()], token=token)
 
 
+@pytest.mark.usefixtures("short_timeout")
 def test_connect_to_closed_port_raises_cluster_not_found(token: str) -> None:
     address = closed_port()
     with pytest.raises(dynamo_ray.ClusterNotFoundError, match=address) as caught:
@@ -141,6 +148,7 @@ def test_connect_to_closed_port_raises_cluster_not_found(token: str) -> None:
     [b"", b"HTTP/1.1 400 Bad Request\r\n\r\n", random.Random(1).randbytes(4096)],
     ids=["nothing", "http", "noise"],
 )
+@pytest.mark.usefixtures("short_timeout")
 def test_connect_to_foreign_service_raises_cluster_not_found(
     foreign_server: Any, token: str, words: bytes
 ) -> None:
@@ -149,6 +157,7 @@ def test_connect_to_foreign_service_raises_cluster_not_found(
         connect(address=foreign_server["address"], token=token)
 
 
+@pytest.mark.usefixtures("short_timeout")
 def test_unresolvable_host_raises_cluster_not_found(token: str) -> None:
     with pytest.raises(dynamo_ray.ClusterNotFoundError, match="no-such-host"):
         connect(address="no-such-host.invalid:7400", token=token)
@@ -288,11 +297,15 @@ def test_connect_by_name_uses_the_addresses_saved_on_this_machine(
 
 
 def test_connect_to_cluster_without_coordinator_is_refused(tmp_path: Path) -> None:
-    with Threaded(tmp_path / "c", nodes=3, coordinators=0) as threaded:
-        record = threaded.cluster.nodes["n1"].record
-        assert record is not None
-        with pytest.raises(dynamo_ray.ClusterNotFoundError, match="no coordinator"):
-            connect(address=f"{record.host}:{record.port}", token=threaded.cluster.token)
+    async def scenario() -> None:
+        async with Loopback(tmp_path / "c", nodes=3, coordinators=0) as cluster:
+            record = cluster.nodes["n1"].record
+            assert record is not None
+            address = f"{record.host}:{record.port}"
+            with pytest.raises(dynamo_ray.ClusterNotFoundError, match="no coordinator"):
+                await asyncio.to_thread(connect, address=address, token=cluster.token)
+
+    run_with_blocking_clients(scenario)
 
 
 # ---- by name
@@ -326,7 +339,6 @@ class RayElsewhere:
 def ray_elsewhere(monkeypatch: pytest.MonkeyPatch) -> RayElsewhere:
     ray = RayElsewhere()
     monkeypatch.setattr(address_lookup, "ask", ray.ask)
-    monkeypatch.setattr(connecting, "CACHED_ADDRESS_S", SOON_S)
     monkeypatch.setenv("RAY_ADDRESS", "192.0.2.1:6379")
     return ray
 
@@ -484,6 +496,7 @@ def test_embedded_coordinator_finds_cluster_restarted_on_new_ports(
     run(scenario(), 90)
 
 
+@pytest.mark.usefixtures("short_timeout")
 def test_error_distinguishes_stopped_from_unknown_cluster(tmp_path: Path) -> None:
     for name in ("carts", "two"):
         create_or_read(lookup.data_dir_of(name), name, StartArguments({}, None, (), ()))

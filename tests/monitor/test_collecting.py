@@ -7,6 +7,7 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -17,8 +18,10 @@ from dynamo_ray.monitor import collecting
 from dynamo_ray.monitor.collecting import Collector
 from dynamo_ray.monitor.history import History
 from dynamo_ray.monitor.samples import Sample
+from dynamo_ray.process import runtime
 from dynamo_ray.wire.tls.encryption import ENVIRONMENT
 from tests.support.loopback import Loopback
+from tests.support.loopback import run as run_in_virtual_time
 from tests.support.loopback import run_for_real as run
 from tests.wire.tls.conftest import _nothing_is_remembered, write  # noqa: F401  # a fixture
 
@@ -123,7 +126,12 @@ def test_node_with_closed_connection_is_reported_as_down(
     run(scenario())
 
 
-def test_poll_returns_by_its_deadline_if_nodes_hang(tmp_path: Path) -> None:
+def test_poll_returns_by_its_deadline_if_nodes_hang(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = SimpleNamespace(time=lambda: runtime.wall_s(), perf_counter=lambda: runtime.monotonic())
+    monkeypatch.setattr(f"{Collector.__module__}.time", clock)
+
     async def scenario() -> None:
         async with _collecting(tmp_path) as (cluster, collector):
             await collector.poll(5.0)
@@ -131,7 +139,9 @@ def test_poll_returns_by_its_deadline_if_nodes_hang(tmp_path: Path) -> None:
             cluster.hang("n3")
             started = asyncio.get_running_loop().time()
             sample = await collector.poll(0.3)
-            assert time.time() - sample.at >= 0.3, "the reading must be dated by its start"
+            assert round(clock.time() - sample.at, 3) >= 0.3, (
+                "the reading must be dated by its start"
+            )
             took_s = asyncio.get_running_loop().time() - started
             assert took_s < 0.9, "the reading must not wait for the 1 s request timeout"
             assert sample.states["n1"] == "silent" and sample.status.nodes[0].pid == 0
@@ -139,7 +149,7 @@ def test_poll_returns_by_its_deadline_if_nodes_hang(tmp_path: Path) -> None:
             cluster.wake("n3")
             await _until(collector, {"n1": "up", "n3": "up"})
 
-    run(scenario())
+    run_in_virtual_time(scenario())
 
 
 @pytest.mark.extended

@@ -244,7 +244,7 @@ def test_unauthenticated_connection_is_closed_after_a_timeout(tmp_path: Path) ->
             assert 0.1 < runtime.monotonic() - began < 3
             await until(lambda: not listener.strangers)
 
-    run_for_real(scenario())
+    run(scenario())
 
 
 @pytest.mark.extended

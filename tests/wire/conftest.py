@@ -17,6 +17,7 @@ import pytest
 import uvloop
 
 from dynamo_ray.native import has_poller
+from dynamo_ray.sim.virtual.world import Process
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.event_loop import InlineLoop
 from dynamo_ray.wire.handshake import ClientInfo, Identity, Welcome
@@ -25,6 +26,8 @@ from dynamo_ray.wire.keys import peer_credentials
 from dynamo_ray.wire.listener import Listener, ListenerConfig, serve
 from dynamo_ray.wire.options import Options
 from dynamo_ray.wire.peers import Hooks, Peer
+from tests.support.loopback import run
+from tests.support.virtual_time import run_with_real_sockets
 
 SECRET = bytes(range(32))
 IDENTITY = Identity(b"cluster-16-bytes", b"node-8-b", b"incarnation-14")
@@ -140,18 +143,22 @@ class Net:
         self.ends.check()
 
 
-def _run(new_loop: Callable[[], asyncio.AbstractEventLoop], test: Callable[[Net], Any]) -> None:
-    async def bounded() -> None:
-        net = Net()
-        asyncio.get_running_loop().set_exception_handler(lambda _, fault: net.faults.append(fault))
-        try:
-            await asyncio.wait_for(test(net), LIMIT_S)
-        finally:
-            await net.close()
-        assert net.faults == []
+async def _checked(test: Callable[[Net], Any]) -> None:
+    net, loop = Net(), asyncio.get_running_loop()
+    if isinstance(loop, Process):
+        net.faults = loop.world.problems
+    else:
+        loop.set_exception_handler(lambda _, fault: net.faults.append(fault))
+    try:
+        await asyncio.wait_for(test(net), LIMIT_S)
+    finally:
+        await net.close()
+    assert net.faults == []
 
+
+def _run(new_loop: Callable[[], asyncio.AbstractEventLoop], test: Callable[[Net], Any]) -> None:
     with asyncio.Runner(loop_factory=new_loop) as runner:
-        runner.run(bounded())
+        runner.run(_checked(test))
 
 
 def members_loop() -> asyncio.AbstractEventLoop:
@@ -169,6 +176,20 @@ def on_net(request: pytest.FixtureRequest) -> Callable[[Callable[[Net], Any]], N
 def on_one_loop() -> Callable[[Callable[[Net], Any]], None]:
     """Return a decorator that runs an async test body at once, on the asyncio loop only."""
     return lambda test: _run(asyncio.new_event_loop, test)
+
+
+@pytest.fixture(params=[run, run_with_real_sockets], ids=["simulated", "real sockets"])
+def in_virtual_time(request: pytest.FixtureRequest) -> Callable[[Callable[[Net], Any]], None]:
+    """Like `on_net`, for a test that depends on how long things take.
+
+    A listener accepts simulated connections as on uvloop, and real ones as on the members' loop.
+    """
+    return lambda test: request.param(_checked(test))
+
+
+only_real_sockets = pytest.mark.parametrize(
+    "in_virtual_time", [run_with_real_sockets], ids=["real sockets"], indirect=True
+)
 
 
 class Wire:

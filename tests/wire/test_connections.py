@@ -559,8 +559,8 @@ def test_unexpected_replies_are_counted_and_ignored(on_one_loop: Any, new_pair: 
         assert pair.near.late_replies == 4 and pair.near.connected
 
 
-def test_request_returns_the_reply_or_raises_an_error(on_net: Any) -> None:
-    @on_net
+def test_request_returns_the_reply_or_raises_an_error(in_virtual_time: Any) -> None:
+    @in_virtual_time
     async def _(net: Any) -> None:
         connection = await net.connect(await net.listen())
         assert await connection.request(ECHO, [b"x"], 2.0) == (ECHO, [b"x"])

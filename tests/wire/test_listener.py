@@ -90,8 +90,8 @@ def test_each_handshake_reports_the_servers_current_incarnation_id(on_net: Any) 
         assert (await net.connect(listener)).welcome.identity.incarnation == b"the-next-one-1"
 
 
-def test_unfinished_handshakes_are_dropped_after_a_timeout(on_net: Any) -> None:
-    @on_net
+def test_unfinished_handshakes_are_dropped_after_a_timeout(in_virtual_time: Any) -> None:
+    @in_virtual_time
     async def _(net: Any) -> None:
         listener = await net.listen(options=Options(handshake_s=0.1))
         silent, _ = await net.raw(listener)
@@ -101,7 +101,7 @@ def test_unfinished_handshakes_are_dropped_after_a_timeout(on_net: Any) -> None:
         began = asyncio.get_running_loop().time()
         assert await asyncio.wait_for(silent.read(), 8) == b""
         assert await asyncio.wait_for(half.read(), 8) == b""
-        assert asyncio.get_running_loop().time() - began < 4
+        assert asyncio.get_running_loop().time() - began < 0.3
         assert listener.counts["gone"] == 2 and not listener.strangers
 
 
@@ -129,14 +129,11 @@ def test_handshake_is_answered_even_if_the_event_loop_was_blocked(
             assert FrameReader().feed(response)[0][1] == CHALLENGE
 
 
-def test_handshake_timeout_does_not_drop_admitted_connections(on_net: Any) -> None:
-    @on_net
+def test_handshake_timeout_does_not_drop_admitted_connections(in_virtual_time: Any) -> None:
+    @in_virtual_time
     async def _(net: Any) -> None:
         listener = await net.listen(options=Options(handshake_s=0.2))
-        connection = None
-        while connection is None:
-            with contextlib.suppress(UnreachableError):  # a busy machine can miss the timeout
-                connection = await net.connect(listener, connect_s=0.2)
+        connection = await net.connect(listener, connect_s=0.2)
         await asyncio.sleep(0.3)
         assert (await connection.request(ECHO, [1], 8.0))[1] == [1]
 

@@ -90,8 +90,8 @@ def test_peer_reconnects_when_the_server_is_back(on_net: Any) -> None:
         assert [line.split(":")[0] for line in log] == ["up", "down", "up"]
 
 
-def test_reconnect_attempts_back_off(on_net: Any) -> None:
-    @on_net
+def test_reconnect_attempts_back_off(in_virtual_time: Any) -> None:
+    @in_virtual_time
     async def _(net: Any) -> None:
         attempts: list[float] = []
         loop = asyncio.get_running_loop()
@@ -108,14 +108,14 @@ def test_reconnect_attempts_back_off(on_net: Any) -> None:
         await net.until(lambda: len(attempts) == 7)
         gaps = [b - a for a, b in pairwise(attempts)]
         for gap, most in zip(gaps, [0.02, 0.04, 0.08, 0.16, 0.16, 0.16], strict=True):
-            assert most * 0.45 <= gap <= most + 0.5
+            assert most * 0.45 <= gap <= most + 0.01
         assert not peer.connected
 
 
-def test_peer_backs_off_if_the_server_drops_it_after_admission(on_net: Any) -> None:
+def test_peer_backs_off_if_the_server_drops_it_after_admission(in_virtual_time: Any) -> None:
     """The backoff is reset only after a connection has lasted a while, not on admission."""
 
-    @on_net
+    @in_virtual_time
     async def _(net: Any) -> None:
         listener = await net.listen(
             on_open=lambda connection: asyncio.get_running_loop().call_soon(connection.abort)
@@ -127,8 +127,10 @@ def test_peer_backs_off_if_the_server_drops_it_after_admission(on_net: Any) -> N
         await net.until(lambda: listener.counts["admitted"] >= 2)
 
 
-def test_ping_reply_updates_the_last_contact_time_the_remote_clock_and_the_rtt(on_net: Any) -> None:
-    @on_net
+def test_ping_reply_updates_the_last_contact_time_the_remote_clock_and_the_rtt(
+    in_virtual_time: Any,
+) -> None:
+    @in_virtual_time
     async def _(net: Any) -> None:
         listener = await net.listen()
         heard: list[float] = []
@@ -163,8 +165,8 @@ def test_any_received_message_counts_as_a_sign_of_life(on_net: Any) -> None:
         assert heard == [peer.connection.arrived_at]
 
 
-def test_peer_reconnects_after_unanswered_pings(on_net: Any) -> None:
-    @on_net
+def test_peer_reconnects_after_unanswered_pings(in_virtual_time: Any) -> None:
+    @in_virtual_time
     async def _(net: Any) -> None:
         log: list[Any] = []
         listener = await net.listen()
@@ -180,8 +182,10 @@ def test_peer_reconnects_after_unanswered_pings(on_net: Any) -> None:
         assert net.ends.all() == [Failure.LOST]
 
 
-def test_longer_ping_interval_lowers_the_number_of_pings_that_a_peer_may_miss(on_net: Any) -> None:
-    @on_net
+def test_longer_ping_interval_lowers_the_number_of_pings_that_a_peer_may_miss(
+    in_virtual_time: Any,
+) -> None:
+    @in_virtual_time
     async def _(net: Any) -> None:
         log: list[Any] = []
         listener = await net.listen()
@@ -213,8 +217,8 @@ def test_pause_of_the_local_process_does_not_make_its_connections_time_out(on_ne
         assert log == ["up"]
 
 
-def test_nonconsecutive_missed_pings_do_not_close_the_connection(on_net: Any) -> None:
-    @on_net
+def test_nonconsecutive_missed_pings_do_not_close_the_connection(in_virtual_time: Any) -> None:
+    @in_virtual_time
     async def _(net: Any) -> None:
         log: list[Any] = []
         heard: list[float] = []
@@ -319,8 +323,8 @@ def test_peer_retries_a_connection_lost_right_after_the_handshake(on_net: Any) -
         assert net.ends.all() == [[1]] and listener.counts["admitted"] == 2
 
 
-def test_peer_reconnects_at_once_to_a_new_address(on_net: Any) -> None:
-    @on_net
+def test_peer_reconnects_at_once_to_a_new_address(in_virtual_time: Any) -> None:
+    @in_virtual_time
     async def _(net: Any) -> None:
         log: list[Any] = []
         old, new = await net.listen(), await net.listen()
@@ -406,10 +410,12 @@ def test_peer_closed_while_connecting_leaves_no_connection(on_net: Any) -> None:
         assert not waiting.connected
 
 
-def test_refused_peer_reports_the_reason_and_keeps_trying(on_net: Any, secret: bytes) -> None:
+def test_refused_peer_reports_the_reason_and_keeps_trying(
+    in_virtual_time: Any, secret: bytes
+) -> None:
     """The server may get the new secret later, since members can rotate secrets in any order."""
 
-    @on_net
+    @in_virtual_time
     async def _(net: Any) -> None:
         listener = await net.listen(secrets=[b"o" * 32])
         peer = net.peer(listener.port)

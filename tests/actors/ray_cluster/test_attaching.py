@@ -7,7 +7,6 @@ import socket
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -40,6 +39,7 @@ except Exception as error:
 @contextmanager
 def answering(words: bytes | None) -> Iterator[str]:
     """Yield the address of a server that sends `words` to its first client, or hangs if None."""
+    is_over = threading.Event()
     with socket.create_server(("127.0.0.1", 0)) as server:
 
         def serve() -> None:
@@ -47,13 +47,14 @@ def answering(words: bytes | None) -> Iterator[str]:
             with line:
                 if words is None:
                     line.recv(1000)
-                    time.sleep(2)
+                    is_over.wait(60)
                 else:
                     line.sendall(words)
 
         thread = threading.Thread(target=serve, daemon=True)
         thread.start()
         yield f"127.0.0.1:{server.getsockname()[1]}"
+        is_over.set()
         thread.join(5)
 
 
@@ -69,7 +70,8 @@ def answering(words: bytes | None) -> Iterator[str]:
 def test_address_that_does_not_answer_as_ray_is_reported(
     words: bytes | None, said: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(attaching, "PROBE_S", 0.5)
+    if words is None:
+        monkeypatch.setattr(attaching, "PROBE_S", 0.5)
     with answering(words) as address, pytest.raises(ClusterNotFoundError, match=said):
         attaching.attach_ray(address)
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import json
 import logging
-import time
+import threading
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -259,11 +260,21 @@ def test_start_without_name_announces_new_default_cluster(
 def test_start_prints_elapsed_time(
     dr: Command, fake: FakeRay, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    now, is_shown, log = [0.0], threading.Event(), render.log
+
+    def logged(text: str = "", style: str = "") -> None:
+        log(text, style)
+        if text.startswith("starting Ray: for"):
+            is_shown.set()
+
     def slow() -> dict[str, Any]:
-        time.sleep(0.5)
+        now[0] = 0.2
+        assert is_shown.wait(30)
         return fake.launch()
 
     monkeypatch.setattr(running, "launch", slow)
+    monkeypatch.setattr(render, "log", logged)
+    monkeypatch.setattr(render, "time", SimpleNamespace(monotonic=lambda: now[0]))
     monkeypatch.setattr(render, "TICK_S", 0.02)
     monkeypatch.setattr(render, "LINE_EVERY_S", 0.1)
     assert "starting Ray: for 0 s\n" in dr("start", "carts").err

@@ -220,13 +220,14 @@ def test_idle_blocking_client_hands_its_socket_io_back_to_the_event_loop(setup):
 def test_blocking_client_notices_a_dead_node_while_no_call_is_using_its_socket(setup, monkeypatch):
     """The loop's wait is made endless, so that only the closed socket can wake it."""
     waits, first = setup.inner.background.loop._waits, setup.owners(b"key")[0]
-    endless, real = threading.Event(), waits._has_events
+    endless, real, wakings = threading.Event(), waits._has_events, []
 
     def poll(timeout_ms):
         connection = setup.server.peers[setup.cluster.config.member(first).node].connection
         if connection is not None and connection.is_idle and not endless.is_set():
             endless.set()
-            timeout_ms = 15_000
+            wakings.append(real.poll(15_000))
+            return wakings[-1]
         return real.poll(timeout_ms)
 
     monkeypatch.setattr(single_requests, "UNUSED_S", 1000)
@@ -236,10 +237,9 @@ def test_blocking_client_notices_a_dead_node_while_no_call_is_using_its_socket(s
         wait(lambda: endless.is_set() or not setup.client.get("key"))
         if setup.adopted(setup.client.get, "key") == 0:
             break
-    began = time.monotonic()
     setup.in_cluster(setup.cluster.kill_node, first)
     wait(lambda: setup.server.detector.suspected)
-    assert time.monotonic() < began + 10
+    assert all(wakings), "the wait ended without an event"
 
 
 def test_linearizable_get_runs_in_the_calling_thread(setup):

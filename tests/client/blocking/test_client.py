@@ -13,10 +13,9 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from functools import partial
 from typing import Any
 
 import pytest
@@ -25,8 +24,9 @@ import dynamo_ray
 from dynamo_ray.client import base as client_module
 from dynamo_ray.client.blocking.caller_thread import CallerThreadClient
 from dynamo_ray.client.exact.api import AsyncExactKeys
-from dynamo_ray.client.update_queue import HOLD_S
 from dynamo_ray.cluster.connecting import connect
+from dynamo_ray.process import green
+from tests.client.blocking.test_direct import wait
 from tests.client.contract import fresh
 from tests.support.loopback import Threaded, until
 from tests.support.loopback import run_for_real as run
@@ -227,12 +227,12 @@ def test_threads_using_client_end_soon_after_close(cluster: Threaded) -> None:
         thread.start()
     begun.wait()
     time.sleep(0.1)
-    began = time.monotonic()
+    inner = client._inner_client()
     client.close()
+    assert inner not in inner.background.users, "close returned before it had finished"
     for thread in threads:
         thread.join(5)
     assert len(ends) == 8
-    assert time.monotonic() - began < 4
 
 
 def test_a_hanging_call_ends_when_its_client_is_closed(client: dynamo_ray.Client) -> None:
@@ -356,9 +356,13 @@ def test_threads_that_update_one_key_take_turns(client: dynamo_ray.Client) -> No
 
     with pytest.raises(LookupError):
         client.update(key, fail)
-    began = time.monotonic()
+    assert not has_update_lock(client), "the failed update kept its turn"
     add(-1)
-    assert time.monotonic() - began < HOLD_S - 1, "the failed update kept its turn"
+
+
+def has_update_lock(client: Any) -> bool:
+    shared = client._inner_client().client._shared
+    return bool(shared.turns._holders or shared.exact_locks._holders)
 
 
 class Lazy(Mapping[str, Any]):
@@ -436,20 +440,36 @@ class TimeIsUp(Exception):
 
 
 @contextmanager
-def interrupted(after_s: float) -> Iterator[None]:
-    """Interrupt the block with a signal after `after_s` seconds, and assert that it was aborted."""
+def interrupted() -> Iterator[Callable[[], Awaitable[None]]]:
+    """Yield a coroutine function that interrupts the block once it waits for the client's loop.
+
+    The block must be aborted, and the coroutine must be cancelled.
+    """
+    main, rings, is_cancelled = threading.get_ident(), [], threading.Event()
 
     def ring(*_: Any) -> None:
-        raise TimeIsUp
+        if not rings:
+            rings.append(1)
+            raise TimeIsUp
 
-    before = signal.signal(signal.SIGALRM, ring)
-    signal.setitimer(signal.ITIMER_REAL, after_s)
+    async def interrupt() -> None:
+        try:
+            for _ in range(3000):  # a signal that arrives just before a wait does not end it
+                code = sys._current_frames()[main].f_code
+                if not rings and code is green.Completion.wait.__code__:
+                    signal.pthread_kill(main, signal.SIGUSR1)
+                await asyncio.sleep(0.01)
+        except asyncio.CancelledError:
+            is_cancelled.set()
+            raise
+
+    before = signal.signal(signal.SIGUSR1, ring)
     try:
         with pytest.raises(TimeIsUp):
-            yield
+            yield interrupt
+        assert is_cancelled.wait(30), "the call went on"
     finally:
-        signal.setitimer(signal.ITIMER_REAL, 0)
-        signal.signal(signal.SIGALRM, before)
+        signal.signal(signal.SIGUSR1, before)
 
 
 @pytest.mark.parametrize("space", ["ordinary", "exact"])
@@ -458,19 +478,17 @@ def test_interrupted_update_does_not_delay_next_one(
 ) -> None:
     keys: Any = client if space == "ordinary" else client.exact
     kind = CallerThreadClient if space == "ordinary" else AsyncExactKeys
-    key, get = fresh("hot"), kind.get
+    key = fresh("hot")
 
-    async def slowly(self: Any, *args: Any, **options: Any) -> Any:
-        pause = partial(asyncio.sleep, 0.3)
-        await (self._in_loop(pause) if space == "ordinary" else pause())
-        return await get(self, *args, **options)
+    async def get(self: Any, *args: Any, **options: Any) -> None:
+        assert has_update_lock(client)
+        await (self._in_loop(interrupt) if space == "ordinary" else interrupt())
 
-    monkeypatch.setattr(kind, "get", slowly)
-    with interrupted(0.1):
+    with monkeypatch.context() as patch, interrupted() as interrupt:
+        patch.setattr(kind, "get", get)
         keys.update(key, lambda value: b"never")
-    began = time.monotonic()
+    wait(lambda: not has_update_lock(client))  # it cannot expire while no update waits for it
     keys.update(key, lambda value: b"next")
-    assert time.monotonic() - began < HOLD_S - 1
 
 
 def test_interrupted_batch_sends_nothing_more(
@@ -480,16 +498,14 @@ def test_interrupted_batch_sends_nothing_more(
 
     async def slowly(self: Any, items: dict[str, bytes], **_: Any) -> None:
         for key in items:
-            await asyncio.sleep(0.05)
+            if len(sent) == 2:
+                await interrupt()
             sent.append(key)
 
     monkeypatch.setattr(dynamo_ray.AsyncClient, "put_many", slowly)
-    with interrupted(0.12):
+    with interrupted() as interrupt:
         client.put_many({fresh(): b"x" for _ in range(20)})
-    time.sleep(0.1)
-    before = len(sent)
-    time.sleep(0.2)
-    assert len(sent) == before < 10
+    assert len(sent) == 2
 
 
 LATE_PROGRAMS = {

@@ -52,6 +52,7 @@ class Setup:
     """A blocking client of a fake coordinator, which runs in a thread of its own."""
 
     def __init__(self, ping_s, encrypt=""):
+        self.began = runtime.monotonic()
         self.coordinator = Coordinator()
         self.loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self.loop.run_forever, daemon=True)
@@ -161,7 +162,7 @@ def test_single_blocking_operations_bypass_the_event_loop(setup):
     assert (put.keys, put.values, put.ttls_ms) == (["clé".encode()], [b"value"], [2000])
     assert (delete.values, delete.contexts) == ([None], [b"seen"])
     assert (delete.options, get.options) == (RequestOptions(3, True), RequestOptions(1, False))
-    assert one.expires_ms[-1] / 1000 - runtime.monotonic() == pytest.approx(2.0, abs=1.5)
+    assert setup.began - 0.01 < one.expires_ms[-1] / 1000 - 2.0 < runtime.monotonic() + 0.01
 
 
 @pytest.mark.skipif(not hasattr(module(), "pack"), reason="Python checks large frames on this CPU")

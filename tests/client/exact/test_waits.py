@@ -442,6 +442,6 @@ def test_blocking_wait_is_ended_by_ctrl_c_or_by_closing_the_client(blocking):
     eventually(lambda: not watched(cluster))
     waited = threads.submit(client.exact.wait, "k", after=0)
     eventually(lambda: watched(cluster))
-    began = time.monotonic()
+    eventually(lambda: not client._inner_client().background.has_calls)  # or close would wait
     client.close(wait_s=120)
-    assert isinstance(waited.exception(30), ClosedError) and time.monotonic() - began < 60
+    assert isinstance(waited.exception(30), ClosedError)

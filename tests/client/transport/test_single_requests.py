@@ -322,8 +322,9 @@ def test_cancelled_put_does_not_disturb_next_one(is_fast: bool) -> None:
     async def scenario() -> None:
         async with connected(is_fast) as (one, client):
             one.answer = lambda message: None
+            before = len(one.asked)
             gone = asyncio.create_task(client.put("key", b"value"))
-            await asyncio.sleep(0.05)
+            await until(lambda: len(one.asked) > before)
             gone.cancel()
             one.answer = lambda message: PUT_DONE
             assert (await client.put("key", b"value")).context == b"context"

@@ -19,7 +19,7 @@ from dynamo_ray.wire.handshake import ConnectingHandshake, EncryptionInfo
 from dynamo_ray.wire.keys import CLIENT, PEER, client_credentials, client_token, peer_credentials
 from dynamo_ray.wire.options import Options
 from dynamo_ray.wire.tls.encryption import HAS_TLS_PSK, SECRET, known_encryption, remember
-from tests.wire.conftest import ECHO, QUICK, SILENT
+from tests.wire.conftest import ECHO, QUICK, SILENT, only_real_sockets
 from tests.wire.conftest import SECRET as KEY
 from tests.wire.tls.conftest import EARLY, ENDED, HERE, write
 
@@ -162,10 +162,11 @@ def test_secrets_can_be_rotated_with_tls(on_net: Any, how: str) -> None:
 # ---- unauthenticated connections
 
 
-def test_unauthenticated_tls_connections_are_bounded(on_net: Any, how: str) -> None:
+@only_real_sockets
+def test_unauthenticated_tls_connections_are_bounded(in_virtual_time: Any, how: str) -> None:
     """Idle connections count towards the limit and time out before, during and after TLS setup."""
 
-    @on_net
+    @in_virtual_time
     async def _(net: Any) -> None:
         listener = await net.listen(options=speaking(how, max_strangers=3, handshake_s=0.6))
         silent, _ = await net.raw(listener)

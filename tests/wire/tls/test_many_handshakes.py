@@ -111,9 +111,9 @@ def test_connection_is_released_if_its_tls_handshake_cannot_start(
 
 
 def test_handshake_timeout_raises_busy_whereas_connect_timeout_raises_unreachable(
-    on_net: Any,
+    in_virtual_time: Any,
 ) -> None:
-    @on_net
+    @in_virtual_time
     async def _(net: Any) -> None:
         async def never_answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             await reader.read()
@@ -123,15 +123,13 @@ def test_handshake_timeout_raises_busy_whereas_connect_timeout_raises_unreachabl
         net.closing.append(server.close)
         where = HERE, server.sockets[0].getsockname()[1], peer_credentials(SECRET)
         options = Options(connect_s=0.1)
-        for _ in range(10):  # on a busy machine, even the TCP connect can miss its timeout
-            with pytest.raises(UnreachableError) as caught:
-                await connect(*where, options=options, patience_s=0.2)
-            if caught.type is BusyError:
-                break
+        with pytest.raises(UnreachableError) as caught:
+            await connect(*where, options=options, patience_s=0.2)
         assert caught.type is BusyError and caught.match(r"did not answer within 0\.2 s")
         with pytest.raises(UnreachableError, match=r"did not answer within 0\.1 s") as caught:
             await connect(*where, options=options)
         assert not isinstance(caught.value, BusyError)
+        await asyncio.sleep(0.01)  # until the server has seen the connection close
 
 
 def test_handshake_timeout_doubles_up_to_a_limit_while_the_server_is_too_slow(
