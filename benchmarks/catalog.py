@@ -13,6 +13,7 @@ QUESTIONS = {
     "speed_beside_peers": "How fast are puts and gets beside Redis and the baselines?",
     "exact_key_speed": "How fast are exact keys beside etcd and Redis?",
     "redis_port_speed": "How fast is the Redis port beside Redis?",
+    "redis_flush_time": "How long does FLUSHDB take, and how slow are other clients meanwhile?",
     "langgraph_speed": "How fast is the checkpointer beside LangGraph's own?",
     "cpu_per_operation": "How much CPU time does the fast path save, and TLS add?",
     "throughput_by_machines": "How does throughput grow with the machines, in a model?",

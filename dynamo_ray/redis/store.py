@@ -113,8 +113,11 @@ class Store:
         prefix, size = PREFIXES[database or 0] + prefix, min(first_size, PAGE_KEYS)
         while True:
             page = await self._page(ClientRange(prefix, after, size, 0, True))
-            keys = [key for key in page.keys if database in (None, database_of(key))]
-            yield await self._without_own(keys), None if page.last else page.end
+            keys = page.keys
+            if not database:  # under the prefix of another database, all keys are its clients'
+                keys = [key for key in keys if database is None or not database_of(key)]
+                keys = await self._without_own(keys)
+            yield keys, None if page.last else page.end
             if page.last:
                 return
             # Deleted keys count toward a page's size, and there may be many more of them.

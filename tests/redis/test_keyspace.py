@@ -106,20 +106,25 @@ def test_expired_key_is_not_listed_or_counted(tmp_path):
     run(scenario())
 
 
-def test_flush_that_fails_halfway_does_not_claim_to_have_had_no_effect(tmp_path, monkeypatch):
+@pytest.mark.parametrize("at_last_page", [False, True])
+def test_flush_that_fails_halfway_does_not_claim_to_have_had_no_effect(
+    tmp_path, monkeypatch, at_last_page
+):
     monkeypatch.setattr(store, "PAGE_KEYS", 100)
 
     async def scenario():
         async with serving(tmp_path) as cluster:
             redis, shared = await filled(cluster), cluster.server().store
-            results = shared.results
+            pages = shared.pages
 
-            async def delete_and_lose_two_nodes(steps):
-                await results(steps)
-                for name in ("n1", "n2"):
-                    await cluster.kill_node(name)
+            async def list_and_lose_two_nodes(database):
+                async for page, end in pages(database):
+                    if end is None or not at_last_page:
+                        for name in sorted({"n1", "n2"} & cluster.nodes.keys()):
+                            await cluster.kill_node(name)
+                    yield page or [b"last"], end
 
-            shared.results = delete_and_lose_two_nodes
+            shared.pages = list_and_lose_two_nodes
             assert (await redis("FLUSHDB")).code == "UNKNOWN"
 
     run(scenario())

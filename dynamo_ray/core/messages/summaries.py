@@ -10,6 +10,8 @@ import struct
 from typing import NamedTuple
 
 HEAD = struct.Struct(">QI")
+NO_VERSION, NO_VALUE = bytes(8), bytes(HEAD.size)
+"""How a summary begins if its version is 0, and if its size is 0 too."""
 PROBABLY_EXPIRED = 1
 """With version 0, this size says that the value has expired if the owner's estimate is right."""
 EXPIRED = 2

@@ -57,17 +57,15 @@ def has_all_votes(owner: ExactOwner, partition: int) -> bool:
     )
 
 
-def live_summary_of(owner: ExactOwner, key: bytes, register: bytes, now_ms: int) -> KeySummary:
-    """Return a Paxos register's ballot, version and size. An expired value counts as absent."""
-    summary = summary_from(encoded_summary_of(register))
-    if summary.version:
-        content = content_in(register)
-        if ttl_ms := lifetime_of(content)[0]:
-            partition = partition_of(key, len(owner.registers.maps))
-            age_ms = owner.acceptor.age_ms(partition, key, content, now_ms)
-            if is_over(ttl_ms, has_no_margin(content), age_ms):
-                is_estimated = owner.acceptor.is_estimated((partition, key))
-                return KeySummary(summary.ballot, 0, PROBABLY_EXPIRED if is_estimated else EXPIRED)
+def live_summary_of(owner: ExactOwner, key: bytes, register: bytes, now_ms: int) -> bytes:
+    """Encode a Paxos register's ballot, version and size. An expired value counts as absent."""
+    summary, content = encoded_summary_of(register), content_in(register)
+    if ttl_ms := lifetime_of(content)[0]:
+        partition = partition_of(key, len(owner.registers.maps))
+        age_ms = owner.acceptor.age_ms(partition, key, content, now_ms)
+        if age_ms >= ttl_ms and is_over(ttl_ms, has_no_margin(content), age_ms):
+            size = PROBABLY_EXPIRED if owner.acceptor.is_estimated((partition, key)) else EXPIRED
+            return KeySummary(summary_from(summary).ballot, 0, size).to_bytes()
     return summary
 
 

@@ -92,7 +92,7 @@ class RangeQueries:
         if exact is None:
             return [Reply(to, Ranged([], [], True, doubted))]
         rows = zip(keys, states, strict=True)
-        summaries = [live_summary_of(exact, key, one, now_ms).to_bytes() for key, one in rows]
+        summaries = [live_summary_of(exact, key, one, now_ms) for key, one in rows]
         cutoffs = sorted(exact.acceptor.cutoffs.items())
         return exact.registers.reply_after_all(
             to, Ranged(keys, summaries, is_last, doubted, cutoffs)

@@ -11,13 +11,13 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 
-from dynamo_ray.core.membership.ring import Ring, partition_of
+from dynamo_ray.core.membership.ring import Ring, partition_of, partitions_of
 from dynamo_ray.core.messages.exact import ExactDone
 from dynamo_ray.core.messages.messages import Refused
 from dynamo_ray.core.messages.ranges import Range, Ranged, has_value
-from dynamo_ray.core.messages.summaries import PROBABLY_EXPIRED, summary_from
+from dynamo_ray.core.messages.summaries import NO_VALUE, NO_VERSION, PROBABLY_EXPIRED, summary_from
 from dynamo_ray.core.scan.listing import Unsupported
 from dynamo_ray.core.scan.partition_scan import EpochMismatch, FetchView, RequestPage
 from dynamo_ray.core.scan.retries import StaleRingRetries
@@ -120,13 +120,18 @@ class PrefixListing:
         held: dict[bytes, bytes] = {}
         votes: list[tuple[bytes, bytes]] = []
         join = _later if request.exact else merge
+        listed = [*{*chain.from_iterable(page.keys for page in pages)}] if request.exact else []
+        partitions = dict(zip(listed, partitions_of(listed, self._ring.partitions), strict=True))
         for node, page in self._pages.items():
             count = len(page.keys) if end is None else bisect_right(page.keys, end)
-            for key, state in islice(zip(page.keys, page.states, strict=True), count):
-                if request.exact:
-                    if not self._has_votes(node, page, key):
-                        continue
-                    votes.append((key, state))
+            rows = list(islice(zip(page.keys, page.states, strict=True), count))
+            if request.exact:
+                seen = set(map(partitions.__getitem__, page.keys))
+                voted = {one for one in seen if self._has_votes(node, page, one)}
+                if voted != seen:
+                    rows = [row for row in rows if partitions[row[0]] in voted]
+                votes += rows
+            for key, state in rows:
                 other = held.setdefault(key, state)
                 if other != state:
                     held[key] = join(other, state)
@@ -156,14 +161,14 @@ class PrefixListing:
         rows = zip(page.keys, page.states, strict=True)
         present = {key for key, summary in rows if summary_from(summary).ballot}
         for key in held.keys() - present:
-            cutoff = cutoffs.get(partition_of(key, self._ring.partitions), b"")
+            partition = partition_of(key, self._ring.partitions)
+            cutoff = cutoffs.get(partition, b"")
             # The node has garbage-collected its tombstones up to the Paxos ballot `cutoff`. So an
             # older key that it lacks was deleted, even if a stale replica still reports it.
-            if summary_from(held[key]).ballot < cutoff and self._has_votes(node, page, key):
+            if summary_from(held[key]).ballot < cutoff and self._has_votes(node, page, partition):
                 del held[key]
 
-    def _has_votes(self, node: bytes, page: Ranged, key: bytes) -> bool:
-        partition = partition_of(key, self._ring.partitions)
+    def _has_votes(self, node: bytes, page: Ranged, partition: int) -> bool:
         # A former owner may still have a key that the owners have since removed.
         return partition not in page.doubted and node in self._ring.owners(partition)
 
@@ -197,9 +202,8 @@ def _authority(summary: bytes) -> tuple[bytes, int]:
 
 
 def _may_exist(summary: bytes) -> bool:
-    _, version, size = summary_from(summary)
-    return version > 0 or size > 0
+    return not summary.startswith(NO_VALUE)
 
 
 def _exists(summary: bytes) -> bool:
-    return summary_from(summary).version > 0
+    return not summary.startswith(NO_VERSION)

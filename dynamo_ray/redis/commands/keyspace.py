@@ -6,7 +6,7 @@ from dynamo_ray.process import runtime
 from dynamo_ray.redis.commands.arguments import SYNTAX, database_number, integer
 from dynamo_ray.redis.commands.patterns import Pattern
 from dynamo_ray.redis.commands.plans import partly_applied
-from dynamo_ray.redis.commands.strings import delete
+from dynamo_ray.redis.deletion import Deletion
 from dynamo_ray.redis.logic.budget import OverBudget
 from dynamo_ray.redis.logic.cell import Cell, CommandError
 from dynamo_ray.redis.logic.databases import PREFIXES, stored_key
@@ -107,16 +107,26 @@ async def randomkey(session: Session, words: Words) -> bytes | None:
 
 
 async def flush(all_databases: bool, session: Session, words: Words) -> Reply:
-    """Run FLUSHDB or FLUSHALL: delete the keys that Redis clients can list, page by page."""
+    """Run FLUSHDB or FLUSHALL: delete the keys that Redis clients can list, page by page.
+
+    ASYNC waits too, because no client may find one of the keys after the reply.
+    """
     if [word.upper() for word in words[1:]] not in ([], [b"SYNC"], [b"ASYNC"]):
         raise CommandError(SYNTAX)
-    store, has_begun = session.server.store, False
+    store = session.server.store
+    deletion: Deletion | None = None  # of one page, while the next is listed
     try:
         async for page, _ in store.pages(None if all_databases else session.database):
-            has_begun = True
-            await store.results([Step(key, delete, (), True) for key in page])
+            if deletion and await deletion.done:
+                break
+            deletion = Deletion(store, page)
     except CommandError as error:
-        raise partly_applied(error) if has_begun else error from None
+        if deletion is None:
+            raise
+        await deletion.done  # or it could delete what the client writes next
+        raise partly_applied(error) from None
+    if deletion and (failure := await deletion.done):
+        raise partly_applied(failure)
     return OK
 
 

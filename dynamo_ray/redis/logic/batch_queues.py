@@ -44,18 +44,18 @@ class Row:
 
 
 class PlainSender(Protocol):
-    """A Redis connection that is waiting for the result of one fast-path SET or increment."""
+    """A Redis connection or a flush that is waiting for the result of one fast-path write."""
 
     def as_job(self) -> Job:
         """Convert the pending command to a slow-path Job, which takes over sending the reply."""
 
     def on_applied(self, total: bytes | None) -> None:
-        """Reply to the command. `total` is the result of an increment, and None for a SET."""
+        """Reply to the command. `total` is the result of an increment, and otherwise None."""
 
 
 @dataclass(slots=True, eq=False, repr=False)
 class PlainWrite:
-    """A fast-path SET or increment. It moves to the slow path if its key is busy or it fails."""
+    """A fast-path SET, increment or delete. It becomes a job if its key is busy or it fails."""
 
     key: bytes
     write: WriteFields

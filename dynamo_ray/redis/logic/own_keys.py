@@ -50,3 +50,10 @@ def is_own_with(key: bytes, value: bytes | None) -> bool:
     """Return whether a key holds dynamo_ray's internal data, judging by its name and its value."""
     kind = kind_of(key)
     return kind is not None and value is not None and is_value_of(kind, value)
+
+
+def is_in_database(database: int, key: bytes, value: bytes | None) -> bool:
+    """Return whether the clients of `database` list the exact key `key` if it holds `value`."""
+    if database_of(key) != database:
+        return False
+    return bool(database) or not (is_own(key) or (may_be_own(key) and is_own_with(key, value)))
