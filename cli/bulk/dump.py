@@ -16,12 +16,13 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Protocol
 from dynamo_ray.uris import masked
 
 from .. import render
+from ..add_ons import redis_databases
 from ..add_ons.shared import _shown
 from ..connect import ClusterAccess, connected
 from ..escaping import escaped_json, json_text
 from ..exits import CommandError, Exit, UsageError
 from ..keys import list_keys
-from ..options import EXACT, JSON, Target, flag, key_bytes, option, required
+from ..options import EXACT, JSON, Target, flag, option, required
 from .csv_dump import CsvSink
 from .output_file import replacing
 
@@ -102,6 +103,7 @@ async def dump(
         "Dump only the keys that begin with TEXT; by default all.", metavar="TEXT", empty=True
     ),
     exact: bool = EXACT,
+    db: int | None = redis_databases.DB,
     as_json: bool = JSON,
 ) -> None:
     """Export all keys and values to a file that `load` can read.
@@ -111,7 +113,8 @@ async def dump(
     value. A shared set, dict or flag gets one row.
 
     By default, only ordinary keys are dumped. With --exact, only exact keys are dumped, with
-    their version numbers. Both keep their expiry times.
+    their version numbers. Both keep their expiry times. With --db, one Redis database is dumped,
+    which `load --db` can put into any database.
 
     With W or more nodes down, the dump is partial: it may lack writes that were not strict. The
     exit code is then 9, and if FILE exists, the dump goes beside it, with .partial in its name.
@@ -130,12 +133,14 @@ async def dump(
             f"cannot dump to {file}; use a .parquet, .ndjson or .csv file, or - for stdout"
         )
     counts = {"keys": 0, "values": 0, "bytes": 0}
-    result = _Result(file)
+    result, exact = _Result(file), exact or db is not None
     try:
         async with connected(target, members_only=True) as connection:
             with _sink_for(path, exact, result) as sink, closing(sink):
-                start = key_bytes(prefix or "")
-                omitted = await _write_dump(sink, connection, counts, start, exact, result)
+                start = redis_databases.stored_prefix(db, prefix)
+                omitted = await _write_dump(sink, connection, counts, start, exact, db, result)
+                if not counts["keys"]:  # keys that were stored there by mistake can be dumped
+                    redis_databases.check_prefix(prefix, exact, db)
     except asyncio.CancelledError:
         outcome = f"{file} is unchanged" if path else "the output is incomplete"
         raise CommandError(
@@ -149,8 +154,8 @@ async def dump(
         f"dumped {counts['keys']:,} keys, {counts['values']:,} values, "
         f"{render.size(counts['bytes'])}"
     )
-    if prefix and not counts["keys"]:
-        render.log(list_keys.no_keys_text(prefix, exact), "yellow")
+    if (prefix or db is not None) and not counts["keys"]:
+        render.log(list_keys.no_keys_text(prefix or "", exact, db), "yellow")
     if omitted:
         render.log(
             f"note: about {omitted:,} exact keys are not included; --exact dumps them", "yellow"
@@ -183,6 +188,7 @@ async def _write_dump(
     counts: dict[str, int],
     prefix: bytes,
     exact: bool,
+    database: int | None,
     result: _Result,
 ) -> int:
     """Write the keys that begin with `prefix`, and their values, to `sink`.
@@ -196,6 +202,8 @@ async def _write_dump(
     clock = await clock_of(connection.client.session, connection.credentials)
 
     def write(page: Any) -> None:
+        if database is not None:
+            page = redis_databases.named_rows(database, page)
         limits = connection.client.session.settings.limits
         table = _exact_table(page, clock()) if exact else _table(page, clock(), limits.value_bytes)
         sink.write(table)

@@ -74,6 +74,8 @@ class TextSource(Source):
         prefix = self._bounds.prefix.decode(errors="surrogateescape")
         key = columns.key and ",".join(columns.keys)
         original = {"--key": key, "--value": columns.value, "--prefix": prefix}
+        if self._bounds.database is not None:
+            original["--db"] = str(self._bounds.database)
         arguments = [
             f" {name} {shlex.quote(value)}"
             for name, value in {**options, **original, **options}.items()
@@ -110,13 +112,14 @@ class FolderSource(Source):
                 value = file.read(self._bounds.value_bytes + 1)
         except OSError as error:
             return Refusal(where, error.strerror or str(error))
-        if why := self._bounds.problem(key, len(value)):
+        destination = self._bounds.destination
+        if why := self._bounds.problem(key, len(value), value) or destination.mixture(key):
             return Refusal(where, why)
         if plain_extension(Path(path)) in FORMATS or value.startswith(PARQUET):
             self.notes[STORED_WHOLE] += 1
         if is_decomposed(where):
             self.notes[DECOMPOSED] += 1
-        return Item(self._bounds.prefix + key, value)
+        return Item(destination.stored(key), value)
 
 
 def walk(folder: Path, skip: frozenset[str] = frozenset()) -> Iterator[tuple[str, bytes, int, str]]:

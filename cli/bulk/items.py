@@ -6,6 +6,7 @@ import re
 from collections import Counter
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from itertools import count
 from typing import Any
 from unicodedata import normalize
@@ -14,6 +15,7 @@ from dynamo_ray.client.bulk_write import BulkInput, Item, Refusal
 from dynamo_ray.rows.encoding import *  # noqa: F403 (programs import these names from here)
 from dynamo_ray.rows.encoding import DECOMPOSED, KEPT_BYTES, UNUSUAL_KEYS, RowEncoder
 
+from ..add_ons.redis_databases import Destination
 from ..exits import UsageError
 from .dump_rows import DumpError, Origin, PairItem, dump_item, has_duration, origin_of
 
@@ -33,22 +35,29 @@ OTHER_ROWS = f"the input has rows of a dump and other rows; load them separately
 _DUMPS = count(1)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class SizeLimits:
-    """The cluster's size limits for keys and values, and the `prefix` to prepend to each key."""
+    """The cluster's size limits for keys and values, and the options that place each key."""
 
     key_bytes: int = 1024
     value_bytes: int = 1024 * 1024
     prefix: bytes = b""
+    exact: bool = False
+    database: int | None = None
 
-    def problem(self, key: bytes, length: int) -> str:
+    @cached_property
+    def destination(self) -> Destination:
+        return Destination(self.prefix, self.exact, self.database)
+
+    def problem(self, key: bytes, length: int, value: bytes | None = None) -> str:
         if not key:
             return "the key is empty"
-        sizes = ("key", len(self.prefix + key), self.key_bytes), ("value", length, self.value_bytes)
+        stored = self.destination.stored(key)
+        sizes = ("key", len(stored), self.key_bytes), ("value", length, self.value_bytes)
         for what, size, most in sizes:
             if size > most:
                 return f"the {what} has {size:,} bytes; the limit is {most:,} (limits.{what}_bytes)"
-        return ""
+        return self.destination.problem(key, value)
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,8 +89,8 @@ class Columns:
         """
         if has_exact_keys and not self.exact:
             raise DumpError(
-                "this is a dump of exact keys; add --exact to the `load` command, and load any "
-                "dump of ordinary keys separately"
+                "this is a dump of exact keys; add --exact to the `load` command, or --db N for a "
+                "Redis database, and load any dump of ordinary keys separately"
             )
         return replace(self, key="key", value="value", is_dump=True) if self.are_usual else self
 
@@ -225,8 +234,13 @@ class Converter:
             return Refusal(where, f"the row contains {self._undecodable}")
         except (ValueError, TypeError) as error:
             return Refusal(where, str(error))
-        if problem := self._bounds.problem(key, len(value)):
+        if problem := self._bounds.problem(key, len(value), value):
             return Refusal(where, problem)
+        if mixture := self._bounds.destination.mixture(key):
+            if columns.is_dump:  # nothing has been written yet
+                raise DumpError(mixture)
+            return Refusal(where, mixture)
+        key = self._bounds.destination.stored(key)
         if self._encoder.notes:
             if columns.is_dump and KEPT_BYTES in self._encoder.notes:
                 raise DumpError(f"{where}: the dump was not saved as UTF-8; {SET_ENCODING}")
@@ -234,15 +248,15 @@ class Converter:
                 self._encoder.notes -= {DECOMPOSED, *UNUSUAL_KEYS}
             self._notes.update(self._encoder.notes)
         if self._origin is Origin.PAIR and not columns.value:
-            pair = PairItem(self._bounds.prefix + key, value)
+            pair = PairItem(key, value)
             pair.is_asked_for = bool(self._asked.key)
             return pair
         if not columns.is_dump:
-            return Item(self._bounds.prefix + key, value)
+            return Item(key, value)
         if self._origin is Origin.DOUBTFUL and has_duration(where, row):
             self._notes[NO_EXPIRY] = 0
             row = row | {"expiry_ms": 0}
-        item = dump_item(where, row, self._bounds.prefix + key, value)
+        item = dump_item(where, row, key, value)
         item.origin, item.dump = self._origin, self._dump
         return item
 

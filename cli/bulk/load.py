@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import AsyncIterator, Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache, partial
 from itertools import islice
 from pathlib import Path
@@ -16,6 +16,7 @@ from dynamo_ray.profiles.files import load_profile
 from dynamo_ray.profiles.lookup import is_kept, missing
 
 from .. import render
+from ..add_ons import redis_databases
 from ..connect import ClusterAccess, connected
 from ..exits import CommandError, Exit, exit_status_of
 from ..keys import exact as exactly
@@ -92,6 +93,7 @@ class LoadOptions:
     w: int | None = W
     exact: bool = EXACT
     if_absent: bool = IF_ABSENT
+    db: int | None = redis_databases.DB
 
 
 async def load(
@@ -115,7 +117,10 @@ async def load(
     load stops and prints how to resume.
     """
     others = {"--write": writing.w, "--strict": quorum.strict}
-    exactly.check_kind(writing.exact, {"--if-absent": writing.if_absent}, others)
+    chosen_by = "--exact" if writing.db is None else "--db"
+    writing = replace(writing, exact=writing.exact or writing.db is not None)
+    exactly.check_kind(writing.exact, {"--if-absent": writing.if_absent}, others, chosen_by)
+    redis_databases.check_prefix(rows.prefix, writing.exact, writing.db)
     from dynamo_ray.client import bulk_write
 
     options = bulk_write.WriteOptions(writing.ttl, writing.w, quorum.strict, quorum.timeout)
@@ -215,7 +220,8 @@ def _source(
     from .whole_dump import WholeDump
 
     limits = connection.client.session.settings.limits
-    bounds = SizeLimits(limits.key_bytes, limits.value_bytes, key_bytes(rows.prefix or ""))
+    prefix = key_bytes(rows.prefix or "")
+    bounds = SizeLimits(limits.key_bytes, limits.value_bytes, prefix, writing.exact, writing.db)
     form = InputFormat(rows.form or None, rows.encoding or None, rows.delimiter or None)
     keys = tuple(dict.fromkeys(filter(None, map(_column_name, rows.key or ()))))
     columns = Columns(
@@ -298,8 +304,8 @@ def _report(
         )
     render.log(f"{'would load' if dry_run else 'loaded'} {_rate(tally, seconds)}")
     if replaced:
-        replace = "would replace" if dry_run else "replaced"
-        message = f"{replaced:,} of them {replace} an earlier one with the same key"
+        verb = "would replace" if dry_run else "replaced"
+        message = f"{replaced:,} of them {verb} an earlier one with the same key"
         render.log(f"{message}, so {tally.objects - replaced:,} are left", "yellow")
     for note in notes:
         render.log(f"note: {note}", "yellow")

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from dynamo_ray.errors import ConditionFailedError, DynamoError, OperationTimeoutError
 
 from .. import render
+from ..add_ons import redis_databases
 from ..connect import connected
 from ..exits import CommandError, Exit, UsageError
 from ..options import (
@@ -39,7 +40,10 @@ EXACT_KEY = required("KEY", "The exact key, as text.")
 
 
 def check_kind(
-    exact: bool, only_exact: Mapping[str, Any], only_ordinary: Mapping[str, Any]
+    exact: bool,
+    only_exact: Mapping[str, Any],
+    only_ordinary: Mapping[str, Any],
+    chosen_by: str = "--exact",
 ) -> None:
     """Check that the command's options are compatible with the --exact flag.
 
@@ -50,7 +54,7 @@ def check_kind(
     # An absent option is None or False. Compare by identity, because --if-version may be 0.
     wrong = [name for name, value in options if value is not None and value is not False]
     if wrong and exact:
-        raise UsageError(f"{wrong[0]} cannot be combined with --exact; omit one of them")
+        raise UsageError(f"{wrong[0]} cannot be combined with {chosen_by}; omit one of them")
     if wrong:
         raise UsageError(f"{wrong[0]} applies only to exact keys; add --exact")
 
@@ -90,6 +94,7 @@ async def add(
 
     A missing key counts as 0. The addition is applied only once, even if the request is retried.
     """
+    redis_databases.check_key(key)
     async with connected(target) as (client, _):
         total = await client.exact.add(key_bytes(key), amount, ttl_s=ttl, timeout_s=timeout)
         may_be_new = total == amount and not exact

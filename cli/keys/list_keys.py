@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import Any
 
 from .. import render
+from ..add_ons import redis_databases
 from ..connect import connected
 from ..exits import CommandError, Exit
 from ..options import EXACT, JSON, QUORUM, TIMEOUT, Target, argument, flag, key_bytes, option
@@ -29,6 +30,7 @@ async def keys(
     ),
     timeout: float | None = TIMEOUT,
     exact: bool = EXACT,
+    db: int | None = redis_databases.DB,
     as_json: bool = JSON,
 ) -> None:
     """List the keys that begin with PREFIX, one per line, sorted bytewise.
@@ -37,10 +39,12 @@ async def keys(
     --json, each line is a JSON object.
     """
     options: dict[str, Any] = {"limit": limit, "partial": partial, "timeout_s": timeout}
-    async with connected(target) as connection:
-        found = key_space(connection.client, exact).keys(
-            key_bytes(prefix), after=key_bytes(after) if after else None, **options
-        )
+    options["after"] = key_bytes(after) if after else None
+    async with connected(target) as (client, _):
+        if db is None:
+            found = key_space(client, exact).keys(key_bytes(prefix), **options)
+        else:
+            found = redis_databases.Listing(client, db, key_bytes(prefix), **options)
         is_empty = True
         with suppress(BrokenPipeError):  # the reader has closed the pipe
             async for key in found:
@@ -51,8 +55,10 @@ async def keys(
                     render.show(printable(key))
                 else:
                     sys.stdout.buffer.write(key + b"\n")
+    if is_empty:  # not before, so that keys which were stored there by mistake can be found
+        redis_databases.check_prefix(prefix, exact, db)
     if is_empty and (sys.stderr.isatty() or PATTERN in prefix):
-        render.log(no_keys_text(prefix, exact))
+        render.log(no_keys_text(prefix, exact, db))
     if found.degraded:
         raise CommandError(
             Exit.DEGRADED,
@@ -70,8 +76,13 @@ def printable(key: bytes) -> str:
     return "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
 
 
-def no_keys_text(prefix: str, exact: bool) -> str:
+def no_keys_text(prefix: str, exact: bool, database: int | None = None) -> str:
     why = f"; a prefix is not a pattern: leave out the {PATTERN}" if PATTERN in prefix else ""
+    if database is not None:
+        which = keys_text(prefix, False) if prefix else "keys"
+        return f"Redis database {database} has no {which}{why}"
+    if redis_databases.is_outside_databases(key_bytes(prefix), exact):
+        why = f"; {redis_databases.NO_DATABASE}"
     return f"there are no {keys_text(prefix, exact)}{why}"
 
 

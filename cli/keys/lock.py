@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 from dynamo_ray.errors import DynamoError, LockBusyError, LockLostError
 
 from .. import render
+from ..add_ons import redis_databases
 from ..connect import connected
 from ..exits import CommandError, Exit, UsageError
 from ..options import TIMEOUT, Target, key_bytes, option, required
@@ -56,6 +57,7 @@ async def lock(
     """
     from dynamo_ray.core.client.lock import Terms
 
+    redis_databases.check_key(key)
     if (path := shutil.which(words[0])) is None:
         raise UsageError(f"command not found: {render.quoted(words[0])}; check its name and PATH")
     if os.getpid() == 1:  # it would ignore the signal while it waits, and then start the job

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from .. import render
-from ..add_ons import shared
+from ..add_ons import redis_databases, shared
 from ..connect import connected
 from ..exits import CommandError, Exit, UsageError
 from ..options import (
@@ -79,6 +79,7 @@ async def put(
     others: dict[str, Any] = {"--context": writing.context, "--concurrent": writing.concurrent}
     others |= {"--write": writing.w, "--strict": quorum.strict, "--force": writing.force}
     exactly.check_kind(writing.exact, conditions, others)
+    redis_databases.check_key(key, writing.exact)
     if writing.if_absent and writing.if_version is not None:
         raise UsageError("--if-absent and --if-version are mutually exclusive; pass only one")
     if writing.concurrent and writing.context is not None:

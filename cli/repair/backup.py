@@ -11,6 +11,7 @@ from dynamo_ray import __version__
 from dynamo_ray.uris import without_secrets
 
 from .. import render
+from ..add_ons import redis_databases
 from ..attach import internals_of, managed
 from ..confirm import UNCHANGED, confirmed
 from ..connect import connected
@@ -150,6 +151,7 @@ async def restore(
     overwrite: bool = flag("Undo later changes and deletes: the backup's values replace them."),
     only_missing: bool = flag("Undo only deletes: keys that have a value keep it."),
     prefix: str | None = option("Restore only the keys that begin with this.", metavar="TEXT"),
+    db: int | None = redis_databases.DB,
     as_json: bool = JSON,
 ) -> None:
     """Restore a backup into a running cluster, which may have a different number of nodes.
@@ -164,7 +166,7 @@ async def restore(
     """
     from dynamo_ray.admin.backup import accessing, opened
     from dynamo_ray.admin.restore import restore as run_restore
-    from dynamo_ray.admin.restore_selection import described
+    from dynamo_ray.admin.restore_selection import described, none_selected
 
     if overwrite and only_missing:
         raise UsageError("--overwrite replaces the values that --only-missing keeps; give only one")
@@ -173,12 +175,13 @@ async def restore(
     name = managed(target, name).name
     internals = await asyncio.to_thread(internals_of, name)
     keys = f"the keys that begin with {prefix!r} from " if prefix else ""
+    keys += "" if db is None else f"Redis database {db} of "
     how = OVERWRITING if overwrite else ONLY_MISSING if only_missing else "by merging"
     plan = f"restore {keys}{found.name} ({_sizes(found)}) into cluster {name}, {how}"
     start = key_bytes(prefix or "")
     if start:
         with accessing():
-            selection, warning = await asyncio.to_thread(described, folder, found, start)
+            selection, warning = await asyncio.to_thread(described, folder, found, start, db)
         render.log(selection)
         if warning:
             render.log(warning, "yellow")
@@ -200,15 +203,17 @@ async def restore(
             overwrite=overwrite,
             only_missing=only_missing,
             prefix=start,
+            database=db,
         )
     if as_json:
-        fields = {"backup": found.name, "cluster": name, "dry_run": change.dry_run}
+        fields = {"backup": found.name, "cluster": name, "dry_run": change.dry_run, "db": db}
         fields = done.to_dict() | fields | {"overwrite": overwrite, "prefix": prefix or ""}
         render.show_result("backup.restore/1", **(fields | {"advice": done.advice(*WAYS_BACK)}))
     _report(name, found, done)
-    if prefix and not done.selected:
-        text = f"no key in {found.name} begins with {prefix!r}, so nothing was restored"
-        raise CommandError(Exit.NOT_FOUND, f"{text}; check the prefix, or use another backup")
+    if (prefix or db is not None) and not done.selected:
+        redis_databases.check_prefix(prefix, True, db)
+        text = none_selected(found, prefix, db)
+        raise CommandError(Exit.NOT_FOUND, f"{text}; check the selection, or use another backup")
 
 
 def _report(name: str, backup: Backup, done: RestoreResult) -> None:

@@ -1,4 +1,4 @@
-"""Registers the add-ons' admin hooks: the status of the Redis port, and the restore of CRDTs."""
+"""Registers the add-ons' admin hooks: Redis' status and databases, and the restore of CRDTs."""
 
 from __future__ import annotations
 
@@ -11,6 +11,11 @@ from dynamo_ray.crdt.logic.header import is_reservation
 from dynamo_ray.crdt.restoring import saved_value
 from dynamo_ray.redis.admin.status import RedisStatus as RedisStatus
 from dynamo_ray.redis.admin.status import redis_status as redis_status
+from dynamo_ray.redis.logic.databases import PREFIXES
+from dynamo_ray.redis.logic.own_keys import is_in_database as is_in_database
+from dynamo_ray.redis.logic.own_keys import may_be_own as may_be_own
+
+DATABASE_PREFIXES = PREFIXES
 
 
 class MergedValue(Protocol):

@@ -127,18 +127,20 @@ async def restore(
     overwrite: bool = False,
     only_missing: bool = False,
     prefix: bytes = b"",
+    database: int | None = None,
 ) -> RestoreResult:
     """Restore the backup's keys that begin with `prefix`. With `dry_run`, only report the effect.
 
     With `overwrite`, their values replace the current ones. With `only_missing`, they go only to
-    keys that have no value. Otherwise the two are merged.
+    keys that have no value. Otherwise the two are merged. With a Redis `database`, only its keys
+    are restored, and `prefix` applies to the names that its clients use.
 
     Raises BackupRefusedError, before writing anything, if a backup file is damaged or the keys
     exceed the cluster's limits. Raises UnavailableError if too few nodes answer, and BackupError if
     a file cannot be read; it is then safe to restore again.
     """
     settings, undoes = cluster.config.settings, overwrite or only_missing
-    source = Source(folder, backup, prefix, settings.partitions)
+    source = Source(folder, backup, prefix, settings.partitions, database)
     roots, lacking = await _check(cluster, folder, source, undoes)
     async with AsyncExitStack() as stack:
         nodes = stack.enter_context(closing(peer_connections(cluster)))
@@ -151,7 +153,7 @@ async def restore(
         session = reader = None
         if undoes or backup.exact_files:
             session, reader = await stack.enter_async_context(_as_client(cluster, backup))
-        done = await restorer.run(reader if undoes else None, only_missing)
+        done = await restorer.run(reader if undoes and database is None else None, only_missing)
         done.keys += len(source.omitted)
         done.ordinary.without_value += len(source.omitted)
         done.cluster, done.only_missing = cluster.config.name, only_missing

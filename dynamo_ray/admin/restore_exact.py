@@ -15,6 +15,7 @@ from itertools import compress
 from typing import Any
 
 from dynamo_ray.add_ons import composite_of_part, composite_of_root, data_prefixes, tracks_parts
+from dynamo_ray.admin.add_ons import is_in_database, may_be_own
 from dynamo_ray.admin.backup import OnProgress
 from dynamo_ray.admin.clock import Clock
 from dynamo_ray.admin.exact import (
@@ -218,6 +219,11 @@ class ExactRestorer:
         return {x for x in deleted if x not in versions or versions[x] >= saved[x]}
 
     async def _count_unsaved(self, keys: Sequence[bytes]) -> None:
+        if (database := self._source.database) is not None:
+            unsure = [] if database else list(filter(may_be_own, keys))
+            found = zip(unsure, await self._values.get(unsure), strict=True)
+            values = {key: one.value for key, one in found}
+            keys = [key for key in keys if is_in_database(database, key, values.get(key))]
         roots = {key: self._root_of(key) for key in keys}
         surplus = [key for key, root in roots.items() if root in self._rewound]
         selected = sum(selects(self._source.prefix, root) for root in roots.values())

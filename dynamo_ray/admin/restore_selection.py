@@ -6,7 +6,9 @@ from bisect import insort
 from collections.abc import Iterator
 
 from dynamo_ray.add_ons import COLUMNS_PREFIX, composite_of_part, is_thread_or_set
+from dynamo_ray.admin.add_ons import DATABASE_PREFIXES, is_in_database
 from dynamo_ray.admin.backup import accessing
+from dynamo_ray.core.scan.listing import ExactColumns
 from dynamo_ray.errors import BackupRefusedError
 from dynamo_ray.storage import archive
 from dynamo_ray.storage.archive import Backup
@@ -40,7 +42,24 @@ def has_types_of_rows(prefix: bytes, key: bytes) -> bool:
     return overlaps and not selects(prefix, key)
 
 
-def described(folder: Folder, backup: Backup, prefix: bytes) -> tuple[str, str]:
+def within_database(database: int | None, saved: ExactColumns) -> ExactColumns:
+    """Return the exact keys of a Redis database, or all of them if `database` is None."""
+    if database is None:
+        return saved
+    rows = zip(saved.keys, saved.values, strict=True)
+    return saved.where([is_in_database(database, key, value) for key, value in rows])
+
+
+def none_selected(backup: Backup, prefix: str | bytes | None, database: int | None) -> str:
+    """Return the first half of the error for a selection that has no key."""
+    terms = [f"is in Redis database {database}"] * (database is not None)
+    terms += [f"begins with {prefix!r}"] * bool(prefix)
+    return f"no key in {backup.name} {' and '.join(terms)}, so nothing was restored"
+
+
+def described(
+    folder: Folder, backup: Backup, prefix: bytes, database: int | None = None
+) -> tuple[str, str]:
     """Summarize which of the backup's keys `prefix` selects. Return (summary, warning or "").
 
     Raises BackupRefusedError if a backup file is damaged.
@@ -48,7 +67,7 @@ def described(folder: Folder, backup: Backup, prefix: bytes) -> tuple[str, str]:
     count, first = 0, list[bytes]()
     try:
         with accessing():
-            for key in _selected(folder, backup, prefix):
+            for key in _selected(folder, backup, prefix, database):
                 count += 1
                 insort(first, key)
                 del first[EXAMPLES:]
@@ -67,11 +86,15 @@ def quoted(key: bytes) -> str:
     return repr(key.decode(errors="replace"))
 
 
-def _selected(folder: Folder, backup: Backup, prefix: bytes) -> Iterator[bytes]:
-    for partition in backup.files:
+def _selected(
+    folder: Folder, backup: Backup, prefix: bytes, database: int | None
+) -> Iterator[bytes]:
+    start = DATABASE_PREFIXES[database or 0]
+    for partition in backup.files if database is None else ():
         keys = archive.read_file(folder, backup, partition).keys
         yield from (key for key in keys if key.startswith(prefix))
     for partition in backup.exact_files:
-        for key in archive.read_exact_file(folder, backup, partition).keys:
-            if selects(prefix, key) and composite_of_part(key) is None:
-                yield key
+        saved = archive.read_exact_file(folder, backup, partition)
+        for key in within_database(database, saved).keys:
+            if selects(start + prefix, key) and composite_of_part(key) is None:
+                yield key.removeprefix(start)

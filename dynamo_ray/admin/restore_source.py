@@ -10,7 +10,9 @@ from operator import itemgetter, not_
 from typing import TypeVar, cast
 
 from dynamo_ray.add_ons import COLUMNS_PREFIX, kind_of
+from dynamo_ray.admin.add_ons import DATABASE_PREFIXES
 from dynamo_ray.admin.backup import accessing
+from dynamo_ray.admin.restore_selection import within_database
 from dynamo_ray.core.scan.listing import ExactColumns, ExactRow
 from dynamo_ray.errors import BackupRefusedError
 from dynamo_ray.native.columns import partitions_of
@@ -29,10 +31,20 @@ class Source:
 
     An exact key is plain if it has no lifetime and belongs to no add-on. It is then no lock, and
     depends on no other key, so a restore can handle whole columns of such keys.
+
+    With a Redis `database`, the backup is read as if it had no other keys.
     """
 
-    def __init__(self, folder: Folder, backup: Backup, prefix: bytes, partitions: int) -> None:
-        self.backup, self.prefix, self.partitions = backup, prefix, partitions
+    def __init__(
+        self,
+        folder: Folder,
+        backup: Backup,
+        prefix: bytes,
+        partitions: int,
+        database: int | None = None,
+    ) -> None:
+        self.backup, self.partitions, self.database = backup, partitions, database
+        self.prefix = DATABASE_PREFIXES[database or 0] + prefix
         self._folder = folder
         # Keys that have no value to restore, and are too large for the cluster.
         self.omitted, self.omitted_exact = set[bytes](), set[bytes]()
@@ -42,6 +54,7 @@ class Source:
     def on_verified(self, file: int, saved: ExactColumns) -> ExactColumns:
         """Note what a file of exact keys holds, and return its selected plain keys."""
         self.highest_version = max(self.highest_version, max(saved.versions, default=0))
+        saved = within_database(self.database, saved)
         if not all(are_plain := _are_plain(saved)):
             self._mixed_files.add(file)
         return self._within_prefix(saved.where(are_plain))
@@ -78,6 +91,8 @@ class Source:
 
     def selected(self, columns: Columns) -> tuple[Sequence[bytes], Sequence[bytes]]:
         """Return the keys of a file that begin with the prefix, and their states."""
+        if self.database is not None:
+            return [], []
         keys, states, prefix = columns.keys, cast("list[bytes]", columns.states), self.prefix
         end = bisect_right(keys, prefix, key=lambda key: key[: len(prefix)])
         selected = slice(bisect_left(keys, prefix), end)
@@ -92,6 +107,7 @@ class Source:
 
     def _read_exact(self, partition: int) -> dict[bytes, _Saved]:
         saved = archive.read_exact_file(self._folder, self.backup, partition)
+        saved = within_database(self.database, saved)
         rows = dict(zip(saved.keys, zip(*saved[1:], strict=True), strict=True))
         for key in rows.keys() & self.omitted_exact:
             del rows[key]

@@ -12,14 +12,16 @@ from typing import Any, TypeVar
 
 from dynamo_ray.add_ons import is_thread_or_set
 from dynamo_ray.admin import backup as backups
+from dynamo_ray.admin.add_ons import DATABASE_PREFIXES
 from dynamo_ray.admin.restore import ClusterInternals
 from dynamo_ray.admin.restore import restore as run_restore
 from dynamo_ray.admin.restore_report import RestoreResult
-from dynamo_ray.admin.restore_selection import described
+from dynamo_ray.admin.restore_selection import described, none_selected
+from dynamo_ray.client.arguments import int_of
 from dynamo_ray.cluster.arguments import wrong_type_text
 from dynamo_ray.cluster.connecting import ConnectArguments, admin_session
 from dynamo_ray.core.release import VERSION
-from dynamo_ray.errors import BackupNotFoundError, WrongTypeError
+from dynamo_ray.errors import BackupNotFoundError, BadRequestError, WrongTypeError
 
 T = TypeVar("T")
 _log = logging.getLogger("dynamo_ray.backup")
@@ -49,22 +51,35 @@ def restore(
     prefix: bytes,
     dry_run: bool,
     only_missing: bool = False,
+    database: int | None = None,
 ) -> RestoreResult:
     folder, backup = backups.opened(_uri_of("backup", uri))
-    if is_thread_or_set(prefix) and (warning := described(folder, backup, prefix)[1]):
+    if is_thread_or_set(prefix) and (warning := described(folder, backup, prefix, database)[1]):
         _log.warning("%s", warning)
     how = {"overwrite": overwrite, "only_missing": only_missing}
     done = _run_interruptibly(
-        run_restore(cluster, folder, backup, _ignore, dry_run, prefix=prefix, **how)
+        run_restore(
+            cluster, folder, backup, _ignore, dry_run, prefix=prefix, database=database, **how
+        )
     )
-    if prefix and not done.selected:
+    if (prefix or database is not None) and not done.selected:
         raise BackupNotFoundError(
-            f"no key in {backup.name} begins with {prefix!r}, so nothing was restored;"
-            f" {done.lacking or 'check the prefix, or use another backup'}"
+            f"{none_selected(backup, prefix, database)};"
+            f" {done.lacking or 'check the selection, or use another backup'}"
         )
     for text in () if dry_run else filter(None, (done.advice(), done.note)):
         _log.warning("%s", text)
     return done
+
+
+def database_number(db: Any) -> int | None:
+    """Return the argument `db` of a restore. Raises BadRequestError if it is no Redis database."""
+    if db is None:
+        return None
+    number = int_of("db must be an integer", db)
+    if not 0 <= number < len(DATABASE_PREFIXES):
+        raise BadRequestError(f"there is no Redis database {number}; pass a db from 0 to 15")
+    return number
 
 
 def _uri_of(argument: str, given: Any) -> str:

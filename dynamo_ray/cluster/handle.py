@@ -134,6 +134,7 @@ class Cluster(NodeChanges, ClusterAddOns):
         overwrite: bool = False,
         only_missing: bool = False,
         prefix: Key = b"",
+        db: int | None = None,
         dry_run: bool = False,
     ) -> RestoreResult:
         """Restore the keys that begin with `prefix` from a backup, and return a report.
@@ -142,7 +143,8 @@ class Cluster(NodeChanges, ClusterAddOns):
         the report counts as `not_restored`. With `overwrite`, the backup's values replace all later
         changes, without a confirmation. With `only_missing`, deleted keys come back, and keys that
         have a value keep it. Keys that were created after the backup always stay. With `dry_run`,
-        only the report is returned. See docs/operating/backup.md.
+        only the report is returned. With `db`, only that Redis database is restored. See
+        docs/operating/backup.md.
 
         Raises BackupNotFoundError if there is no such backup or none of its keys has the prefix,
         and BackupRefusedError if it is damaged or exceeds this cluster's limits. After an
@@ -153,13 +155,13 @@ class Cluster(NodeChanges, ClusterAddOns):
             raise BadRequestError(
                 "overwrite replaces the values that only_missing keeps; pass one of the two"
             )
-        start = key_bytes(prefix)
+        start, db = key_bytes(prefix), backups.database_number(db)
         found = internals(self.name)
         if found.config.cluster_id != self.config.cluster_id:
             raise ClusterNotFoundError(
                 f"the name {self.name!r} now belongs to another cluster; attach to it again"
             )
-        return backups.restore(found, backup, overwrite, start, dry_run, only_missing)
+        return backups.restore(found, backup, overwrite, start, dry_run, only_missing, db)
 
     def snapshot(
         self, timeout_s: float = 600.0, *, nodes: Sequence[str] | None = None

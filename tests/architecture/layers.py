@@ -129,12 +129,14 @@ REGISTRATIONS = {
     "dynamo_ray/codecs/add_ons.py": {"crdt.logic", "crdt.payloads"},
     "dynamo_ray/client/add_ons.py": {"crdt", "first_seen"},
     "dynamo_ray/server/coordinator/add_ons.py": {"first_seen.server", "redis.port"},
-    "dynamo_ray/admin/add_ons.py": {"crdt.logic", "crdt.restoring", "redis.admin.status"},
+    "dynamo_ray/admin/add_ons.py": {"crdt.logic", "crdt.restoring"}
+    | {"redis.admin.status", "redis.logic"},
     "dynamo_ray/cluster/add_ons.py": {"redis.admin"},
     "dynamo_ray/sim/add_ons.py": {"crdt.sim", "first_seen.sim", "redis.sim"},
     "dynamo_ray/__init__.py": {"crdt", "crdt.payloads", "first_seen.datasets"}
     | {"redis.admin", "redis.admin.status"},
     "cli/add_ons/redis_port.py": {"redis.admin", "redis.admin.status"},
+    "cli/add_ons/redis_databases.py": {"redis.logic"},
     "cli/add_ons/shared.py": {"crdt.logic", "crdt.payloads"},
 }
 
