@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from dynamo_ray.client.bulk_write import BulkInput, Item, Refusal
+from dynamo_ray.leftovers import OF_SYSTEMS
 from dynamo_ray.rows.encoding import DECOMPOSED, is_decomposed
 
 from .compression import plain_extension
@@ -24,6 +25,7 @@ from .text_files import PARQUET, EmptyInputError, TextReader
 FORMATS = {"ndjson": "json", "jsonl": "json", "json": "json", "csv": "csv", "tsv": "tsv"}
 FORMATS |= {"parquet": "parquet"}
 ROWS_INSTEAD = "to load the rows of a folder's files, pass --key"
+LEFTOVERS = "files left out as other programs' leftovers, such as .DS_Store"
 STORED_WHOLE = f"files that may hold rows, stored whole; {ROWS_INSTEAD}"
 
 
@@ -89,7 +91,7 @@ class FolderSource(Source):
     def __init__(
         self, folder: Path, bounds: SizeLimits, skip: frozenset[str] = frozenset()
     ) -> None:
-        lengths = [length for _, _, length, _ in walk(folder, skip)]
+        lengths = [length for path, _, length, _ in walk(folder, skip) if not _is_left_out(path)]
         if not lengths:
             raise EmptyInputError(str(folder))
         super().__init__(sum(lengths))
@@ -97,6 +99,9 @@ class FolderSource(Source):
 
     def __iter__(self) -> Iterator[Item | Refusal]:
         for path, key, length, why in walk(self._folder, self._skip):
+            if _is_left_out(path):
+                self.notes[LEFTOVERS] += 1
+                continue
             yield self._read_file(path, key, length, why)
             self._done += length
 
@@ -120,6 +125,11 @@ class FolderSource(Source):
         if is_decomposed(where):
             self.notes[DECOMPOSED] += 1
         return Item(destination.stored(key), value)
+
+
+def _is_left_out(path: str) -> bool:
+    # A name such as `a~` may be meant as a key, and it replaces no other key's value.
+    return bool(OF_SYSTEMS.fullmatch(os.path.basename(path)))
 
 
 def walk(folder: Path, skip: frozenset[str] = frozenset()) -> Iterator[tuple[str, bytes, int, str]]:

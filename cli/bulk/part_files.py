@@ -11,6 +11,7 @@ from dataclasses import replace
 from pathlib import Path, PurePosixPath
 
 from dynamo_ray.client.bulk_write import BulkInput, Refusal
+from dynamo_ray.leftovers import is_leftover
 from dynamo_ray.uris import SCHEME
 
 from ..exits import CommandError, UsageError
@@ -18,7 +19,7 @@ from .csv_rows import CsvSource
 from .dump_rows import DumpError
 from .formats import open_file
 from .hive_partitions import FOLDER, INTEGER, columns_above, partition_of
-from .inputs import FORMATS, FolderSource, InputFormat, Source, walk
+from .inputs import FORMATS, LEFTOVERS, FolderSource, InputFormat, Source, walk
 from .items import Columns, SizeLimits
 from .text_files import STANDARD_INPUT, EmptyInputError, check_encoding
 
@@ -91,7 +92,7 @@ class PartsSource(Source):
                 if value == "NULL":
                     self.notes[NULL_TEXT] = 0
         elif not MARKER.fullmatch(name.name):
-            self.notes[LEFT_OUT] += 1
+            self.notes[LEFTOVERS if is_leftover(name.name) else LEFT_OUT] += 1
 
     @property
     def done(self) -> float:
@@ -171,7 +172,7 @@ def _name_of(key: bytes) -> PurePosixPath:
 
 def _is_part(name: PurePosixPath) -> bool:
     is_beside = MARKER.fullmatch(name.name) or MANIFEST.fullmatch(name.name)
-    return not is_beside and not any(map(HIDDEN.fullmatch, name.parts))
+    return not (is_beside or is_leftover(name.name)) and not any(map(HIDDEN.fullmatch, name.parts))
 
 
 def _missing_parts(manifest: Path, name: PurePosixPath) -> Iterator[Refusal]:

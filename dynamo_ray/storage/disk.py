@@ -26,6 +26,7 @@ from typing import Protocol
 
 from dynamo_ray.core.leases import Holder
 from dynamo_ray.process import leases
+from dynamo_ray.storage.empty_folders import remove_if_empty
 from dynamo_ray.storage.errors import (
     DirectoryInUseError,
     InUseElsewhereError,
@@ -298,7 +299,7 @@ class RealDisk:
             with self._parent(path) as (parent, name):
                 found = os.stat(name, dir_fd=parent, follow_symlinks=False)
                 if stat.S_ISDIR(found.st_mode):
-                    os.rmdir(name, dir_fd=parent)
+                    remove_if_empty(name, dir_fd=parent)
                 else:
                     os.unlink(name, dir_fd=parent)
 

@@ -60,6 +60,7 @@ OnDone = Callable[["HandshakeProtocol", Connection | WireError], None]
 _SERVER_FRAME_BYTES = 128 << 10
 # With these settings, the kernel detects an unreachable machine after 25 s.
 _KEEPALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}
+_KEEPALIVE["TCP_KEEPALIVE"] = _KEEPALIVE["TCP_KEEPIDLE"]  # its name on macOS
 
 
 class HandshakeProtocol(asyncio.Protocol):

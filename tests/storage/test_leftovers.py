@@ -66,3 +66,9 @@ def test_folder_with_a_users_file_or_behind_a_link_loses_nothing(tmp_path: Path,
         with pytest.raises(OSError):
             remove_if_empty(one)
     assert {*tmp_path.rglob("*")} == before
+
+
+def test_folder_of_an_old_snapshot_goes_with_its_leftovers(tmp_path: Path) -> None:
+    old = littered(tmp_path / "snap-0000000000000001", "MANIFEST", "p00000.arrow")
+    snapshot.remove_others(RealDisk(tmp_path), 2)
+    assert not old.exists()

@@ -55,7 +55,7 @@ class Exit(IntEnum):
 def installed_code() -> str:
     """Return a hash of the Redis server's source files, to detect an upgrade on disk."""
     package, digest = Path(__file__).parents[2], sha256()
-    for pattern in ("redis/**/*.py", "redis/lua/*.lua", "core/release.py"):
+    for pattern in ("redis/**/[!.]*.py", "redis/lua/[!.]*.lua", "core/release.py"):
         for file in sorted(package.glob(pattern)):
             digest.update(file.read_bytes())
     return digest.hexdigest()

@@ -9,6 +9,7 @@ import io
 import json
 import os
 import re
+import sys
 from collections.abc import Sequence
 from dataclasses import replace
 from datetime import date, datetime, time
@@ -30,6 +31,7 @@ from cli.bulk.text_files import InputFile, TextReader
 from cli.exits import CommandError, Exit
 from dynamo_ray.client.bulk_write import Item, Refusal
 from dynamo_ray.rows.encoding import DECOMPOSED, NESTED, PADDED
+from tests.support.leftovers import litter
 
 SMALL = SizeLimits(key_bytes=20, value_bytes=50)
 
@@ -230,6 +232,22 @@ def test_file_over_the_value_limit_is_refused_without_being_read(tmp_path: Path)
     assert refused.keys() == {"sparse"}
 
 
+def test_files_that_systems_leave_are_counted_and_become_no_keys(tmp_path: Path) -> None:
+    for name in ("a", "a~", ".env", "._a", ".DS_Store"):
+        (tmp_path / name).write_text("v")
+    source = open_source(tmp_path, None, Columns(), SMALL)
+    assert {item.key for item in source} == {b"a", b"a~", b".env"}
+    assert [*source.notes.values()] == [2]
+
+
+def test_editors_backup_of_a_part_does_not_replace_its_rows(tmp_path: Path) -> None:
+    (tmp_path / "a.csv").write_text("k,v\n1,new\n")
+    litter(tmp_path)
+    (tmp_path / "a.csv~").write_text("k,v\n1,old\n")
+    assert read(tmp_path, "k", "v", name="csv") == ({b"1": b"new"}, {})
+
+
+@pytest.mark.skipif(sys.platform == "darwin", reason="APFS refuses such a name")
 def test_non_utf8_file_name_becomes_key(tmp_path: Path) -> None:
     name = os.path.join(os.fsencode(tmp_path), b"caf\xe9")
     with open(name, "wb") as file:
