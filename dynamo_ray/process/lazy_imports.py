@@ -9,13 +9,14 @@ import importlib
 import os
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterable, Mapping
+from time import sleep
 from typing import Any
 
 # The packages whose modules a client or a codec may import at any time.
 PACKAGES = frozenset({"dynamo_ray", "msgpack", "pyarrow", "cloudpickle", "encodings"})
 IMPORT_S = 30.0
+POLL_S = 0.005
 
 
 def names_from(package: str, homes: Mapping[str, Iterable[str]]) -> Callable[[str], Any]:
@@ -37,9 +38,10 @@ def names_from(package: str, homes: Mapping[str, Iterable[str]]) -> Callable[[st
 
 def _finish_imports() -> None:
     """Before a fork, wait for other threads' imports, whose locks would deadlock the child."""
-    deadline = time.monotonic() + IMPORT_S
-    while _is_another_thread_importing() and time.monotonic() < deadline:
-        time.sleep(0.005)
+    for _ in range(round(IMPORT_S / POLL_S)):  # a test may have mocked the clock
+        if not _is_another_thread_importing():
+            return
+        sleep(POLL_S)
 
 
 def _is_another_thread_importing() -> bool:
