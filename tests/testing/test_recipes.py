@@ -64,6 +64,14 @@ def test_cart_counts_each_click_once(page, cluster, monkeypatch):
     assert page.cart_of("ada") == {"milk": 40, "tea": 1}
 
 
+def test_cart_takes_a_click_where_no_node_has_it(page, cluster):
+    page.add_to_cart("ada", "milk", 1)
+    cluster.split(owners=False)
+    page.add_to_cart("ada", "tea", 2)
+    cluster.heal()
+    assert page.cart_of("ada") == {"milk": 1, "tea": 1}
+
+
 def test_cart_takes_clicks_on_both_sides_of_a_split(page, cluster):
     page.add_to_cart("ada", "milk", 1)
     cluster.split()
