@@ -299,7 +299,7 @@ class RealDisk:
             with self._parent(path) as (parent, name):
                 found = os.stat(name, dir_fd=parent, follow_symlinks=False)
                 if stat.S_ISDIR(found.st_mode):
-                    remove_if_empty(name, dir_fd=parent)
+                    remove_if_empty(name, dir_fd=parent, is_own=True)
                 else:
                     os.unlink(name, dir_fd=parent)
 

@@ -57,7 +57,7 @@ def test_unfinished_backup_with_leftovers_is_listed(tmp_path: Path) -> None:
     assert backup_names(LocalFolder(tmp_path)) == [backup.name]
 
 
-@pytest.mark.parametrize("name", ["notes.txt", ".env", ".nfsrc"])
+@pytest.mark.parametrize("name", ["notes.txt", ".env", ".nfsrc", "#draft#"])
 def test_folder_with_a_users_file_or_behind_a_link_loses_nothing(tmp_path: Path, name: str) -> None:
     folder = littered(tmp_path / "carts", name)
     (tmp_path / "link").symlink_to(littered(tmp_path / "elsewhere"))
