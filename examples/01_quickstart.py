@@ -19,14 +19,14 @@ def main() -> None:
         # A key can have several concurrent values. The resolver chooses the one to return.
         cluster.connect(resolver=dynamo_ray.last_write_wins) as client,
     ):
-        client.put("cart:14075", b'["book"]')
-        found = client.get("cart:14075")
+        client.put("viewed:7", b'["book"]')
+        found = client.get("viewed:7")
         print("read      ", found.value)
 
         # A put with the context of a read replaces only the versions that the read returned.
-        done = client.put("cart:14075", b'["book", "lamp"]', context=found.context)
-        client.put("cart:14075", b'["lamp"]', context=done.context)
-        print("replaced  ", client.get("cart:14075").value)
+        done = client.put("viewed:7", b'["book", "lamp"]', context=found.context)
+        client.put("viewed:7", b'["lamp"]', context=done.context)
+        print("replaced  ", client.get("viewed:7").value)
 
         # A multi-key call takes one round trip, and each key succeeds or fails independently.
         client.put_many({f"feature:{i}": str(i * i).encode() for i in range(1000)})
@@ -34,8 +34,8 @@ def main() -> None:
         print("many      ", sum(int(found.value or 0) for found in squares.values()))
 
         client.put("cache:7", b"short-lived", ttl_s=60)
-        client.delete("cart:14075")
-        print("deleted   ", client.get("cart:14075").found)
+        client.delete("viewed:7")
+        print("deleted   ", client.get("viewed:7").found)
 
         for node in cluster.status().nodes:
             print(f"node {node.name}    {node.state}, {node.live_keys} keys")

@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from functools import reduce
 
 import requests
 from fastapi import FastAPI, HTTPException
@@ -27,15 +28,16 @@ api = FastAPI()
 
 @dataclass
 class Cart:
-    items: dict[str, int] = field(default_factory=dict)
+    clicks: set[tuple[str, str, int]] = field(default_factory=set)  # id, item and count
+    ordered: set[tuple[str, str, int]] = field(default_factory=set)  # kept, or they could return
+
+    def __or__(self, other: "Cart") -> "Cart":
+        return Cart(self.clicks | other.clicks, self.ordered | other.ordered)
 
 
-def most_of_each(siblings: Sequence[dynamo_ray.Sibling[Cart]]) -> Cart:
-    """Merge carts that were changed at the same time, so that no item is lost."""
-    items: Counter[str] = Counter()
-    for sibling in siblings:
-        items |= Counter(sibling.value.items)
-    return Cart(dict(items))
+def merge_carts(siblings: Sequence[dynamo_ray.Sibling[Cart]]) -> Cart:
+    """Merge carts that were changed at the same time, so that each click counts once."""
+    return reduce(Cart.__or__, (one.value for one in siblings))
 
 
 @serve.deployment(num_replicas=2, ray_actor_options={"num_cpus": 0})
@@ -43,7 +45,7 @@ def most_of_each(siblings: Sequence[dynamo_ray.Sibling[Cart]]) -> Cart:
 class Shop:
     def __init__(self, cluster: str) -> None:
         self.store = dynamo_ray.connect(cluster, codec="objects", timeout_s=30)
-        self.carts = self.store.with_options(codec=Cart, resolver=most_of_each)
+        self.carts = self.store.with_options(codec=Cart, resolver=merge_carts)
 
     def user_of(self, session: str) -> str:
         if len(session) > 64 or not (found := self.store.exact.get(f"session:{session}")):
@@ -60,21 +62,27 @@ class Shop:
     @api.post("/cart")
     def choose(self, session: str, item: str, count: int = 1) -> None:
         key = f"cart:{self.user_of(session)}"
-        self.carts.update(key, lambda cart: Cart({**(cart or Cart()).items, item: count}))
+        click = Cart({(secrets.token_hex(8), item, count)})
+        self.carts.update(key, lambda cart: (cart or Cart()) | click)
 
     @api.post("/checkout")
     def checkout(self, session: str) -> int | None:
         """Turn the cart into an order, and return its number, or None if the cart is empty."""
         user = self.user_of(session)
         # Without the lock, a double click would order the cart twice. With `strict`, the next
-        # holder sees the delete even during a network split. Without `wait_s`, requests would pile
+        # holder sees that order even during a network split. Without `wait_s`, requests would pile
         # up in an outage.
         with self.store.exact.lock(f"checkout:{user}", ttl_s=30, wait_s=60):
-            if not (cart := self.carts.get(f"cart:{user}", strict=True)):
+            found = self.carts.get(f"cart:{user}", strict=True)
+            cart, items = found.value or Cart(), Counter[str]()
+            for _, item, count in cart.clicks - cart.ordered:
+                items[item] += count
+            if not items:
                 return None
             number = self.store.exact.add("last-order")
-            self.store.exact.put(f"order:{number}", {"user": user, "items": cart.value.items})
-            self.carts.delete(f"cart:{user}", context=cart.context, strict=True)
+            self.store.exact.put(f"order:{number}", {"user": user, "items": dict(items)})
+            cart.ordered |= cart.clicks
+            self.carts.put(f"cart:{user}", cart, found.context, strict=True)
             return number
 
 

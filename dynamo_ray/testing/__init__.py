@@ -2,7 +2,7 @@
 
     with dynamo_ray.testing.InProcessCluster() as cluster:  # or the fixture `dynamo_ray_cluster`
         client = dynamo_ray.connect("shop")
-        client.put("session:7", b"ada", ttl_s=60)
+        client.put("cache:7", b"ada", ttl_s=60)
         cluster.advance(61)
 
 Imports are lazy, because every run of pytest loads this package.

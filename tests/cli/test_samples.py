@@ -98,14 +98,14 @@ def test_trace_of_a_put_whose_first_owner_hangs(
             for i in range(20):  # the coordinator learns the usual latency
                 await client.put(f"cart:{i}", b"milk")
             await asyncio.sleep(0.1)  # its estimate follows at the next tick
-            cluster.hang(owner := cluster.owners_of(b"cart:42")[0])
+            cluster.hang(owner := cluster.owners_of(b"item:42")[0])
             with Traces(True) as traces:
-                await client.with_options(trace=traces.callback).put("cart:42", b"lamp")
+                await client.with_options(trace=traces.callback).put("item:42", b"lamp")
             cluster.wake(owner)
 
     run(scenario())
     output = capsys.readouterr().err
-    [took_ms] = re.findall(r"put 'cart:42': ([\d.]+) ms", output)
+    [took_ms] = re.findall(r"put 'item:42': ([\d.]+) ms", output)
     assert 10 <= float(took_ms) < 30, "the guide says that another owner is asked after 10 ms"
     check("reference/traces.md", "trace", output)
 

@@ -89,7 +89,7 @@ def test_cart_takes_clicks_on_both_sides_of_a_split(page, cluster):
     assert len(page.carts.get(page.key_of("cart", "ada")).values) == 1
 
 
-ODD_NAMES = "", "x" * 5000, "Zoë \0", 0, UUID(int=7), ("shirt", "XL"), b"\xff"
+ODD_NAMES = "", "x" * 5000, "Zoë \0", 0, UUID(int=7), b"\xff"
 
 
 def test_recipes_take_any_name_or_id(page):
@@ -103,6 +103,19 @@ def test_recipes_take_any_name_or_id(page):
         assert page.user_of(page.log_in(name)) == name
         assert page.computed_once(name, lambda at=at: at) == at
         assert page.Total(name).add(0, [at]) == at
+
+
+def test_recipes_refuse_an_id_that_others_could_share(page):
+    for name in None, numpy.arange(2000):
+        for arguments in (name, "milk", 1), ("ada", "milk", name):
+            with pytest.raises(TypeError, match="as its id"):
+                page.add_to_cart(*arguments)
+        with pytest.raises(TypeError, match="as its id"):
+            page.computed_once(name, int)
+
+
+def test_sum_of_narrow_numbers_does_not_overflow(page):
+    assert page.Total("sales").add(0, numpy.array([200, 100], "uint8")) == 300
 
 
 def test_all_callers_get_the_computed_value_as_it_was(page):
