@@ -83,7 +83,7 @@ def named_rows(database: int, rows: list[ExactRow]) -> list[ExactRow]:
 class Destination:
     """Decides under which key `load` stores each row.
 
-    database  the database that gets the rows; None if their keys are stored as they are
+    database  the database that gets the rows; None if each stays in the one that it came from
     prefix    the text that goes before each key, within that database
     origin    the database that the first row came from; 0 if its key has no database's prefix
     """
@@ -95,9 +95,11 @@ class Destination:
         self.origin: int | None = None
 
     def stored(self, key: bytes) -> bytes:
-        if self.database is None:
-            return self.prefix + key
-        return PREFIXES[self.database] + self.prefix + key.removeprefix(PREFIXES[database_of(key)])
+        if not self._exact or self.prefix.startswith(DATABASES_PREFIX):
+            return PREFIXES[self.database or 0] + self.prefix + key
+        origin = database_of(key)
+        database = origin if self.database is None else self.database
+        return PREFIXES[database] + self.prefix + key.removeprefix(PREFIXES[origin])
 
     def problem(self, key: bytes, value: bytes | None) -> str:
         """Return why a row must not be loaded, or ""."""

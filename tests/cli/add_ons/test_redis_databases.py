@@ -81,6 +81,15 @@ def test_dump_of_several_databases_loads_only_into_the_same_ones(dr, exact):
     assert dr("load", "-", "--exact", stdin=dump).code == 0 and stored(exact) == ALL
 
 
+def test_prefix_leaves_each_key_of_a_dump_in_its_database(dr, exact):
+    exact.delete_many(list(OWN))
+    before, dump = stored(exact), dr("dump", "-", "--exact").out
+    assert dr("load", "-", "--exact", "--prefix", f"{DB}3", stdin=dump).code == 1
+    assert dr("load", "-", "--exact", "--prefix", "p:", stdin=dump).code == 0
+    copies = {f"{DB}1:p:a": b"1", f"{DB}1:p:b": b"1", f"{DB}10:p:a": b"10"}
+    assert stored(exact) == before | copies | {f"p:{key}": value for key, value in IN_0.items()}
+
+
 def test_no_command_writes_a_key_outside_the_databases(dr, exact):
     for key in f"{DB}0:k", f"{DB}16:k", f"{DB}01:k", f"{DB}1k", f"{DB}1:":
         for command in f"put {key} v --exact", f"add {key}", f"lock {key} -- true":
