@@ -29,6 +29,10 @@ NO_DATABASE = (
     "no Redis database has keys with this prefix, which is for exact keys of databases 1 to 15"
 )
 USE_DB = "leave it out, and select a database with --db N"
+NOTHING_DELETED = (
+    "this selects no Redis database, so nothing was deleted; pass --exact, with the prefix "
+    f"{DATABASES_PREFIX.decode()}N: for databases 1 to 15, and without it for keys of database 0"
+)
 OWN_KEY = "the store keeps this key for itself, outside database 0; use --exact in place of --db"
 
 

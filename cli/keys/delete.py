@@ -10,7 +10,7 @@ from typing import Any
 from dynamo_ray.errors import BatchError, DynamoError
 
 from .. import render
-from ..add_ons import shared
+from ..add_ons import redis_databases, shared
 from ..confirm import confirmed
 from ..connect import check_not_empty, connected
 from ..exits import CommandError, Exit, UsageError
@@ -124,6 +124,8 @@ async def _delete_prefix(
                 found.append(key)
                 if len(found) % BATCH_KEYS == 0:
                     progress.at(0, f"{len(found):,} keys")
+    if not found and redis_databases.is_outside_databases(key_bytes(prefix), exact):
+        raise UsageError(redis_databases.NOTHING_DELETED)
     failures: dict[bytes, DynamoError] = {}
     if found:
         plan = f"delete {keys_text(prefix, exact, len(found))}: {_sample(found)}"
