@@ -81,6 +81,8 @@ def no_keys_text(prefix: str, exact: bool, database: int | None = None) -> str:
     if database is not None:
         which = keys_text(prefix, False) if prefix else "keys"
         return f"Redis database {database} has no {which}{why}"
+    if redis_databases.is_outside_databases(key_bytes(prefix), exact):
+        why = f"; {redis_databases.NO_DATABASE}"
     return f"there are no {keys_text(prefix, exact)}{why}"
 
 

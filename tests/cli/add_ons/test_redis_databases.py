@@ -120,6 +120,7 @@ def test_prefix_of_no_database_is_refused_unless_keys_have_it(dr, exact, tmp_pat
         refused = dr("delete", "--yes", "--prefix", *options)
         assert refused.code == 2 and "nothing was deleted" in refused.err
     assert dr("delete", "--yes", "--prefix", f"{DB}2:", "--exact").code == 0
+    assert "no Redis database" in dr("get", "--prefix", f"{DB}0:", "--exact").err
     exact.put(f"{DB}0:stray", b"x")
     assert dr("keys", f"{DB}0:", "--exact").out == f"{DB}0:stray\n".encode()
     assert dr("delete", "--prefix", f"{DB}0:", "--exact", "--yes").code == 0
