@@ -1,10 +1,8 @@
-"""Virtual time for what the simulator lacks: real sockets, and blocking clients."""
+"""Virtual time for blocking clients, which the simulator lacks."""
 
 from __future__ import annotations
 
 import asyncio
-import selectors
-import time
 from collections.abc import Callable, Coroutine
 from types import SimpleNamespace
 from typing import Any
@@ -14,29 +12,6 @@ import pytest
 from dynamo_ray.client.blocking import background
 from dynamo_ray.process import green, runtime
 from tests.support.loopback import is_in_thread, run
-
-
-class _Selector(selectors.DefaultSelector):
-    """A selector with a clock, `now`, that moves only by the waits that end without an event."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.now = time.monotonic()
-
-    def select(self, timeout: float | None = None) -> Any:
-        events = super().select(timeout)  # a real wait, in which the kernel delivers what was sent
-        self.now += 1e-6 if events or not timeout else timeout
-        return events
-
-
-def run_with_real_sockets(work: Coroutine[Any, Any, Any], timeout_s: float = 60.0) -> Any:
-    """Run a coroutine that uses no threads, with a clock that stands while there is work to do."""
-    selector = _Selector()
-    loop = asyncio.SelectorEventLoop(selector)
-    vars(loop)["time"] = lambda: selector.now
-    with pytest.MonkeyPatch.context() as patch, asyncio.Runner(loop_factory=lambda: loop) as runner:
-        patch.setattr(runtime, "monotonic", loop.time)
-        return runner.run(asyncio.wait_for(work, timeout_s))
 
 
 class _SimulatedBackground(background.BackgroundLoop):

@@ -17,7 +17,6 @@ import pytest
 import uvloop
 
 from dynamo_ray.native import has_poller
-from dynamo_ray.sim.virtual.world import Process
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.event_loop import InlineLoop
 from dynamo_ray.wire.handshake import ClientInfo, Identity, Welcome
@@ -26,8 +25,7 @@ from dynamo_ray.wire.keys import peer_credentials
 from dynamo_ray.wire.listener import Listener, ListenerConfig, serve
 from dynamo_ray.wire.options import Options
 from dynamo_ray.wire.peers import Hooks, Peer
-from tests.support.loopback import run
-from tests.support.virtual_time import run_with_real_sockets
+from tests.support.real_sockets import run_with_real_sockets
 
 SECRET = bytes(range(32))
 IDENTITY = Identity(b"cluster-16-bytes", b"node-8-b", b"incarnation-14")
@@ -145,7 +143,7 @@ class Net:
 
 async def _checked(test: Callable[[Net], Any]) -> None:
     net, loop = Net(), asyncio.get_running_loop()
-    if isinstance(loop, Process):
+    if hasattr(loop, "world"):  # a simulated process
         net.faults = loop.world.problems
     else:
         loop.set_exception_handler(lambda _, fault: net.faults.append(fault))
@@ -178,18 +176,21 @@ def on_one_loop() -> Callable[[Callable[[Net], Any]], None]:
     return lambda test: _run(asyncio.new_event_loop, test)
 
 
-@pytest.fixture(params=[run, run_with_real_sockets], ids=["simulated", "real sockets"])
+@pytest.fixture(params=["simulated", "real sockets"])
 def in_virtual_time(request: pytest.FixtureRequest) -> Callable[[Callable[[Net], Any]], None]:
     """Like `on_net`, for a test that depends on how long things take.
 
     A listener accepts simulated connections as on uvloop, and real ones as on the members' loop.
     """
-    return lambda test: request.param(_checked(test))
+    if request.param == "real sockets":
+        return lambda test: run_with_real_sockets(_checked(test))
+    # CI runs some tests of this folder with a newer Python that lacks the simulator's packages.
+    from tests.support.loopback import run
+
+    return lambda test: run(_checked(test))
 
 
-only_real_sockets = pytest.mark.parametrize(
-    "in_virtual_time", [run_with_real_sockets], ids=["real sockets"], indirect=True
-)
+only_real_sockets = pytest.mark.parametrize("in_virtual_time", ["real sockets"], indirect=True)
 
 
 class Wire:
