@@ -97,9 +97,9 @@ def test_strict_quorum_request_with_too_few_nodes_exits_4(dr: Command, fragile: 
     dr("put", "k", "v")
     for name in ("n1", "n2", "n3", "n4"):
         fragile.run(fragile.cluster.kill_node(name))
-    done = dr("put", "k", "v", "--strict", "--timeout", "1")
+    done = dr("put", "k", "v", "--strict")
     assert done.code == 4 and "nothing was applied" in done.err
-    assert dr("get", "k", "--strict", "--timeout", "1").code == 4
+    assert dr("get", "k", "--strict").code == 4
 
 
 def test_the_token_is_never_printed(dr: Command, carts: Threaded) -> None:

@@ -12,6 +12,7 @@ from langgraph.graph import START, StateGraph
 from langgraph.types import Command, interrupt
 
 import dynamo_ray
+from dynamo_ray.core.client.lock import LockMachine
 from dynamo_ray.langgraph import DynamoRaySaver, ThreadBusyError, ThreadMovedOnError
 from tests.langgraph.harness import (
     DURABILITIES,
@@ -276,7 +277,16 @@ def test_langgraph_thread_lock_works_in_a_generator_resumed_in_another_contextva
     assert len(list(iter(lambda: Context().run(next, generator, None), None))) == 3
 
 
-def test_blocking_client_renews_its_conversation_lock_and_can_run_subgraphs_under_it(saver):
+def test_blocking_client_renews_its_conversation_lock_and_can_run_subgraphs_under_it(
+    saver, monkeypatch
+):
+    on_written = LockMachine.on_written
+
+    def renew_soon(lock, version, now):  # test_turns.py has the usual times, in virtual time
+        on_written(lock, version, now)
+        lock._due_at = min(lock._due_at, now + 0.1)
+
+    monkeypatch.setattr(LockMachine, "on_written", renew_soon)
     exact, key = saver._connection.client.exact, saver._threads.named("t").keys.turn
 
     async def take_asynchronously():
@@ -284,7 +294,7 @@ def test_blocking_client_renews_its_conversation_lock_and_can_run_subgraphs_unde
             return await graph.ainvoke({"log": []}, on())
 
     graph = chain(saver, chain(None, "a"))
-    with saver.turn("t", ttl_s=3), ThreadPoolExecutor(1) as outside:
+    with saver.turn("t", ttl_s=3600), ThreadPoolExecutor(1) as outside:
         assert graph.invoke({"log": []}, on()) == {"log": ["a"]}
         assert exact.wait(key, after=exact.get(key).version, timeout_s=PATIENCE_S).found
         with pytest.raises(ThreadBusyError):
