@@ -86,6 +86,10 @@ class Record(Converter):
 class Instance(Record):
     """The base of the converters that store an instance of the class `kind` as a dict."""
 
+    # The pickles of earlier releases lack these fields.
+    removed: set[str] | None = None
+    length: int | None = None
+
     def __init__(self, kind: Any) -> None:
         super().__init__()
         self.kind = kind

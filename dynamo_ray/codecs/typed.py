@@ -27,6 +27,7 @@ _COLLECTIONS: dict[Any, tuple[type, ...]] = {
 }
 # Compared by name, because typing_extensions has its own objects for some of them.
 _QUALIFIERS = {"Annotated", "Final", "Required", "NotRequired", "ReadOnly"}
+_NO_CLASSES = redefined.Classes(())
 
 
 @dataclasses.dataclass(frozen=True)
@@ -41,8 +42,9 @@ class TypedCodec:
     name: str
     converter: Converter
     reads_back: bool
-    has_models: bool
-    classes: redefined.Classes
+    # The pickles of earlier releases lack these fields.
+    has_models: bool = False
+    classes: redefined.Classes = _NO_CLASSES
 
     def encode(self, value: Any) -> bytes:
         if (changed := self.classes.changed()) is not None:

@@ -218,3 +218,12 @@ def test_pickling_does_not_count_as_a_change():
     for one in (codec(Cart), pickle.loads(cloudpickle.dumps(codec(Cart)))):
         assert one.decode(one.encode(Cart(1))) == Cart(1)
     assert OBJECTS.decode(pickle.loads(pickle.dumps(codec(Row))).encode({"n": 1})) == {"n": 1}
+
+
+def test_codec_that_release_0_8_has_pickled_still_works():
+    kind = make_dataclass("Old", [("n", int)])
+    old = codec(kind)
+    typed = old.encode.encode.__self__
+    del vars(typed)["classes"], typed.converter.removed, typed.converter.length
+    loaded = pickle.loads(cloudpickle.dumps(old))
+    assert loaded.decode(loaded.encode(kind(1))) == kind(1)
