@@ -380,7 +380,11 @@ class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
         """
         from dynamo_ray.client.tracing.staleness import measure_staleness
 
-        return await measure_staleness(self._raw, timeout_of(for_s, "for_s"))
+        for_s, raw = timeout_of(for_s, "for_s"), self._raw
+        raw._options(raw._get_options)  # refuses a closed client, and moves one in a test
+        if raw.session.opening is not None:  # the probes need the cluster's settings
+            await asyncio.wait([raw.session.opening])
+        return await measure_staleness(raw, for_s)
 
     def _direct_calls(self, background: BackgroundLoop, user: User) -> DirectCalls | None:
         if self._in_flight.move is not None:  # direct calls are bound to one session

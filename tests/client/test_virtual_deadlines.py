@@ -4,6 +4,7 @@ The extended tests of test_call_deadlines.py also cover threads that use a socke
 """
 
 from asyncio import create_task, gather, get_running_loop, sleep, to_thread
+from contextlib import suppress
 from functools import partial
 from itertools import count
 
@@ -107,3 +108,17 @@ def test_threads_that_write_or_wait_do_not_delay_close(with_client):
         await to_thread(client.close, 120)
         assert all(isinstance(end.error, ClosedError) for end in await gather(*calls))
         assert runtime.monotonic() - began < 1
+
+
+def test_measuring_staleness_ends_with_its_client(with_client):
+    @with_client
+    async def _(cluster, client):
+        awaited = await dynamo_ray.connect_async(**connect(cluster).keywords)
+        began, measuring = runtime.monotonic(), create_task(awaited.staleness(1))
+        await sleep(0.01)
+        await awaited.close(0)
+        with suppress(ClosedError):
+            await measuring
+        with pytest.raises(ClosedError):
+            await awaited.staleness(1)
+        assert runtime.monotonic() - began < 0.5

@@ -56,3 +56,15 @@ def test_client_from_before_the_first_test_moves_with_its_copies():
     with ExitStack() as stack:
         isolate_until(stack)
         asyncio.run(story())
+
+
+@pytest.mark.extended
+def test_staleness_goes_by_the_settings_of_the_present_cluster():
+    async def story():
+        with InProcessCluster():
+            client = await connect_async("shop")
+        with InProcessCluster(w=3):
+            async with client:
+                assert (await client.staleness(0.5)).w == 3
+
+    asyncio.run(story())

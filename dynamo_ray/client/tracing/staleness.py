@@ -25,7 +25,7 @@ from dynamo_ray.core.coordination.staleness import (
 )
 from dynamo_ray.core.messages.kinds import STATUS, STATUS_SUMMARY
 from dynamo_ray.core.settings import Settings
-from dynamo_ray.errors import BadRequestError, DynamoError, UnavailableError
+from dynamo_ray.errors import BadRequestError, ClosedError, DynamoError, UnavailableError
 from dynamo_ray.process import runtime
 
 KEY = "dynamo-ray:staleness:%d"
@@ -202,7 +202,7 @@ class _Probes:
         loop = asyncio.get_running_loop()
         for turn in count():
             await self._probe(keys[turn % len(keys)])
-            if loop.time() >= ends_at:
+            if loop.time() >= ends_at or isinstance(self.problem, ClosedError):
                 return
 
     async def _probe(self, key: str) -> None:
