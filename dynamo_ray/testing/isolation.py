@@ -10,7 +10,7 @@ import shutil
 import tempfile
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, ExitStack
-from functools import cache, wraps
+from functools import cache, partial, wraps
 from subprocess import Popen
 from typing import Any
 from unittest.mock import patch
@@ -31,6 +31,7 @@ UNSET = (
     host.ENVIRONMENT,
 )
 TEMPORARY = tempfile.gettempdir()
+_patch_os = partial(patch.object, os)  # pyfakefs gives the name `os` another meaning
 
 
 def isolate() -> None:
@@ -62,6 +63,7 @@ def isolate_until(stack: ExitStack) -> Redirection:
     set_variables(dict.fromkeys(UNSET) | variables)
     vars(multiprocessing.current_process())["_config"][VARIABLE] = _WorkersVariables()
     stack.enter_context(_passed_to_subprocesses({VARIABLE: link, HOME_VARIABLE: home}))
+    stack.enter_context(_patch_os("unsetenv", _unset_others))
     connecting.redirect_open_clients()
     return Redirection(link)
 
@@ -70,6 +72,12 @@ def _present_variables() -> dict[str, str | None]:
     names = *UNSET, HOME_VARIABLE, CLUSTER_VARIABLE, TOKEN_VARIABLE
     link = redirection.current.link if redirection.current else None
     return {name: os.environ.get(name) for name in names} | {VARIABLE: link}
+
+
+def _unset_others(name: str | bytes) -> None:
+    """Unset a variable, except the one that isolates the children of `os.system` and its like."""
+    if name not in (VARIABLE, VARIABLE.encode()):
+        posix.unsetenv(name)
 
 
 class _WorkersVariables:

@@ -7,6 +7,7 @@ import pickle
 import subprocess
 import sys
 from concurrent.futures import ProcessPoolExecutor
+from unittest.mock import patch
 
 import pytest
 
@@ -109,3 +110,9 @@ def test_forked_child_can_neither_control_nor_end_the_cluster(dynamo_ray_cluster
     process.kill()
     assert process.exitcode == 0
     assert connect().exact.add("n") == 1 and os.path.isdir(os.environ["DYNAMO_RAY_HOME"])
+
+
+def test_shell_stays_isolated_if_the_test_clears_its_environment():
+    with InProcessCluster(), patch.dict(os.environ, clear=True):
+        assert os.system('test -L "$DYNAMO_RAY_TESTING" && test -z "$DYNAMO_RAY_TOKEN"') == 0
+    assert os.system('test -z "$DYNAMO_RAY_TESTING"') == 0
