@@ -24,6 +24,7 @@ from dynamo_ray.cluster.arguments import plain_list, plain_text
 from dynamo_ray.cluster.by_address import arguments_for, count_nodes, scan_pages, status_and_token
 from dynamo_ray.cluster.connecting import ConnectArguments, connect_found, run_in_thread
 from dynamo_ray.cluster.node_changes import NodeChanges
+from dynamo_ray.cluster.redirection import check_may_manage
 from dynamo_ray.cluster.running import end_leftover_ray, kill_error
 from dynamo_ray.cluster.start_arguments import check_no_host, coordinator_pool
 from dynamo_ray.codecs import CodecName
@@ -85,7 +86,10 @@ class Cluster(NodeChanges, ClusterAddOns):
 
     def status(self) -> Status:
         """Query every member and return the cluster's status. Takes at most about two seconds."""
-        status, self.token = status_and_token(self._arguments(), members_only=True)
+        arguments = self._arguments()
+        status, token = status_and_token(arguments, members_only=True)
+        if not arguments.redirected:  # the token of a test's cluster ends with that test
+            self.token = token
         return status
 
     def rotate_secret(self) -> None:
@@ -97,6 +101,7 @@ class Cluster(NodeChanges, ClusterAddOns):
 
         Raises TimeoutError if a member is not up, and BadRequestError if its release is too old.
         """
+        check_may_manage()
         self.token = rotating.rotate(self.config)
 
     def revoke_old_secret(self, *, force: bool = False, wait_s: float = 60.0) -> None:
@@ -105,6 +110,7 @@ class Cluster(NodeChanges, ClusterAddOns):
         Raises TimeoutError, and changes nothing, if connections still use an old token after
         `wait_s`. With `force`, they are closed instead. After an interruption, repeat the call.
         """
+        check_may_manage()
         force, wait_s = bool_of("force", force), seconds_of("wait_s", wait_s)
         if not wait_s >= 0:
             raise BadRequestError(f"wait_s is {wait_s:g}; it must be at least 0")
@@ -124,6 +130,7 @@ class Cluster(NodeChanges, ClusterAddOns):
         answer, and BackupError if the folder cannot be written. With W or more nodes down, a
         RuntimeWarning says that the backup is partial; keep the last whole one then.
         """
+        check_may_manage()
         arguments = self._arguments()
         return backups.back_up(arguments, uri, bool_of("exact", exact))
 
@@ -150,6 +157,7 @@ class Cluster(NodeChanges, ClusterAddOns):
         and BackupRefusedError if it is damaged or exceeds this cluster's limits. After an
         UnavailableError or an interruption, repeat the call.
         """
+        check_may_manage()
         overwrite, dry_run = bool_of("overwrite", overwrite), bool_of("dry_run", dry_run)
         if (only_missing := bool_of("only_missing", only_missing)) and overwrite:
             raise BadRequestError(
@@ -173,6 +181,7 @@ class Cluster(NodeChanges, ClusterAddOns):
         the call waits for that one. After `timeout_s` the call returns, and unfinished snapshots
         continue in the background. Raises BadRequestError for an unknown node name.
         """
+        check_may_manage()
         wanted = plain_list("nodes", nodes, 'a list of names, as ["n1"]', plain_text)
         timeout_s = seconds_of("timeout_s", timeout_s)
         if not 0 < timeout_s <= 86_400:
@@ -202,6 +211,7 @@ class Cluster(NodeChanges, ClusterAddOns):
 
         Raises BadRequestError for an invalid count, UnavailableError if a coordinator cannot start.
         """
+        check_may_manage()
         names = () if isinstance(count, str) and count == AUTO else coordinator_pool(count)
         dry_run = bool_of("dry_run", dry_run)
         place = actors.fleet.locate(self.name)
@@ -219,6 +229,7 @@ class Cluster(NodeChanges, ClusterAddOns):
 
         Raises BadRequestError if the node does not run on this machine.
         """
+        check_may_manage()
         for node in self.status().nodes:
             if node.name == name and node.pid:
                 if problem := kill_error(node):
@@ -237,10 +248,11 @@ class Cluster(NodeChanges, ClusterAddOns):
         If a local Ray cluster was launched for this cluster and no other cluster uses it, Ray is
         shut down too, at the latest when this process exits.
         """
-        from dynamo_ray.actors.ray_cluster import attaching
-
         if self._is_stopped:
             return
+        check_may_manage()
+        from dynamo_ray.actors.ray_cluster import attaching
+
         actors.fleet.end_all(self.name)
         # The profile may be that of a cluster with the same name in another Ray cluster, or of
         # a machine that took over the directory while this one was paused.

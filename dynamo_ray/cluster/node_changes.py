@@ -23,6 +23,7 @@ from dynamo_ray.cluster.arguments import plain_list, plain_number, plain_text, s
 from dynamo_ray.cluster.node_plans import Planner, member_of
 from dynamo_ray.cluster.preparing import unfinished_spread
 from dynamo_ray.cluster.reconfiguring import Restart
+from dynamo_ray.cluster.redirection import check_may_manage
 from dynamo_ray.cluster.start_arguments import plain_settings
 from dynamo_ray.cluster.upgrading import Upgrade
 from dynamo_ray.core.following.checks import holds_nothing
@@ -396,6 +397,7 @@ class NodeChanges:
         BadRequestError if the name is taken, and UnsafeChangeError if a partition has fewer than W
         live copies and `force` is false.
         """
+        check_may_manage()
         force, timeout_s = _checked_arguments(force, timeout_s, moved)
         return join(self.name, site_for(self.name, name, zone, weight), force, timeout_s, moved)
 
@@ -415,6 +417,7 @@ class NodeChanges:
         partition has fewer than W live copies and `force` is false. Raises BadRequestError if too
         few nodes would keep a weight, and UnavailableError if the node cannot save its weight.
         """
+        check_may_manage()
         force, timeout_s = _checked_arguments(force, timeout_s, moved)
         weight, began = float(plain_number("weight", weight)), time.monotonic()
         self._move_surplus(name, weight, force, timeout_s, moved)
@@ -454,6 +457,7 @@ class NodeChanges:
 
         A drained node may be down. Unless it has reported that it is empty, that needs `force`.
         """
+        check_may_manage()
         force, timeout_s = _checked_arguments(force, timeout_s, moved)
         began = time.monotonic()
         if not (is_absent := _may_leave_unasked(self.name, name, force)):
@@ -495,6 +499,7 @@ class NodeChanges:
         or zones. Raises UnsafeChangeError if fewer than W other copies are live. `force` skips
         these checks. Raises TimeoutError after `timeout_s`.
         """
+        check_may_manage()
         force, timeout_s = _checked_arguments(force, timeout_s, moved)
         site = site_for(self.name, new, old=old)
         return replace(self.name, old, site, force, timeout_s, moved)
@@ -507,6 +512,7 @@ class NodeChanges:
         Also stops leftover processes of removed nodes. Raises TimeoutError after `timeout_s`, and
         UnsafeChangeError if a partition has fewer than W live copies and `force` is false.
         """
+        check_may_manage()
         force, timeout_s = _checked_arguments(force, timeout_s, moved)
         settle(self.name, timeout_s, moved, force)
 
@@ -538,6 +544,7 @@ class NodeChanges:
         cannot use the encryption, UnavailableError if the cluster is not healthy enough to begin,
         and TimeoutError if a wait exceeds `timeout_s`.
         """
+        check_may_manage()
         timeout_s = seconds_of("timeout_s", timeout_s)
         everybody, dry_run = bool_of("everybody", everybody), bool_of("dry_run", dry_run)
         plan = upgrading.upgrade(self.name, dry_run, timeout_s, everybody, encrypt)
@@ -556,6 +563,7 @@ class NodeChanges:
         Raises BadRequestError for an unknown name or if a restart would change a member's release,
         UnavailableError if the cluster is too unhealthy to begin, and TimeoutError after `wait_s`.
         """
+        check_may_manage()
         if members is not None:
             members = plain_list("members", members, 'a list of names, as ["n1"]', plain_text)
         dry_run, wait_s = bool_of("dry_run", dry_run), seconds_of("wait_s", wait_s)
@@ -563,6 +571,7 @@ class NodeChanges:
 
     def settings(self) -> dict[str, Any]:
         """Return the cluster's newest settings by name, such as "r" and "limits.value_bytes"."""
+        check_may_manage()
         return reconfiguring.current(self.name)[0]
 
     def change_settings(
@@ -586,6 +595,7 @@ class NodeChanges:
 
         Raises SettingsError if the change is refused. Otherwise it behaves like `restart`.
         """
+        check_may_manage()
         values = {"r": r, "durability": durability, "limits": limits, "times": times}
         given = plain_settings({name: one for name, one in values.items() if one is not None})
         if node_memory is not None:

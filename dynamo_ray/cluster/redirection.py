@@ -72,7 +72,7 @@ def check_may_manage() -> None:
     """Raise BadRequestError in a test, because the caller needs a cluster's Ray or its files."""
     if current:
         raise BadRequestError(
-            "start, attach, delete_cluster and the commands that manage a cluster act"
+            "start, attach, delete_cluster and the methods and commands that manage a cluster act"
             " on real clusters, which dynamo_ray.testing hides; let the code under test only"
             " connect"
         )

@@ -19,6 +19,7 @@ from dynamo_ray.admin.status import Status
 from dynamo_ray.client.arguments import bool_of
 from dynamo_ray.cluster import directory
 from dynamo_ray.cluster.directory import StoredCluster
+from dynamo_ray.cluster.redirection import check_may_manage
 from dynamo_ray.cluster.start_arguments import OFF, StartArguments, plain_port, secret_with_redis
 from dynamo_ray.core.membership.levels import Level, published_level
 from dynamo_ray.core.membership.membership import View
@@ -59,6 +60,7 @@ class RedisMethods:
         Raises BadRequestError if no machine can listen on the port or a member's release is too
         old, and SettingsError for an invalid port or a cluster with encrypt="secret".
         """
+        check_may_manage()
         return change(self.name, plain_port(port), bool_of("dry_run", dry_run))
 
 
