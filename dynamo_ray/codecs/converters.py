@@ -85,7 +85,7 @@ class Leaf(Converter):
                 return self.convert(value.item(), storing)
         if isinstance(value, PurePath) and isinstance(value, self.kind):
             return value
-        if type(plain := times.from_pandas(value)) is self.kind:
+        if times.unfrozen(type(plain := times.from_pandas(value))) is times.unfrozen(self.kind):
             return plain
         raise wrong_type(self.kind.__name__, value)
 

@@ -91,9 +91,9 @@ _FIELDS: dict[type, tuple[Tag, Callable[[Any], list[Any]]]] = {
     UUID: (Tag.UUID, lambda value: [value.bytes]),
     PosixPath: (Tag.PATH, lambda value: [str(value)]),
     PurePosixPath: (Tag.PURE_PATH, lambda value: [str(value)]),
-    date: (Tag.DATE, lambda value: [value.isoformat()]),
+    times.unfrozen(date): (Tag.DATE, lambda value: [value.isoformat()]),
     time: (Tag.TIME, times.to_fields),
-    datetime: (Tag.DATETIME, times.to_fields),
+    times.unfrozen(datetime): (Tag.DATETIME, times.to_fields),
     timedelta: (Tag.TIMEDELTA, lambda value: [value.days, value.seconds, value.microseconds]),
 }
 
@@ -107,6 +107,7 @@ def encode(value: Any) -> bytes:
 
 def is_leaf_type(kind: type) -> bool:
     """Return whether `kind` is a non-container type that the "objects" codec can store."""
+    kind = times.unfrozen(kind)
     return kind in PLAIN or kind in _FIELDS or arrays.is_numpy(kind) or tables.is_table(kind)
 
 
@@ -153,7 +154,7 @@ def _to_document(value: Any, buffers: list[memoryview], depth: int) -> Any:
     elif kind is defaultdict:
         factory = next((n for n, one in _FACTORIES.items() if one is value.default_factory), "")
         tag, fields = Tag.DEFAULT_DICT, [factory, _to_document(dict(value), buffers, depth)]
-    elif kind in _FIELDS:
+    elif kind in _FIELDS or (kind := times.unfrozen(kind)) in _FIELDS:
         tag, to_fields = _FIELDS[kind]
         fields = to_fields(value)
     elif arrays.is_numpy(kind) and kind is sys.modules["numpy"].ndarray:

@@ -14,9 +14,15 @@ _MICROSECOND = timedelta(microseconds=1)
 
 
 @cache
-def _zone_names() -> set[str]:
+def zone_names() -> set[str]:
     # "localtime" is a different zone on each machine.
     return available_timezones() - {"localtime"}
+
+
+def unfrozen(kind: type) -> type:
+    """Return the class that one of freezegun's stands for in a test, and others unchanged."""
+    is_fake = kind.__name__ in ("FakeDate", "FakeDatetime") and kind.__module__ == "freezegun.api"
+    return kind.__bases__[0] if is_fake else kind
 
 
 def from_pandas(value: Any) -> Any:
@@ -45,7 +51,7 @@ def _in_standard_zone(value: datetime | time) -> datetime | time:
         return value
     # pytz has the name, and dateutil only the path of the zone's file.
     source = getattr(value.tzinfo, "zone", None) or getattr(value.tzinfo, "_filename", "")
-    if (name := str(source).rpartition("zoneinfo/")[2]) and name in _zone_names():
+    if (name := str(source).rpartition("zoneinfo/")[2]) and name in zone_names():
         if (named := value.replace(tzinfo=ZoneInfo(name))).utcoffset() == offset:
             return named
     return value.replace(tzinfo=timezone(offset))
@@ -54,7 +60,7 @@ def _in_standard_zone(value: datetime | time) -> datetime | time:
 def _from_zone(zone: Any) -> Any:
     if zone is None:
         return None
-    if type(zone) is ZoneInfo and zone.key in _zone_names():
+    if type(zone) is ZoneInfo and zone.key in zone_names():
         return zone.key
     if type(zone) is timezone:
         offset, name = zone.utcoffset(None), zone.tzname(None)
@@ -75,6 +81,6 @@ def to_zone(field: Any) -> tzinfo | None:
         case [int(offset), str(name)]:
             return timezone(offset * _MICROSECOND, name)
         # ZoneInfo turns a name into a file path and a module name, so only known names reach it.
-        case str(name) if name in _zone_names():
+        case str(name) if name in zone_names():
             return ZoneInfo(name)
     raise ValueError(f"the time zone {field!r:.60} is unknown here; install or upgrade tzdata")

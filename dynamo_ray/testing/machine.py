@@ -2,23 +2,27 @@
 
 from __future__ import annotations
 
+import _socket
 import logging
 import socket
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 from unittest.mock import patch
 
+import pyarrow as pa
+
 from dynamo_ray import native
 from dynamo_ray.client.exact import locks
+from dynamo_ray.codecs import times
 from dynamo_ray.core.node import disk_check
 from dynamo_ray.process import runtime
 from dynamo_ray.server import host, process_metrics
 from dynamo_ray.server.node import file_watch, housekeeping, storage, synced_appends
-from dynamo_ray.storage import disk
+from dynamo_ray.storage import codec, disk, snapshot
 from dynamo_ray.testing import unmocked
 from dynamo_ray.testing.loopback import HOST
 from dynamo_ray.testing.memory_disk import Files, MemoryDisk
@@ -27,7 +31,9 @@ from dynamo_ray.testing.timers import real_timers
 MEMORY_BYTES, RESIDENT_BYTES = 16 << 30, 64 << 20
 ALONE_MS = 1000  # after which a restarted node serves although it reaches no other
 
-native.module()  # loading it reads files, so that must not wait for a test
+# These read files once, which must not wait for a test.
+native.module()
+times.zone_names()
 
 
 class _TimeOfLogs:
@@ -36,6 +42,12 @@ class _TimeOfLogs:
     def __getattr__(self, name: str) -> Any:
         is_ours = threading.current_thread().name.startswith("dynamo_ray")
         return getattr(unmocked.clocks if is_ours else time, name)
+
+
+def _binary_array(cells: Sequence[bytes | None]) -> pa.Array:
+    nulls, *parts = codec._buffers(cells)
+    bits, ends, content = map(pa.py_buffer, parts)
+    return pa.Array.from_buffers(codec.BINARY, len(cells), [bits if nulls else None, ends, content])
 
 
 @contextmanager
@@ -64,9 +76,12 @@ def own_machine() -> Iterator[None]:
         replace(process_metrics.ProcessMetrics, metrics=lambda _: {})
         replace(runtime, thread_times_s=lambda: (runtime.thread_s(), 0.0))
         replace(runtime, connect=connect)
-        replace(locks, time=unmocked.clocks)
+        replace(locks, time=unmocked.clocks, socket=_socket)
         replace(logging, time=_TimeOfLogs())
-        replace(storage, warm_up=lambda: None)  # few tests need pandas
+        # `pyarrow.array` imports pandas, which crashes the process if freezegun is active.
+        replace(storage, warm_up=lambda: None)
+        replace(codec, _buffers_arrow=codec._buffers_python)
+        replace(snapshot, _binary=_binary_array)
         replace(disk_check, ALONE_MS=ALONE_MS)
         stack.enter_context(real_timers())
         yield

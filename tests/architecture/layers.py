@@ -77,6 +77,7 @@ LAYERS |= {
     | {"codecs.add_ons", "resolvers", "rows", LAZY_IMPORTS, GREEN, WORKER_THREAD, RAY_OPTIONS}
     | BASE,
     "testing": {
+        "codecs",
         "cluster",
         "client",
         "server",
@@ -143,7 +144,8 @@ REGISTRATIONS = {
 # Third-party package -> the layers that may import it. Unlisted packages are forbidden.
 EXTERNAL: dict[str, set[str]] = {
     "ray": {"actors"},
-    "pyarrow": {"rows", "storage", "codecs", "cli", "cluster", "actors", "first_seen.datasets"},
+    "pyarrow": {"rows", "storage", "codecs", "cli", "cluster", "actors", "first_seen.datasets"}
+    | {"testing"},
     "msgpack": {"wire", "server", "actors", "codecs", "storage", "sim", "client", "langgraph"}
     | {"redis", "crdt", "crdt.encoding", "crdt.payloads", "cli"},
     "langgraph": {"langgraph"},

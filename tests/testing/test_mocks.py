@@ -22,6 +22,7 @@ pytestmark = pytest.mark.extended
 def plain_mocks():
     names = """time.time time.time_ns time.monotonic time.perf_counter time.sleep asyncio.sleep
         socket.socket.connect socket.socket socket.getaddrinfo socket.create_connection
+        socket.gethostname
         os.path.exists os.listdir os.makedirs os.mkdir os.remove os.open shutil.rmtree"""
     with ExitStack() as stack:
         mocks = {name: stack.enter_context(patch(name)) for name in names.split()}
@@ -33,7 +34,8 @@ def plain_mocks():
 
 @contextmanager
 def libraries():
-    with freeze_time("2020-01-01"), Patcher(), ExitStack() as stack:
+    fake_files = Patcher()  # it imports pandas, which corrupts memory if done under freezegun
+    with freeze_time("2020-01-01"), fake_files, ExitStack() as stack:
         pytest_socket.disable_socket()
         stack.callback(pytest_socket.enable_socket)
         files = [*os.walk("/")]

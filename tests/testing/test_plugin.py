@@ -41,6 +41,25 @@ import dynamo_ray, pytest
 def test_mocks_come_first(fs, dynamo_ray_cluster, turn):
     assert dynamo_ray.connect("shop").exact.add("n") == 1
 """
+FROZEN = """
+import datetime, sys, zoneinfo, dynamo_ray, freezegun
+from unittest.mock import mock_open, patch
+
+def test_store_is_loaded_and_takes_snapshots_while_frozen():
+    with freezegun.freeze_time("2020-01-01"), dynamo_ray.testing.InProcessCluster() as cluster:
+        client = dynamo_ray.connect("shop", timeout_s=30)
+        client.exact.add("n")
+        cluster.advance(9e6)
+        from dynamo_ray.storage import snapshot
+        cells = [b"", None, b"key"] * 100  # the nodes' own snapshots may begin too late
+        assert snapshot._binary(cells).to_pylist() == cells
+        cluster.restart("n1")
+        assert client.exact.add("n") == 2
+    assert "pandas" not in sys.modules
+    now, objects = datetime.datetime.now(zoneinfo.ZoneInfo("UTC")), dynamo_ray.codec("objects")
+    with patch("builtins.open", mock_open()), patch("io.open", mock_open()):
+        assert objects.decode(objects.encode([now, now.date()])) == [now, now.date()]
+"""
 LOADED_LATE = """
 import pytest
 from unittest.mock import mock_open, patch
@@ -84,6 +103,10 @@ def test_run_without_the_fixture_does_not_load_the_store(tmp_path):
 def test_store_is_loaded_before_the_mocks_of_the_first_test(tmp_path):
     options = "-p pyfakefs.pytest_plugin -p pytest_socket --disable-socket"
     assert "2 passed" in run_pytest(tmp_path, {"test_it.py": MOCKED_FIRST}, PYTEST_ADDOPTS=options)
+
+
+def test_freezegun_neither_crashes_the_store_nor_stays_in_it(tmp_path):
+    assert "1 passed" in run_pytest(tmp_path, {"test_it.py": FROZEN})
 
 
 @pytest.mark.parametrize("native", ["", "0"], ids=["as built", "pure Python"])
