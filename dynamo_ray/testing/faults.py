@@ -8,6 +8,7 @@ from pathlib import Path
 
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.settings import Settings
+from dynamo_ray.errors import DynamoError
 from dynamo_ray.process import runtime
 from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.testing.clock import Clock, use_members_time
@@ -115,4 +116,10 @@ class FaultyLoopback(Loopback):
             keys[:] = self.differing(keys)  # once is enough, because other threads may be writing
             return not keys
 
+        # An owner without a stand-in gets no hint, and its anti-entropy may have come too early.
+        if not have_owners_agreed():
+            async with await self.connect(r=self.config.settings.n, timeout_s=30) as client:
+                for key in keys:
+                    with suppress(DynamoError):
+                        await client.get(key)  # for its read repair
         await until(have_owners_agreed)

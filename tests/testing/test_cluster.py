@@ -155,6 +155,20 @@ def test_side_without_an_owner_deletes_only_what_a_context_names(cluster):
     assert client.exact.add("n") == 1
 
 
+@pytest.mark.extended
+def test_heal_reaches_an_owner_that_got_no_hint(cluster, monkeypatch):
+    monkeypatch.setattr("dynamo_ray.core.repair.rounds.RepairSchedule.next", lambda _: None)
+    client = connect("shop", timeout_s=30)
+    cluster.advance(60)
+    cluster.split(owners=False)
+    client.put_many(dict.fromkeys(KEYS, b"new"))
+    client.delete("never written")
+    cluster.heal()
+    for node in "n1", "n2":
+        cluster.kill(node)
+    assert all(client.get(key, r=1, strict=True).value == b"new" for key in KEYS)
+
+
 def test_mistakes_are_explained(cluster):
     with pytest.raises(BadRequestError, match="n1, n2, n3, n4"):
         cluster.kill("n5")
