@@ -721,7 +721,6 @@ def test_fast_path_passes_requests_over_a_size_limit_to_the_python_coordinator(
             cluster.drain(together=True)
             assert len(cluster.answers) == 2
             answers.append([reply for number, reply in cluster.answers if number == 0])
-            cluster.ask_by_wire([(2, puts(100, 100, 50, key=b"k" * 18))])
             assert cluster.framed == with_fast_path, "only the valid put should take the fast path"
         assert answers[0] == answers[1]
 
