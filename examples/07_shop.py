@@ -24,6 +24,7 @@ from ray import serve
 import dynamo_ray
 
 api = FastAPI()
+SESSION_S = 3600  # a cart only grows, so each session has a new one
 
 
 @dataclass
@@ -56,14 +57,14 @@ class Shop:
     def login(self, user: str) -> str:
         session = secrets.token_hex()
         login = {"user": user, "since": datetime.now(UTC)}
-        self.store.exact.put(f"session:{session}", login, ttl_s=3600)
+        self.store.exact.put(f"session:{session}", login, ttl_s=SESSION_S)
         return session
 
     @api.post("/cart")
-    def choose(self, session: str, item: str, count: int = 1) -> None:
-        key = f"cart:{self.user_of(session)}"
-        click = Cart({(secrets.token_hex(8), item, count)})
-        self.carts.update(key, lambda cart: (cart or Cart()) | click)
+    def choose(self, session: str, item: str, click_id: str, count: int = 1) -> None:
+        self.user_of(session)
+        click = Cart({(click_id, item, count)})  # a request that is sent again has the same id
+        self.carts.update(f"cart:{session}", lambda cart: (cart or Cart()) | click, ttl_s=SESSION_S)
 
     @api.post("/checkout")
     def checkout(self, session: str) -> int | None:
@@ -73,7 +74,7 @@ class Shop:
         # holder sees that order even during a network split. Without `wait_s`, requests would pile
         # up in an outage.
         with self.store.exact.lock(f"checkout:{user}", ttl_s=30, wait_s=60):
-            found = self.carts.get(f"cart:{user}", strict=True)
+            found = self.carts.get(f"cart:{session}", strict=True)
             cart, items = found.value or Cart(), Counter[str]()
             for _, item, count in cart.clicks - cart.ordered:
                 items[item] += count
@@ -82,7 +83,7 @@ class Shop:
             number = self.store.exact.add("last-order")
             self.store.exact.put(f"order:{number}", {"user": user, "items": dict(items)})
             cart.ordered |= cart.clicks
-            self.carts.put(f"cart:{user}", cart, found.context, strict=True)
+            self.carts.put(f"cart:{session}", cart, found.context, ttl_s=SESSION_S, strict=True)
             return number
 
 
@@ -95,7 +96,7 @@ def go_shopping(cluster: dynamo_ray.Cluster, port: int) -> None:
     sessions = [post("login", user=user) for user in ("ada", "bob", "eve", "joe")]
     with ThreadPoolExecutor(8) as browsers:
         clicks = [
-            browsers.submit(post, "cart", session=session, item=item)
+            browsers.submit(post, "cart", session=session, item=item, click_id=secrets.token_hex(8))
             for session in sessions
             for item in ("book", "lamp", "pen")
         ]

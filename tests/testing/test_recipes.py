@@ -89,7 +89,7 @@ def test_cart_takes_clicks_on_both_sides_of_a_split(page, cluster):
     assert len(page.carts.get(page.key_of("cart", "ada")).values) == 1
 
 
-ODD_NAMES = "", "x" * 5000, "Zoë \0", 0, UUID(int=7), b"\xff"
+ODD_NAMES = "", "x" * 5000, "Zoë \0", 0, numpy.int64(1), UUID(int=7), b"\xff"
 
 
 def test_recipes_take_any_name_or_id(page):
