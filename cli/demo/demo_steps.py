@@ -42,9 +42,9 @@ READ_KEYS = 64
 POLL_S = 0.15
 MAX_RECOVERY_S = 60.0
 TIMEOUT_S = 5.0
-FIRST_CART, CART_CHOICES = 14075, 64
-CART_AT_END = ["bread", "milk"]
-WISHES = "wishes:14075"
+FIRST_SET, SET_CHOICES = 14075, 64
+SET_AT_END = ["bread", "milk"]
+CART = "cart:14075"
 
 
 @dataclass(slots=True)
@@ -76,7 +76,7 @@ class Measurements:
     @property
     def ok(self) -> bool:
         came_back = self.recovery_s >= 0 and self.hints_home_s >= 0
-        merged = self.siblings == 2 and self.merged_items == 3 and self.cart == CART_AT_END
+        merged = self.siblings == 2 and self.merged_items == 3 and self.cart == SET_AT_END
         return (
             self.objects > 0 and not self.failed_requests and not self.lost and came_back and merged
         )
@@ -108,7 +108,7 @@ class DemoScript:
         self._sums: dict[bytes, bytes] = {}
         self._skipped: list[Refusal] = []
         self._killed_at = 0.0
-        self._cart_key = ""
+        self._set_key = ""
         self.measures = Measurements()
 
     async def play(self) -> Measurements:
@@ -118,7 +118,7 @@ class DemoScript:
             watcher = await self._load(client)
             await self._recover(watcher)
             await self._compare(client)
-            await self._read_cart(client)
+            await self._read_set(client)
             await self._resolve_conflict(client)
             self.measures.fast_path_puts, self.measures.puts = await put_counts(client, self._token)
         finally:
@@ -198,7 +198,7 @@ class DemoScript:
 
     async def _kill_one(self, client: AsyncClient) -> asyncio.Task[None]:
         victim = self._random.choice([node for node in (await self._status()).nodes if node.pid])
-        await self._fill_cart(client, victim.name)
+        await self._fill_set(client, victim.name)
         os.kill(victim.pid, signal.SIGKILL)
         self._killed_at = time.monotonic()
         self.measures.killed = victim.name
@@ -206,52 +206,52 @@ class DemoScript:
         return asyncio.create_task(self._while_away(client, victim))
 
     async def _while_away(self, client: AsyncClient, victim: NodeStatus) -> None:
-        await asyncio.gather(self._change_cart(client, victim.name), self._watch(victim))
+        await asyncio.gather(self._change_set(client, victim.name), self._watch(victim))
 
-    async def _fill_cart(self, client: AsyncClient, owner: str) -> None:
-        """Create the demo's cart (a CRDT set) under a key that the node `owner` replicates."""
-        for number in range(FIRST_CART, FIRST_CART + CART_CHOICES):
-            self._cart_key = f"wishes:{number}"
-            [place] = await client._ask(WHERE, [self._cart_key.encode()])
+    async def _fill_set(self, client: AsyncClient, owner: str) -> None:
+        """Create the demo's shared set under a key that the node `owner` replicates."""
+        for number in range(FIRST_SET, FIRST_SET + SET_CHOICES):
+            self._set_key = f"wishes:{number}"
+            [place] = await client._ask(WHERE, [self._set_key.encode()])
             if owner in place["owners"]:
                 break
-        cart = self._cart(client, w=client.session.settings.n)
+        wishes = self._set(client, w=client.session.settings.n)
         with self._counted():
-            await cart.update(["milk", "eggs"])
+            await wishes.update(["milk", "eggs"])
             self._narrator.step(
-                f"the shared set {self._cart_key} has eggs and milk, also on {owner}"
+                f"the shared set {self._set_key} has eggs and milk, also on {owner}"
             )
 
-    async def _change_cart(self, client: AsyncClient, away: str) -> None:
-        cart = self._cart(client)
+    async def _change_set(self, client: AsyncClient, away: str) -> None:
+        wishes = self._set(client)
 
         async def change(call: Awaitable[None]) -> None:
             with self._counted():
                 await call
 
-        await asyncio.gather(change(cart.add("bread")), change(cart.discard("eggs")))
+        await asyncio.gather(change(wishes.add("bread")), change(wishes.discard("eggs")))
         self._narrator.step(
             f"without {away}, one writer added bread while another removed the eggs"
         )
 
-    async def _read_cart(self, client: AsyncClient) -> None:
-        cart = self._cart(client, r=client.session.settings.n, strict=True)
+    async def _read_set(self, client: AsyncClient) -> None:
+        wishes = self._set(client, r=client.session.settings.n, strict=True)
         # A coordinator may still suspect the restarted node, and this read must include it.
         for _ in range(round(TIMEOUT_S / POLL_S)):
             with suppress(UnavailableError):
-                await cart.read()
+                await wishes.read()
                 break
             await asyncio.sleep(POLL_S)
         with self._counted():
-            self.measures.cart = sorted(await cart.read())
+            self.measures.cart = sorted(await wishes.read())
             verdict = "came back" if "eggs" in self.measures.cart else "stayed removed"
             self._narrator.step(
                 f"read from all its owners, {self.measures.killed} too, the set is "
                 f"{json.dumps(self.measures.cart)}: the eggs {verdict}"
             )
 
-    def _cart(self, client: AsyncClient, **options: Any) -> AsyncSharedSet:
-        return client.with_options(**options).shared_set(self._cart_key)
+    def _set(self, client: AsyncClient, **options: Any) -> AsyncSharedSet:
+        return client.with_options(**options).shared_set(self._set_key)
 
     @contextmanager
     def _counted(self) -> Iterator[None]:
@@ -260,7 +260,7 @@ class DemoScript:
         try:
             yield
         except DynamoError as error:
-            self._record_failures({self._cart_key: error})
+            self._record_failures({self._set_key: error})
 
     async def _watch(self, victim: NodeStatus) -> None:
         """Measure when the killed node is seen as down, is up again, and has its missed writes."""
@@ -339,20 +339,20 @@ class DemoScript:
     async def _resolve_conflict(self, client: AsyncClient) -> None:
         other = await self._connect()
         try:
-            await client.put(WISHES, _as_list("book"), (await client.get(WISHES)).context)
-            mine, theirs = await client.get(WISHES), await other.get(WISHES)
+            await client.put(CART, _as_list("book"), (await client.get(CART)).context)
+            mine, theirs = await client.get(CART), await other.get(CART)
             await asyncio.gather(
-                client.put(WISHES, _as_list("book", "lamp"), mine.context),
-                other.put(WISHES, _as_list("book", "chair"), theirs.context),
+                client.put(CART, _as_list("book", "lamp"), mine.context),
+                other.put(CART, _as_list("book", "chair"), theirs.context),
             )
-            found = await client.get(WISHES)
+            found = await client.get(CART)
         finally:
             await other.close(0)
         self.measures.siblings = len(found.values)
         both = " and ".join(value.decode() for value in found.values)
         self._narrator.step(f"two writers replaced one plain value at once; both survive: {both}")
-        await client.update(WISHES, lambda value: value, resolver=union_of_sets)
-        merged = (await client.get(WISHES)).resolved(union_of_sets) or b"[]"
+        await client.update(CART, lambda value: value, resolver=union_of_sets)
+        merged = (await client.get(CART)).resolved(union_of_sets) or b"[]"
         self.measures.merged_items = len(json.loads(merged))
         self._narrator.step(f"a resolver merged them: {merged.decode()}")
 

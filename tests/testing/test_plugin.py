@@ -31,7 +31,7 @@ import sys, dynamo_ray, pytest, shop
 
 def test_that_forgets_the_fixture():
     with pytest.raises(dynamo_ray.ClusterNotFoundError, match="dynamo_ray_cluster"):
-        shop.wish("ada", "milk")
+        shop.add_to_cart("ada", "milk")
     assert "ray" not in sys.modules
 """
 MOCKED_FIRST = """

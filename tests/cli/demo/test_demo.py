@@ -193,15 +193,15 @@ def test_demo_removes_a_cart_item_while_a_replica_of_the_cart_is_down(tmp_path: 
             client = await cluster.connect()
             key = b"wishes:14075"
             away = next(name for name in cluster.nodes if name not in cluster.owners_of(key))
-            await story._fill_cart(client, away)
-            assert b"eggs" in cluster.states_of(story._cart_key.encode())[away]
+            await story._fill_set(client, away)
+            assert b"eggs" in cluster.states_of(story._set_key.encode())[away]
             await cluster.kill_node(away)
-            await story._change_cart(client, away)
-            await story._read_cart(client)  # fails, because it must include the killed node
+            await story._change_set(client, away)
+            await story._read_set(client)  # fails, because it must include the killed node
             assert (story.measures.cart, story.measures.failed_requests) == ([], 1)
             await cluster.start_node(away, first_start=False)
             await cluster.settled()
-            await story._read_cart(client)
+            await story._read_set(client)
 
     run(scenario())
     assert (story.measures.cart, story.measures.failed_requests) == (["bread", "milk"], 1)
