@@ -80,7 +80,8 @@ class Limits:
 
     def must_be_available(self, call: Call) -> bool:
         """Return whether a call has default options, and at most one other machine was faulty."""
-        if call.strict or (call.r > self.r if isinstance(call, Get) else call.w > self.w):
+        reads, writes = isinstance(call, Get | Change), not isinstance(call, Get)
+        if call.strict or (reads and call.r > self.r) or (writes and call.w > self.w):
             return False
         causes = [
             {self.machines.get(name, name) for name in (one.member, one.peer) if name}
