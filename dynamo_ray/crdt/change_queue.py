@@ -75,7 +75,7 @@ class ChangeQueue:
 
     def __init__(self) -> None:
         self._schedules: dict[bytes, Schedule[QueuedChange]] = {}
-        self._written_at = -math.inf  # the event loop's time when a change last succeeded
+        self._progress_at = -math.inf  # the loop's time of the last success, or the end of a pause
 
     async def apply(self, target: CrdtKey, edit: Edit, size: int) -> Collection[Entry]:
         """Apply `edit`, which adds `size` bytes, to a CRDT. Return the entries that it removed."""
@@ -90,6 +90,10 @@ class ChangeQueue:
             return await self._write([change], edit, change.timeout_s)
         finally:
             self._finish(change)
+
+    def on_progress(self, for_s: float) -> None:
+        """Let the default time-out of queued changes begin again in `for_s` seconds."""
+        self._progress_at = max(self._progress_at, asyncio.get_running_loop().time() + for_s)
 
     async def _wait(self, change: QueuedChange) -> Collection[Entry]:
         loop = asyncio.get_running_loop()
@@ -119,7 +123,7 @@ class ChangeQueue:
         client = change.target.client
         # A traced copy of the client does not see the replies to other copies.
         traffic = client._shared.traffic
-        ends_at = traffic.ends_at(max(since, self._written_at), traffic.usual_s)
+        ends_at = traffic.ends_at(max(since, self._progress_at), traffic.usual_s)
         return min(ends_at, since + change.patience_s)
 
     def _finish(self, first: QueuedChange) -> None:
@@ -179,7 +183,7 @@ class ChangeQueue:
         self, changes: Sequence[QueuedChange], edit: Edit, timeout_s: float | None
     ) -> Collection[Entry]:
         removed = await changes[0].target.write(edit, TimeBudget.of(timeout_s))
-        self._written_at = asyncio.get_running_loop().time()
+        self.on_progress(0.0)
         return removed
 
 

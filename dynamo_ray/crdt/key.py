@@ -82,6 +82,7 @@ SHRINK = "remove enough items in one call, and use a key per item for larger col
 
 class Changes(Protocol):
     async def apply(self, target: CrdtKey, edit: Edit, size: int) -> Collection[Entry]: ...
+    def on_progress(self, for_s: float) -> None: ...
 
 
 class RawClient(Client, Writer, Protocol):
@@ -545,6 +546,7 @@ class _Change:
         return found
 
     async def _sleep(self, seconds: float) -> None:
+        self._client._changes.on_progress(seconds)  # the cluster is silent because it is not asked
         with self._budget.step():
             await runtime.sleep(seconds)
 

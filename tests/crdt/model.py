@@ -67,7 +67,8 @@ class SteppedClient:
         self._ids, self._opened = count(1), set()
         # Each call stands for a different client, so none waits for another.
         self._changes = types.SimpleNamespace(
-            apply=lambda target, edit, _: target.write(edit, TimeBudget(None))
+            apply=lambda target, edit, _: target.write(edit, TimeBudget(None)),
+            on_progress=lambda for_s: None,
         )
         self._put_options = types.SimpleNamespace(request=types.SimpleNamespace(quorum=0))
         self._get_options = self._put_options

@@ -16,6 +16,7 @@ from dynamo_ray import (
 )
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.results import state_of
+from dynamo_ray.crdt.key import _Change
 from tests.crdt.test_requests import on_cluster, recording
 from tests.support.loopback import rest
 
@@ -261,3 +262,19 @@ async def test_blocked_event_loop_does_not_make_a_queued_set_add_time_out(cluste
     tasks = await started(*map(client.shared_set("cart").add, range(2)))
     rest(client.timeout_s + 0.2)
     assert (await outcomes(*tasks))[1] is None
+
+
+@on_cluster()
+async def test_queued_change_outlasts_an_earlier_ones_wait_for_another_client(
+    cluster, client, monkeypatch
+):
+    attempt = _Change._attempt
+
+    async def after_a_pause(change):
+        await change._sleep(1.5 * client.timeout_s)  # as between two looks at a compaction
+        return await attempt(change)
+
+    monkeypatch.setattr(_Change, "_attempt", after_a_pause)
+    tags = client.shared_set("tags")
+    await asyncio.gather(tags.add(1), tags.add(2))
+    assert await tags.read() == {1, 2}
