@@ -32,7 +32,7 @@ PAUSE_S = 0.02  # between the other client's commands
 
 
 class Flush(NamedTuple):
-    """What one flush took, and how long the other client's SETs took meanwhile."""
+    """The times of one flush, and of the other client's SETs during it."""
 
     seconds: float
     cpu_s: float

@@ -92,7 +92,7 @@ class ChangeQueue:
             self._finish(change)
 
     def on_progress(self, for_s: float) -> None:
-        """Let the default time-out of queued changes begin again in `for_s` seconds."""
+        """Restart the default time-out of queued changes, counting from `for_s` seconds ahead."""
         self._progress_at = max(self._progress_at, asyncio.get_running_loop().time() + for_s)
 
     async def _wait(self, change: QueuedChange) -> Collection[Entry]:
