@@ -34,7 +34,7 @@ NO_SUM = -(1 << 63)  # in the ENTRY of a write that returns no number
 # stored, number of entries.
 HEAD = struct.Struct(">BQQ16s16sH")
 LIFETIME = struct.Struct(">9xQ16s")  # of a HEAD
-OUTLINE = struct.Struct(">BQ40xH")  # of a HEAD: flags, version, number of entries
+OUTLINE = struct.Struct(">BQQ32xH")  # of a HEAD: flags, version, lifetime, number of entries
 # The flags are 0 without a value. Earlier releases test only that, and so ignore NO_MARGIN.
 HAS_VALUE = 1
 NO_MARGIN = 2

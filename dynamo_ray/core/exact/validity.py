@@ -109,7 +109,7 @@ def _is_valid_content(data: bytes, start: int = 0) -> bool:
     size = len(data) - start - HEAD.size
     if size < 0:
         return False
-    flags, _, count = OUTLINE.unpack_from(data, start)
+    flags, _, _, count = OUTLINE.unpack_from(data, start)
     size -= count * ENTRY.size
     return size >= 0 and flags in _VALUE_FLAGS if flags else size == 0
 

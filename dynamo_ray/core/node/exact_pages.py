@@ -12,8 +12,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from dynamo_ray.core.exact.ballots import ACCEPTOR_ID_BYTES, content_in
-from dynamo_ray.core.exact.content import ENTRY, HEAD, OUTLINE, has_no_margin, is_over, lifetime_of
+from dynamo_ray.core.exact.ballots import ACCEPTOR_ID_BYTES
+from dynamo_ray.core.exact.content import ENTRY, HEAD, OUTLINE, has_no_margin, is_over
 from dynamo_ray.core.exact.metadata import META_KEY
 from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.exact.peeking import peek
@@ -30,7 +30,7 @@ PAGE_KEYS = 1000
 def page(owner: ExactOwner, to: ReplyTo, request: Copy) -> list[Reply]:
     registers, held = owner.registers, owner.registers.maps[request.partition]
     keys = registers.keys_after(request.partition, request.after, PAGE_KEYS)
-    summaries = [encoded_summary_of(held[key]) for key in keys]
+    summaries = [_outline_of(held[key])[0] for key in keys]
     is_complete = has_all_votes(owner, request.partition)
     return registers.reply_after_all(to, Copied(keys, summaries, PAGE_KEYS, is_complete))
 
@@ -59,22 +59,24 @@ def has_all_votes(owner: ExactOwner, partition: int) -> bool:
 
 def live_summary_of(owner: ExactOwner, key: bytes, register: bytes, now_ms: int) -> bytes:
     """Encode a Paxos register's ballot, version and size. An expired value counts as absent."""
-    summary, content = encoded_summary_of(register), content_in(register)
-    if ttl_ms := lifetime_of(content)[0]:
+    summary, ttl_ms, start = _outline_of(register)
+    if ttl_ms:
+        head = register[start : start + HEAD.size]  # without the value, which can be large
         partition = partition_of(key, len(owner.registers.maps))
-        age_ms = owner.acceptor.age_ms(partition, key, content, now_ms)
-        if age_ms >= ttl_ms and is_over(ttl_ms, has_no_margin(content), age_ms):
+        age_ms = owner.acceptor.age_ms(partition, key, head, now_ms)
+        if age_ms >= ttl_ms and is_over(ttl_ms, has_no_margin(head), age_ms):
             size = PROBABLY_EXPIRED if owner.acceptor.is_estimated((partition, key)) else EXPIRED
             return KeySummary(summary_from(summary).ballot, 0, size).to_bytes()
     return summary
 
 
-def encoded_summary_of(register: bytes) -> bytes:
+def _outline_of(register: bytes) -> tuple[bytes, int, int]:
+    """Return a register's encoded summary, its TTL in ms, and the offset of its content."""
     middle = 4 + (register[0] << 8) + register[1]
     start = middle + (register[middle - 2] << 8) + register[middle - 1]
     if start < len(register) and register[start]:  # it has a value
-        _, version, count = OUTLINE.unpack_from(register, start)
+        _, version, ttl_ms, count = OUTLINE.unpack_from(register, start)
         size = len(register) - start - HEAD.size - count * ENTRY.size
     else:
-        version = size = 0
-    return SUMMARY_HEAD.pack(version, size) + register[middle:start]
+        version = ttl_ms = size = 0
+    return SUMMARY_HEAD.pack(version, size) + register[middle:start], ttl_ms, start

@@ -139,13 +139,16 @@ class PrefixListing:
             if page.cutoffs:
                 self._drop_removed(held, node, page)
         is_visible = _may_exist if request.exact else partial(has_value, now_ms=self._now_ms)
-        # A tombstone at a minority may never be committed, so a get must decide about its key.
-        unsure = {row for row, count in Counter(votes).items() if 2 * count <= self._ring.copies}
-        keys = sorted(
-            key
-            for key, state in held.items()
-            if is_visible(state) or ((key, state) in unsure and summary_from(state).ballot)
-        )
+        keys = [key for key, state in held.items() if is_visible(state)]
+        if len(keys) < len(held):
+            # A tombstone at a minority may never be committed, so a get must decide about its key.
+            keys += [
+                key
+                for (key, state), count in Counter(votes).items()
+                if 2 * count <= self._ring.copies and held.get(key) == state
+                if not is_visible(state) and summary_from(state).ballot
+            ]
+        keys.sort()
         is_last = end is None and len(keys) <= request.most
         keys = keys[: request.most]
         if len(keys) == request.most and not is_last:
