@@ -15,6 +15,7 @@ Imports are lazy, so a program that only reads and writes loads neither Ray nor 
 
 from __future__ import annotations
 
+import os as _os
 from typing import TYPE_CHECKING
 
 from dynamo_ray import moved
@@ -185,3 +186,8 @@ def __dir__() -> list[str]:
 
 __getattr__ = names_from(__name__, _HOMES)
 moved.remember()
+
+if _os.environ.get("DYNAMO_RAY_TESTING"):  # a test's child may start tasks before it connects
+    from dynamo_ray.cluster import redirection as _redirection
+
+    _redirection.redirect_ray_workers()

@@ -10,8 +10,11 @@ import os
 import posix  # unlike `os`, not replaced by a test's mocks
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import cache
 
 from dynamo_ray.errors import BadRequestError, ClusterNotFoundError
+from dynamo_ray.process.import_hooks import when_imported
+from dynamo_ray.ray_compat.ray_internals import pass_to_workers
 
 VARIABLE = "DYNAMO_RAY_TESTING"
 
@@ -66,6 +69,18 @@ def set_variables(values: Mapping[str, str | None]) -> None:
         else:
             os.environ[name] = value
     current = Redirection(link) if (link := values[VARIABLE]) else None
+    if current:
+        redirect_ray_workers()
+
+
+@cache
+def redirect_ray_workers() -> None:
+    """Pass the link to new tasks and actors, since a running Ray has an environment of its own."""
+
+    def variables() -> dict[str, str]:
+        return {VARIABLE: current.link} if current else {}
+
+    when_imported("ray", lambda: pass_to_workers(variables))
 
 
 def check_may_manage() -> None:

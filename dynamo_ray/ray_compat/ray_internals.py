@@ -404,6 +404,30 @@ def autoscaler_reads_labels() -> bool:
     return has(AUTOSCALER_LABELS) and bool(_ray("autoscaler.v2.utils").is_autoscaler_v2(True))
 
 
+@_falls_back(None, "isolate a test's tasks and actors")
+def pass_to_workers(variables: Callable[[], Mapping[str, str]]) -> None:
+    """Add the present `variables()` to the environment of each task and actor that we create."""
+    serialize, parse = _ray("_private.utils").get_runtime_env_info, _ray("runtime_env").RuntimeEnv
+
+    def wrap(kind: Any) -> None:
+        submit = kind._remote
+
+        @wraps(submit)
+        def submit_with_variables(*args: Any, **options: Any) -> Any:
+            if added := variables():
+                given = dict(options.get("runtime_env") or {})
+                given["env_vars"] = {**(given.get("env_vars") or {}), **added}
+                options["runtime_env"] = parsed = parse(**given)
+                if "serialized_runtime_env_info" in options:  # a task's cached copy
+                    options["serialized_runtime_env_info"] = serialize(parsed, serialize=True)
+            return submit(*args, **options)
+
+        kind._remote = submit_with_variables
+
+    wrap(_ray("remote_function").RemoteFunction)
+    wrap(_ray("actor").ActorClass)
+
+
 # --- the current task -------------------------------------------------------------------------
 
 _needs_task = _needed_to("recognise a rerun of first_seen that has no call_id")

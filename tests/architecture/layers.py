@@ -40,6 +40,7 @@ LAYERS |= {
     WORKER_THREAD: {GREEN},
     "process.subprocesses": {GREEN},
     "process.polling": set(),
+    "process.import_hooks": set(),
     MOUNTS: set(),
     LEASES: {"core", MOUNTS},
     "process.forks": {RAY_INTERNALS},
@@ -75,6 +76,7 @@ LAYERS |= {
     "monitor": {"admin", "client", "wire", "process.subprocesses"} | PROFILES | BASE,
     "cluster": {"admin", "client", "actors", "server", "wire", "storage", "profiles", "codecs"}
     | {"codecs.add_ons", "resolvers", "rows", LAZY_IMPORTS, GREEN, WORKER_THREAD, RAY_OPTIONS}
+    | {"process.import_hooks", RAY_INTERNALS}
     | BASE,
     "testing": {
         "codecs",
