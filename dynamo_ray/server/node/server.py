@@ -457,6 +457,8 @@ class NodeServer(Member):
         self._incoming.on_view()
         self._features.on_view()
         self.disk_check.on_view()
+        if self.disk_check.may_serve and not self._closing:
+            self._views.on_view()
 
     def on_gossip_done(self, node: bytes, view: View | None) -> None:
         if view is not None:

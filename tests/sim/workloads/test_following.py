@@ -367,3 +367,18 @@ def test_safety_check_prevents_a_node_replacement_that_would_lose_the_only_copie
         run.ray.split(["m1", other])
         run.work()
         assert bool(run.lost_writes()) == is_removed
+
+
+@pytest.mark.parametrize("delay_s", [0.0, 0.4])  # at least one falls between two regular saves
+def test_removal_of_a_drained_node_outlasts_a_kill_of_all_members_right_after_it(delay_s):
+    with started(operations=5) as run:
+        run.world.run(delay_s)
+        run.ray.draining.add("m4")
+        assert run.cluster.run(30, lambda: bool(run.ray.removals))
+        run.world.run(0.02)
+        run.ray.kill(*run.ray.table.actors)
+        run.ray.shut_down("m4")
+        others, removed = run.cluster.nodes[:3], run.cluster.node("n4").id
+        assert run.cluster.run(30, lambda: all(one.is_serving for one in others))
+        assert all(one.placement.view.removals == {removed: b""} for one in others)
+        follow_under_load(run)
