@@ -301,6 +301,19 @@ def test_new_host_with_an_empty_disk_gets_a_new_storage_node(monkeypatch):
     assert ray.model.nodes == "n1 n2 n3 n5" and ray.model.actors["n5"].machine == ray.disks["other"]
 
 
+@pytest.mark.parametrize("disk", ["host-n4-0123abcd", None], ids=["new leader", "slow machine"])
+def test_spare_host_is_written_to_only_once_a_machine_is_in_doubt(monkeypatch, disk):
+    ray = SpreadRay(monkeypatch)
+    ray.join("n4", "host-n4", disk)
+    ray.join("other", "other", "")
+    seen, members = presence.Presence(), ray.model.placement.ring.members
+    info = replace(fleet.locate("carts"), view=ray.model.placement.view)
+    seen.look(info, members, lambda _: False, limit=4)
+    assert ray.disks["other"] == ""
+    machines, _, _ = seen.look(info, members, lambda name: "n4" in name, limit=4)
+    assert ray.disks["other"] in machines
+
+
 def test_wait_for_a_lost_machine_starts_again_after_following_was_off(monkeypatch):
     ray = SpreadRay(monkeypatch)
     for after_s in (600.0, 0.0, 600.0):  # for 500 s each

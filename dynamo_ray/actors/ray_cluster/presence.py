@@ -52,19 +52,23 @@ class Presence:
         """Return (reachable machines by name, draining machines' names, unmounted disks' names).
 
         `is_in_doubt(name)` tells which machines may be down. Those are tested with a connection.
-        While the cluster has `limit` machines that stay, no task runs on any other.
+        While the cluster has `limit` machines that stay, no other is written to. Once their Ray
+        nodes are known, no task runs on any other either.
         """
         alive = _alive()
         draining = {*draining_nodes()}
         used = {one.machine for one in members}
         own = {one for one, m in self._machines.items() if m.name in used and one in alive}
         staying = {self._machines[one].name for one in own - draining}
-        if limit and len(used) >= limit and staying == used and not any(map(is_in_doubt, used)):
+        is_full = 0 < limit <= len(used) and not any(map(is_in_doubt, used))
+        if is_full and staying == used:
             return {self._machines[one].name: self._machines[one] for one in own}, set(), set()
         # A disk that ended with its pod is not awaited, although a new pod may have its address.
         awaited = [] if self.are_disks_ephemeral else members
         expected = _expected_disks(info, awaited, alive) if info.spread_dir else {}
         to_name = (alive.keys() - expected.keys()) | self._recycled
+        if is_full and not draining:  # only the Ray nodes of its own machines are still sought
+            to_name = set()
         known = self._identify(info, members, alive, draining, to_name)
         unnamed = {one: disks for one, disks in expected.items() if one not in known}
         sought = {disk for disks in unnamed.values() for disk in disks}
