@@ -23,6 +23,7 @@ from dynamo_ray.wire.errors import (
     Failure,
     RefusalCode,
     RefusedError,
+    UnreachableError,
     WireError,
 )
 from dynamo_ray.wire.handshake_protocol import connect
@@ -37,6 +38,7 @@ MIN_MISSED_PINGS = 3  # tolerate at least this many missed pings, however long t
 PASSIVE_INTERVALS = 2  # resume pinging if the other side has not pinged for this many intervals
 MAX_HANDSHAKE_S = 30.0  # the upper limit of the handshake timeout, which doubles on overload
 PAUSE_S = 1.0  # outlasts the usual shutdown of a loop, and delays no more than a client's backoff
+HURRIED_S = 0.1  # the pause between attempts while a caller has no other connection
 MAX_SKIPPED_PINGS = 5  # in a row; the limit ensures that our own connection is tested too
 
 
@@ -79,6 +81,7 @@ class Peer(Channel):
         self._patience_s = options.handshake_s
         self.closed = False
         self._paused_until = -math.inf  # in the loop's time
+        self._hurried_at: float | None = None  # to when `hurry` may advance the next attempt
         self._attempt: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None  # for the next attempt or the next ping
         self._missed = 0
@@ -123,6 +126,12 @@ class Peer(Channel):
             if self.connection is None:
                 self._stop(CLOSED_HERE)
                 self._retry_later()
+
+    def hurry(self) -> None:
+        """Shorten the present backoff to HURRIED_S, unless the server was busy or has refused."""
+        if (at := self._hurried_at) is not None:
+            self._cancel_timer()
+            self._timer = self._loop.call_later(max(0.0, at - self._loop.time()), self._begin)
 
     def call(
         self,
@@ -185,7 +194,7 @@ class Peer(Channel):
         return self.connection is not None or self._attempt is not None or self._timer is not None
 
     def _begin(self) -> None:
-        self._timer = None
+        self._timer = self._hurried_at = None
         self._attempt = self._loop.create_task(self._connect())
 
     async def _connect(self) -> None:
@@ -217,8 +226,12 @@ class Peer(Channel):
                 _log.warning("%s", error)
 
     def _retry_later(self) -> None:
-        wait_s = max(self._backoff.next_s(), self._paused_until - self._loop.time())
+        now = self._loop.time()
+        wait_s = max(self._backoff.next_s(), self._paused_until - now)
         self._timer = self._loop.call_later(wait_s, self._begin)
+        is_gone = self.problem is None or type(self.problem) is UnreachableError
+        if is_gone and wait_s > HURRIED_S:
+            self._hurried_at = max(now + HURRIED_S, self._paused_until)
 
     def _up(self, connection: Connection) -> None:
         if not connection.connected:  # it was closed right after the handshake
@@ -261,7 +274,7 @@ class Peer(Channel):
     def _cancel_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-            self._timer = None
+            self._timer = self._hurried_at = None
 
     def _heartbeat(self) -> None:
         connection = self.connection

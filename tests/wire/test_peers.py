@@ -9,15 +9,18 @@ import time
 from itertools import pairwise
 from random import Random
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.process import runtime
-from dynamo_ray.wire.errors import Failure, RefusedError, UnreachableError
+from dynamo_ray.wire.errors import BusyError, Failure, RefusalCode, RefusedError, UnreachableError
+from dynamo_ray.wire.keys import peer_credentials
 from dynamo_ray.wire.options import Options
 from dynamo_ray.wire.peers import JITTER, MAX_SKIPPED_PINGS, Peer
-from tests.wire.conftest import IDENTITY
+from tests.support.loopback import run as run_virtually
+from tests.wire.conftest import IDENTITY, SECRET
 
 ECHO, SILENT = 7, 8
 # The ping timer never fires with these options. Tests call `beat` instead.
@@ -110,6 +113,35 @@ def test_reconnect_attempts_back_off(in_virtual_time: Any) -> None:
         for gap, most in zip(gaps, [0.02, 0.04, 0.08, 0.16, 0.16, 0.16], strict=True):
             assert most * 0.45 <= gap <= most + 0.01
         assert not peer.connected
+
+
+@pytest.mark.parametrize(
+    ("error", "is_paused", "attempts"),
+    [
+        (UnreachableError("gone"), False, range(90, 105)),
+        (UnreachableError("gone"), True, range(2)),
+        (BusyError("slow"), False, range(10, 25)),
+        (RefusedError(RefusalCode.BUSY, "full"), False, range(10, 25)),
+    ],
+)
+def test_hurried_peer_tries_ten_times_a_second_but_spares_a_busy_server(
+    monkeypatch, error, is_paused, attempts
+):
+    connect = AsyncMock(side_effect=error)
+    monkeypatch.setattr("dynamo_ray.wire.peers.connect", connect)
+
+    async def scenario():
+        peer = Peer(("127.0.0.1", 1), peer_credentials(SECRET), rng=Random(1))
+        peer.start()
+        for step in range(1000):
+            await asyncio.sleep(0.01)
+            if is_paused and step % 50 == 0:
+                peer.pause()
+            peer.hurry()
+        peer.close()
+
+    run_virtually(scenario())
+    assert connect.call_count in attempts
 
 
 def test_peer_backs_off_if_the_server_drops_it_after_admission(in_virtual_time: Any) -> None:

@@ -290,6 +290,9 @@ class Session:
         ordered = self.channels.ordered(keys)
         if not ordered or not ordered[0].connected:
             self._lost.set()
+            for channel in ordered:  # or calls would fail for a whole backoff after a restart
+                if isinstance(channel, Peer):
+                    channel.hurry()
         return ordered
 
     async def _first_coordinator(self, deadline: float) -> None:

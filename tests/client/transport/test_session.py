@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from contextlib import closing
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
@@ -14,9 +15,11 @@ from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.transport import session as sessions
 from dynamo_ray.client.transport.session import Address, Session
 from dynamo_ray.errors import DynamoError
+from dynamo_ray.testing import loopback
 from dynamo_ray.wire.keys import peer_credentials
 from dynamo_ray.wire.options import Options
 from tests.support.loopback import Loopback
+from tests.support.loopback import run as run_virtually
 from tests.support.loopback import run_for_real as run
 
 
@@ -78,6 +81,31 @@ def test_session_looks_up_cluster_restarted_on_new_ports(
             await client.close()
 
     run(scenario())
+
+
+@pytest.mark.parametrize("keeps_port", [True, False])
+@pytest.mark.parametrize("call", ["put", "exact", "keys"])
+def test_first_call_succeeds_once_the_only_coordinator_is_back(
+    tmp_path, monkeypatch, keeps_port, call
+):
+    async def scenario():
+        async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
+            client = await cluster.connect()
+            await client.put("key", b"value")
+            if keeps_port:
+                reopen = partial(loopback.open_coordinator, port=cluster.addresses[0][1])
+                monkeypatch.setattr(loopback, "open_coordinator", reopen)
+            for down_s in (0.3, 1, 2, 2.3, 5, 5.7):
+                await cluster.kill_coordinator("c1")
+                await asyncio.sleep(down_s)
+                await cluster.start_coordinator("c1")
+                await asyncio.sleep(0.01)
+                if call == "keys":
+                    assert [key async for key in client.keys("k")] == [b"key"]
+                else:
+                    await (client.exact if call == "exact" else client).put("key", b"again")
+
+    run_virtually(scenario())
 
 
 def test_cancelled_open_closes_a_connection_that_is_in_its_handshake() -> None:
