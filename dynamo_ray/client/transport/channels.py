@@ -105,6 +105,10 @@ class Channels:
 
     # ---- which channels are open
 
+    @property
+    def can_open(self) -> bool:
+        return self._opens is not None
+
     def all_names(self) -> list[str]:
         """Return the names of all coordinators, also of those without an open channel."""
         return list(self._records or self._open)

@@ -54,8 +54,11 @@ class Request:
             session.opening.add_done_callback(lambda _: self.send())
             return
         session.begun()
-        ordered = session.ordered(call.message.keys)
-        self._perform(call.start(ordered[0] if ordered else None, self.traffic.loop.time()))
+        ordered, now = session.ordered(call.message.keys), self.traffic.loop.time()
+        if not ordered and session.channels.can_open:
+            self._perform(call.start_later(now))
+        else:
+            self._perform(call.start(ordered[0] if ordered else None, now))
 
     def resume(self, channel: Channel) -> tuple[*Callbacks, float]:
         """Take over an attempt that the fast path has sent. Return how to await its reply."""

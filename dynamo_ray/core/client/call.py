@@ -141,6 +141,13 @@ class Call(Generic[C]):
         self._set_deadline(now)
         return [self._attempt(first, self.message, range(len(self.message.keys)), None, now)]
 
+    def start_later(self, now: float) -> Effects[C]:
+        """Start with a pause, in which a client whose coordinators have all left looks for one."""
+        self._set_deadline(now)
+        self._open = dict.fromkeys(range(len(self.message.keys)), Reason.FAILOVER)
+        self._paused_until = now + min(ROUNDS * PAUSE_S, self._left_s(now) / 2)
+        return []
+
     def on_reply(self, attempt: Attempt[C], reply: ClientReply, now: float) -> Effects[C]:
         attempt.on_reply(now)
         if attempt.reason is None and attempt is self._watched and replies.is_plain(reply):

@@ -14,7 +14,7 @@ import pytest
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.transport import session as sessions
 from dynamo_ray.client.transport.session import Address, Session
-from dynamo_ray.errors import DynamoError
+from dynamo_ray.errors import DynamoError, UnavailableError
 from dynamo_ray.testing import loopback
 from dynamo_ray.wire.keys import peer_credentials
 from dynamo_ray.wire.options import Options
@@ -83,10 +83,11 @@ def test_session_looks_up_cluster_restarted_on_new_ports(
     run(scenario())
 
 
+@pytest.mark.parametrize("ending", ["kill_coordinator", "end_coordinator"])
 @pytest.mark.parametrize("keeps_port", [True, False])
 @pytest.mark.parametrize("call", ["put", "exact", "keys"])
 def test_first_call_succeeds_once_the_only_coordinator_is_back(
-    tmp_path, monkeypatch, keeps_port, call
+    tmp_path, monkeypatch, keeps_port, call, ending
 ):
     async def scenario():
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
@@ -95,8 +96,11 @@ def test_first_call_succeeds_once_the_only_coordinator_is_back(
             if keeps_port:
                 reopen = partial(loopback.open_coordinator, port=cluster.addresses[0][1])
                 monkeypatch.setattr(loopback, "open_coordinator", reopen)
-            for down_s in (0.3, 1, 2, 2.3, 5, 5.7):
-                await cluster.kill_coordinator("c1")
+            for down_s in (0, 1, 2.3, 5.7):
+                await getattr(cluster, ending)("c1")
+                await asyncio.sleep(0.3)
+                with pytest.raises(UnavailableError, match="nothing was applied"):
+                    await client.put("refused", b"value")
                 await asyncio.sleep(down_s)
                 await cluster.start_coordinator("c1")
                 await asyncio.sleep(0.01)
