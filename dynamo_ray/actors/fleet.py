@@ -467,10 +467,11 @@ def join(cluster: str, member: Member, data_dir: str, view: View) -> None:
         raise
 
 
-def set_weight(cluster: str, node: str, weight: float) -> None:
+def set_weight(cluster: str, node: str, weight: float, if_record: bytes = b"") -> None:
     """Set a node's weight in the ring. Raises UnavailableError unless the node has saved it."""
+    given = (weight, if_record) if if_record else (weight,)  # older releases take only a weight
     try:
-        is_saved = ray.get(find(cluster, NODE, node).weigh.remote(weight), timeout=CALL_S)
+        is_saved = ray.get(find(cluster, NODE, node).weigh.remote(*given), timeout=CALL_S)
     except (ray.exceptions.RayError, TimeoutError) as error:
         raise UnavailableError(
             1,

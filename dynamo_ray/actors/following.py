@@ -152,7 +152,7 @@ class NodeChanger:
                 fleet.remove(cluster, NODE, [name])
             case StopNode(name):
                 fleet.end(cluster, name)
-            case SetWeight(name, weight):
-                fleet.set_weight(cluster, name, weight)
+            case SetWeight(name, weight, if_record):
+                fleet.set_weight(cluster, name, weight, if_record)
             case Publish(view):
                 fleet.publish_within(cluster, view, statuses, PUBLISH_S)

@@ -378,10 +378,10 @@ class NodeActor(MemberActor):
             status["advice"] += self._pod.risks()
         return {**status, "data_dir": self.data_dir, **self._pod.status()}
 
-    def weigh(self, weight: float) -> bool:
+    def weigh(self, weight: float, if_record: bytes = b"") -> bool:
         """Set the node's weight, and return whether it was saved for the next start."""
         server = self.hosted.server
-        self.hosted.call(server.weigh, weight)
+        self.hosted.call(server.weigh, weight, if_record)
         return bool(self.hosted.run(server.save_view(server.view)))
 
     def snapshot(self, timeout_s: float) -> dict[str, Any]:

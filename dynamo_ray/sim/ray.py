@@ -353,9 +353,10 @@ class SimRay:
                         node.lose(node.witness.kept)
                     if node.up:
                         node.stop()
-            case SetWeight(name, weight) if (node := cluster.node(name)) in answering:
-                node.weight = weight
-                node.call_inside(node.last.weigh, weight)
+            case SetWeight(name, weight, if_record) if (node := cluster.node(name)) in answering:
+                node.call_inside(node.last.weigh, weight, if_record)
+                assert node.last.record is not None
+                node.weight = node.last.record.weight
             case Publish(news) if answering:
                 self._on_ends(news)
                 for member in answering:

@@ -10,6 +10,7 @@ import pytest
 
 from dynamo_ray.actors import fleet, members
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
+from dynamo_ray.core.membership.drained import record_id
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.settings import Settings
@@ -35,6 +36,13 @@ def actor(monkeypatch, tmp_path):
     monkeypatch.setattr(fleet.ray, "get", lambda result, timeout: result)
     yield node
     node.stop()
+
+
+def test_weight_for_an_earlier_record_is_ignored(actor) -> None:
+    seen = record_id(actor.hosted.server.record)
+    for weight in (0.5, 0.0):
+        fleet.set_weight("c", "n1", weight, seen)
+        assert actor.describe()["weight"] == 0.5
 
 
 def test_weight_is_on_disk_when_it_is_acknowledged(actor, tmp_path) -> None:

@@ -24,6 +24,8 @@ from dynamo_ray.core.following.journal import Ending, Journal
 from dynamo_ray.core.following.setting import REPLACE_AFTER_S as REPLACE_AFTER_S
 from dynamo_ray.core.following.size import id_of
 from dynamo_ray.core.following.size import is_left_empty as is_left_empty
+from dynamo_ray.core.membership.drained import record_id
+from dynamo_ray.core.membership.levels import Level, published_level
 from dynamo_ray.core.membership.machines import CORES, Machine
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.plan import plan_rebalance
@@ -56,6 +58,8 @@ class StopNode:
 class SetWeight:
     name: str
     weight: float
+    if_record: bytes = b""
+    """The id of the record that the node must still have, because a deposed leader may be late."""
 
 
 @value
@@ -95,6 +99,7 @@ class Follower:
         self._me, self._leader_timeout_s = me, leader_timeout_s
         self._gone_since: dict[NodeId, float] = {}
         self._starting_since: dict[NodeId, float] = {}
+        self._kept: dict[NodeId, bytes] = {}  # each node's record when its drain was called off
 
     @property
     def leads(self) -> bool:
@@ -103,6 +108,7 @@ class Follower:
     def on_journal(self, journal: Journal, now: float) -> None:
         if journal.leader != self._me or now - self.changed_at > self._leader_timeout_s:
             self._gone_since = {}  # a machine may have been back while this one was not looking
+            self._kept = {}
         if journal.version != self.journal.version:
             self.journal, self.changed_at = journal, now
 
@@ -156,9 +162,9 @@ class Follower:
         drained = (one for one in seen.members.values() if self.journal.emptying.get(one.node))
         taken = {one.machine for one in drained} - seen.machines.keys()
         seen = replace(seen, draining=taken.union(seen.draining))
-        this = _Round(self.renewed(), seen, lost, late, wall_s)
+        this = _Round(self.renewed(), seen, lost, late, wall_s, self._kept)
         this.decide(problems)
-        self.lacking = this.lacking
+        self.lacking, self._kept = this.lacking, this.kept
         if seen.is_minority and this.journal == self.renewed():
             return None, []  # this coordinator may be the one that is cut off, so let another lead
         return this.journal, this.effects
@@ -192,7 +198,8 @@ class _Round:
     """One round of decisions to add, drain or replace nodes, from one observation of the cluster.
 
     `_lost` holds the nodes that have been gone long enough to be replaced. `_late` holds the new
-    nodes that are so slow to start that other changes no longer wait for them.
+    nodes that are so slow to start that other changes no longer wait for them. `kept` has the id of
+    each node's record at the time when its drain was called off.
     """
 
     journal: Journal
@@ -200,6 +207,7 @@ class _Round:
     _lost: Collection[NodeId]
     _late: Collection[NodeId]
     _wall_s: float
+    kept: dict[NodeId, bytes]
     effects: list[FollowerEffect] = field(default_factory=list)
     lacking: int = 0
     _waiting: list[str] = field(default_factory=list)
@@ -365,19 +373,22 @@ class _Round:
         return node not in size.surplus(self._seen, self.journal)
 
     def _set_weights(self) -> None:
+        records, before, self.kept = self._seen.placement.view.nodes(), self.kept, {}
         for one in filter(self._seen.is_up, self._emptying()):
-            emptying = self.journal.emptying
+            emptying, record = self.journal.emptying, records.get(one.node)
+            seen = record_id(record) if record and published_level(record) >= Level.DRAINED else b""
             if not self._is_kept(one):
                 if one.weight:
-                    self.effects.append(SetWeight(one.name, 0.0))
+                    self.effects.append(SetWeight(one.name, 0.0, seen))
                 elif self._seen.slots[one.node]:
                     self._update(must_balance=True)
-            elif one.weight:
+            elif one.weight and (not seen or seen != before.get(one.node, seen)):
                 others = {node: was for node, was in emptying.items() if node != one.node}
                 self._update(emptying=others, must_balance=True)
                 self._report(f"kept {one.name}, as machine {one.machine} stays")
-            else:
-                self.effects.append(SetWeight(one.name, emptying[one.node]))
+            else:  # even if it has its weight, since only a new record voids a late weight of 0
+                self.kept[one.node] = seen
+                self.effects.append(SetWeight(one.name, one.weight or emptying[one.node], seen))
 
     def _remove_empty_node(self) -> None:
         seen = self._seen

@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any
 
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
-from dynamo_ray.core.membership.drained import phase_after, phase_in, with_phase
+from dynamo_ray.core.membership.drained import phase_after, phase_in, record_id, with_phase
 from dynamo_ray.core.membership.levels import FIRST_REVISION, config_bits
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, View, merge_views
 from dynamo_ray.core.membership.ring import Member as RingMember
@@ -397,9 +397,11 @@ class NodeServer(Member):
         if self.record is not None:
             self.announce(replace(self.record, revision=self.record.revision + step))
 
-    def weigh(self, weight: float) -> None:
+    def weigh(self, weight: float, if_record: bytes = b"") -> None:
+        """Set the node's weight, unless `if_record` is the id of another record than its own."""
         assert self.record is not None
-        self.announce(with_phase(replace(self.record, weight=weight), phase_after(self.record)))
+        if if_record in (b"", record_id(self.record)):
+            self.announce(with_phase(replace(self.record, weight=weight), phase_after(self.record)))
 
     def _publish_phase(self) -> None:
         if self.record and phase_in(self.record) is not self.node.wanted_phase:

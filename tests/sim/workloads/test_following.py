@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from dynamo_ray.core.following import checks
-from dynamo_ray.core.following.follower import Publish, _Round
+from dynamo_ray.core.following.follower import Publish, SetWeight, _Round
 from dynamo_ray.core.membership.crowding import crowding
 from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.membership.ring import partition_of
@@ -381,4 +381,25 @@ def test_removal_of_a_drained_node_outlasts_a_kill_of_all_members_right_after_it
         others, removed = run.cluster.nodes[:3], run.cluster.node("n4").id
         assert run.cluster.run(30, lambda: all(one.is_serving for one in others))
         assert all(one.placement.view.removals == {removed: b""} for one in others)
+        follow_under_load(run)
+
+
+@pytest.mark.parametrize("has_begun", [False, True])
+def test_deposed_leader_does_not_drain_a_node_whose_machine_stays(monkeypatch, has_begun):
+    with started(operations=5) as run:
+        perform, late = run.ray._perform, []
+
+        def stall(host, effect, view):
+            if isinstance(effect, SetWeight) and not effect.weight:
+                late.append(partial(perform, host, effect, view))
+                run.ray.draining.clear()
+                if not has_begun:
+                    return
+            perform(host, effect, view)
+
+        monkeypatch.setattr(run.ray, "_perform", stall)
+        run.ray.draining.add("m4")
+        assert run.cluster.run(30, lambda: bool(late) and not run.ray.journal.emptying)
+        late[0]()
+        assert run.cluster.node("n4").last.record.weight == 1
         follow_under_load(run)
