@@ -88,7 +88,8 @@ class Outage:
         """Return whether the hints have stopped growing, although the programs write new keys."""
         before = self._hints()
         time.sleep(3)
-        return self._hints() == before > HINT_BYTES / (4 * VALUE_BYTES)
+        # A few go with the sessions that expire.
+        return before >= self._hints() > HINT_BYTES / (4 * VALUE_BYTES)
 
     def _hints(self) -> int:
         return sum(node.hints.get("n2", 0) for node in self._cluster.status().nodes)
