@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import random
 import time
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import cycle
 from math import inf
 from typing import Any
 
@@ -17,6 +19,9 @@ from dynamo_ray.core.keeper.observation import Actor
 from dynamo_ray.ray_compat import ray_internals
 
 HOLD_S = 15.0  # how long an actor holds a call; one whose caller has died takes a thread till then
+# Calls end in groups: all at once they delay clients, and one by one a large cluster's would keep
+# waking the watcher.
+GROUPS = 16
 LATE_S = 5.0
 FIRST_ANSWER_S = 0.5
 
@@ -26,6 +31,7 @@ class _Watched:
     """An actor, its open call if it has one, and the time and content of its last answer."""
 
     handle: Any
+    phase_s: float  # when its calls end, modulo HOLD_S
     call: Any = None
     asked_at: float = -inf
     ray_node: str = ""  # "" until it has answered
@@ -33,8 +39,7 @@ class _Watched:
 
     def ask(self) -> None:
         self.asked_at = time.monotonic()
-        # All calls end together, so that a few wake-ups serve a cluster of any size.
-        hold_s = HOLD_S - self.asked_at % HOLD_S if self.ray_node else 0
+        hold_s = HOLD_S - (self.asked_at - self.phase_s) % HOLD_S if self.ray_node else 0
         self.call = self.handle.__ray_call__.remote(briefing.hold, hold_s)
 
     @property
@@ -48,13 +53,16 @@ class Watch:
     def __init__(self) -> None:
         self._actors: dict[str, _Watched] = {}
         self.died: set[str] = set()
+        first_s = random.uniform(0, HOLD_S)  # another watcher may have the same clock
+        self._phases_s = cycle(first_s + group * HOLD_S / GROUPS for group in range(GROUPS))
 
     def watch(self, names: Mapping[str, str]) -> None:
         """Watch exactly these members, which are given with the names of their actors."""
         actors = {member: one for member, one in self._actors.items() if member in names}
         for member in names.keys() - actors.keys():
             with suppress(ValueError):  # it has just died
-                actors[member] = _Watched(ray.get_actor(names[member], namespace=NAMESPACE))
+                handle = ray.get_actor(names[member], namespace=NAMESPACE)
+                actors[member] = _Watched(handle, next(self._phases_s))
         self._actors = actors
         for one in actors.values():
             if one.call is None:

@@ -1,0 +1,27 @@
+"""Tests of when the calls that a keeper holds open at the members end."""
+
+from collections import Counter
+from itertools import pairwise
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from dynamo_ray.actors.keeper import watch
+
+
+@pytest.mark.parametrize(("members", "together"), [(8, 1), (320, 20)])
+def test_held_calls_end_apart_but_at_few_moments(monkeypatch, members, together):
+    remote, ray = Mock(), Mock()
+    ray.get_actor.return_value = SimpleNamespace(__ray_call__=Mock(remote=remote))
+    ray.get.return_value, ray.wait.return_value = ("ray node", ""), (["answered"], [])
+    monkeypatch.setattr(watch, "ray", ray)
+    monkeypatch.setattr(watch, "ray_internals", Mock())
+    monkeypatch.setattr(watch, "time", Mock(monotonic=lambda: 100.0))
+    watcher = watch.Watch()
+    watcher.watch({f"n{i}": f"actor {i}" for i in range(members)})
+    remote.reset_mock()  # the first calls return at once
+    watcher.actors()
+    holds_s = Counter(call.args[1] for call in remote.call_args_list)
+    assert set(holds_s.values()) == {together} and max(holds_s) <= 15
+    assert all(b - a > 0.5 for a, b in pairwise(sorted(holds_s)))
