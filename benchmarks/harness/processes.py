@@ -35,6 +35,16 @@ def taken_s(pids: Sequence[int]) -> float:
     return total
 
 
+def ended_children_s(pids: Sequence[int]) -> float:
+    """Return the CPU seconds of the children that the given processes have waited for."""
+    ticks = 0
+    for pid in pids:
+        with suppress(OSError):
+            fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+            ticks += int(fields[13]) + int(fields[14])
+    return ticks / os.sysconf("SC_CLK_TCK")
+
+
 def end_with_parent() -> None:
     """Make Linux send this process SIGTERM when its parent dies, so that no server is orphaned."""
     pr_set_pdeathsig = 1
@@ -52,6 +62,16 @@ def free_port() -> int:
 def resident_bytes(pid: int | str = "self") -> int:
     """Return the resident memory (RSS) of a process, by default of this one."""
     pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
+    return pages * os.sysconf("SC_PAGE_SIZE")
+
+
+def anonymous_bytes(pids: Sequence[int]) -> int:
+    """Return the resident memory of the given processes, without mapped files, which they share."""
+    pages = 0
+    for pid in pids:
+        with suppress(OSError):
+            _, resident, shared, *_ = Path(f"/proc/{pid}/statm").read_text().split()
+            pages += int(resident) - int(shared)
     return pages * os.sysconf("SC_PAGE_SIZE")
 
 

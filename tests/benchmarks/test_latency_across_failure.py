@@ -13,17 +13,8 @@ from xml.etree import ElementTree
 
 import pytest
 
-from benchmarks.harness import schedule
-from benchmarks.harness.processes import family
-from benchmarks.harness.retries import until
-from benchmarks.harness.schedule import Run, count_siblings, run_schedule
-from benchmarks.harness.workloads import Missing
-from benchmarks.peers.redis_servers import require_redis
-from benchmarks.questions.latency_across_failure import pauser
-from benchmarks.questions.latency_across_failure.__main__ import selected
-from benchmarks.questions.latency_across_failure.clusters import dynamo_in, exact_keys_in
-from benchmarks.questions.latency_across_failure.etcd import running_etcd
-from benchmarks.questions.latency_across_failure.faults import (
+from benchmarks.harness import pauser, schedule
+from benchmarks.harness.faults import (
     HUNG,
     KILLED,
     PAUSING,
@@ -32,6 +23,14 @@ from benchmarks.questions.latency_across_failure.faults import (
     Fault,
     stopping,
 )
+from benchmarks.harness.processes import family
+from benchmarks.harness.retries import until
+from benchmarks.harness.schedule import Run, count_siblings, run_schedule
+from benchmarks.harness.workloads import Missing
+from benchmarks.peers.redis_servers import require_redis
+from benchmarks.questions.latency_across_failure.__main__ import selected
+from benchmarks.questions.latency_across_failure.clusters import dynamo_in, exact_keys_in
+from benchmarks.questions.latency_across_failure.etcd import running_etcd
 from benchmarks.questions.latency_across_failure.hangs import Hangs, hang_table
 from benchmarks.questions.latency_across_failure.picture import curve_of, svg_of
 from benchmarks.questions.latency_across_failure.rounds import measure_round

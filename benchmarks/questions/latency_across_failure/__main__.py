@@ -19,19 +19,19 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 
-from benchmarks.harness.ray_cluster import own_ray
-from benchmarks.harness.workloads import Missing
-from benchmarks.peers.etcd.members import require_etcd
-from benchmarks.peers.redis_servers import require_redis
-from benchmarks.questions.latency_across_failure.clusters import dynamo_in, exact_keys_in
-from benchmarks.questions.latency_across_failure.etcd import running_etcd
-from benchmarks.questions.latency_across_failure.faults import (
+from benchmarks.harness.faults import (
     HUNG,
     KILLED,
     PAUSING,
     THROTTLED,
     Fault,
 )
+from benchmarks.harness.ray_cluster import own_ray
+from benchmarks.harness.workloads import Missing
+from benchmarks.peers.etcd.members import require_etcd
+from benchmarks.peers.redis_servers import require_redis
+from benchmarks.questions.latency_across_failure.clusters import dynamo_in, exact_keys_in
+from benchmarks.questions.latency_across_failure.etcd import running_etcd
 from benchmarks.questions.latency_across_failure.hangs import hang_table, measure_hangs
 from benchmarks.questions.latency_across_failure.picture import is_drawn, svg_of
 from benchmarks.questions.latency_across_failure.rounds import Starter, measure_round

@@ -16,12 +16,12 @@ from dataclasses import dataclass, field
 from statistics import median
 from time import perf_counter
 
+from benchmarks.harness.faults import HUNG, Fault, stopping
 from benchmarks.harness.processes import end_with_parent
 from benchmarks.harness.report import number
 from benchmarks.harness.schedule import PERIOD_S, Run, run_schedule
 from benchmarks.harness.scheduled_stores import Dynamo
 from benchmarks.harness.workloads import VALUE, key_of
-from benchmarks.questions.latency_across_failure.faults import HUNG, Fault, stopping
 
 HANG = Fault("node", HUNG)
 STEP_S = 0.25

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from math import ceil, floor, log10
 
+from benchmarks.harness.faults import HUNG, KILLED, Fault
 from benchmarks.harness.schedule import Run
 from benchmarks.harness.svg import GREY, document, polyline, round_ticks, text
-from benchmarks.questions.latency_across_failure.faults import HUNG, KILLED, Fault
 from benchmarks.questions.latency_across_failure.table import Results
 
 WIDTH, HEIGHT = 840, 370

@@ -6,14 +6,13 @@ import gc
 import random
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
-from functools import partial
 from time import perf_counter
 
-from benchmarks.harness.schedule import EXACT_PERIOD_S, PERIOD_S, Run, count_siblings, run_schedule
+from benchmarks.harness.faults import KILLED, Fault, run_with
+from benchmarks.harness.schedule import EXACT_PERIOD_S, PERIOD_S, count_siblings, run_schedule
 from benchmarks.harness.scheduled_stores import Dynamo
 from benchmarks.harness.workloads import KEYS, KEYS_PER_CALL, VALUE, key_of
 from benchmarks.questions.latency_across_failure.etcd import Etcd
-from benchmarks.questions.latency_across_failure.faults import KILLED, Fault, killing, stopping
 from benchmarks.questions.latency_across_failure.sentinel import WatchedRedis
 from benchmarks.questions.latency_across_failure.table import Results
 
@@ -51,7 +50,7 @@ def measure_round(
                 if fault is None and not is_exact:  # etcd has no call that reads so many keys
                     results.batches_s += [_time_batch(store, keys) for _ in range(BATCHES)]
                 used = random.sample(keys, count)
-                run = _run_with(fault, store, used, period_s)
+                run = run_with(fault, store, used, period_s)
                 if store.has_siblings:
                     run.siblings = count_siblings(store, used)
                 results.runs.setdefault(fault, []).append(run)
@@ -63,20 +62,3 @@ def _time_batch(store: Servers, keys: Sequence[bytes]) -> float:
     began = perf_counter()
     store.get_many(batch)
     return perf_counter() - began
-
-
-def _run_with(fault: Fault | None, store: Servers, keys: Sequence[bytes], period_s: float) -> Run:
-    seconds = len(keys) * period_s
-    if fault is None:
-        return run_schedule(store, keys, period_s)
-    if fault.kind != KILLED:
-        stops = stopping(store.pid_of(fault.role), fault, seconds)
-        return run_schedule(store, keys, period_s, stops, store.wait_until_healthy)
-    kill = killing(partial(store.kill, fault.role), fault.span_s(seconds)[0])
-    run = run_schedule(store, keys, period_s, kill)
-    if (dead := store.count_dead()) != 1:
-        raise RuntimeError(
-            f"{dead} servers are down instead of one, so the figures are invalid; try again on a"
-            " less busy machine"
-        )
-    return run

@@ -6,10 +6,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import median
 
+from benchmarks.harness.faults import Fault
 from benchmarks.harness.report import number, percentile, times
 from benchmarks.harness.schedule import Run
 from benchmarks.harness.workloads import KEYS_PER_CALL
-from benchmarks.questions.latency_across_failure.faults import Fault
 
 HEADS = (
     "",

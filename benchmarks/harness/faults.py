@@ -5,12 +5,14 @@ from __future__ import annotations
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from time import perf_counter
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
-from benchmarks.questions.latency_across_failure import pauser
+from benchmarks.harness import pauser
+from benchmarks.harness.schedule import Run, Store, run_schedule
 
 KILLED, HUNG = "killed", "hung"
 PAUSING, THROTTLED = "pauses 100 ms a second", "runs 10 ms in 50"
@@ -33,6 +35,33 @@ class Fault(NamedTuple):
         """Return when the fault begins and ends in a run of `seconds`."""
         begins, ends = SPANS[self.kind]
         return begins * seconds, ends * seconds
+
+
+class Servers(Store, Protocol):
+    """A running store whose servers can be given a fault, by their role."""
+
+    def kill(self, role: str) -> None: ...
+    def pid_of(self, role: str) -> int: ...
+    def wait_until_healthy(self) -> None: ...
+    def count_dead(self) -> int: ...
+
+
+def run_with(fault: Fault | None, store: Servers, keys: Sequence[bytes], period_s: float) -> Run:
+    """Run the schedule once over `keys`, with a fault or else on healthy servers."""
+    seconds = len(keys) * period_s
+    if fault is None:
+        return run_schedule(store, keys, period_s)
+    if fault.kind != KILLED:
+        stops = stopping(store.pid_of(fault.role), fault, seconds)
+        return run_schedule(store, keys, period_s, stops, store.wait_until_healthy)
+    kill = killing(partial(store.kill, fault.role), fault.span_s(seconds)[0])
+    run = run_schedule(store, keys, period_s, kill)
+    if (dead := store.count_dead()) != 1:
+        raise RuntimeError(
+            f"{dead} servers are down instead of one, so the figures are invalid; try again on a"
+            " less busy machine"
+        )
+    return run
 
 
 @contextmanager
