@@ -20,17 +20,18 @@ MAX_SEEDS = 300
 @pytest.mark.timeout(0)
 @pytest.mark.skipif(module() is None, reason="some ways begin on the fast path")
 def test_usual_seeds_reach_every_listed_way_and_no_other(rewrite: bool) -> None:
-    """The recorded seeds come first. If they miss a way, the search is slow until `--rewrite`."""
+    """With `--rewrite`, further seeds are searched for the ways that the recorded ones miss."""
     reached: dict[int, set[str]] = {}
     missing = set(WAYS)
-    for seed in dict.fromkeys(chain(json.loads(RECORDED.read_text()), range(MAX_SEEDS))):
+    further = range(MAX_SEEDS if rewrite else 0)
+    for seed in dict.fromkeys(chain(json.loads(RECORDED.read_text()), further)):
         result = run_seed(seed, ladder=False)
         assert result.ok, result.report()
         reached[seed] = set(result.resends)
         assert reached[seed] <= set(WAYS), f"seed {seed}"
         if not (missing := missing - reached[seed]):
             break
-    assert not missing
+    assert not missing, "the recorded seeds miss these ways; run `pytest --lf --rewrite`"
     if rewrite:
         RECORDED.write_text(json.dumps(few_that_reach_all(reached)) + "\n")
 

@@ -1,4 +1,4 @@
-"""A search for a simulator seed that fails once a safeguard has been removed."""
+"""The recorded simulator seeds that fail once a safeguard has been removed."""
 
 from __future__ import annotations
 
@@ -17,18 +17,23 @@ RECORDED = Path(__file__).with_name("failing_seeds.json")
 def first_seed(
     request: pytest.FixtureRequest, rewrite: bool
 ) -> Callable[[Callable[[int], bool]], int]:
-    """A function that returns a seed for which `fails` is true, trying the recorded one first.
+    """A function that asserts that `fails` is true for the test's recorded seed, and returns it.
 
-    A change to the servers can make the recorded seed pass. The search then takes longer, until
-    `pytest tests/sim --rewrite` records the new seed.
+    A change to the servers can make that seed pass. With `--rewrite`, the function then searches
+    for another, and records it.
     """
     name = request.node.callspec.id if hasattr(request.node, "callspec") else request.node.name
     first = json.loads(RECORDED.read_text()).get(name, 0)
 
     def search(fails: Callable[[int], bool]) -> int:
+        if not rewrite:
+            assert fails(first), (
+                f"seed {first} passes without the guard; run `pytest --lf --rewrite`"
+            )
+            return first
         seed = next(filter(fails, range(first, first + MAX_SEEDS)), None)
         assert seed is not None, f"{MAX_SEEDS} seeds from {first} on all passed without the guard"
-        if rewrite and seed != first:
+        if seed != first:
             _record(name, seed)
         return seed
 
