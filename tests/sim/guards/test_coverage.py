@@ -52,21 +52,17 @@ def test_every_simulated_invariant_has_a_mutation_test() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.soak
-@pytest.mark.timeout(0)
-def test_random_simulations_detect_most_removals_of_a_safeguard(
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    """Print how many random seeds it takes to detect each removed guard. Most need under 400."""
-    needed = {str(guard): seeds_needed(guard, 400) for guard in GUARDS}
-    with capsys.disabled():
-        for name, seeds in needed.items():
-            print(f"{name:60} {seeds or 'more than 400'}")
-    assert sum(seeds > 0 for seeds in needed.values()) > len(GUARDS) / 2
+@pytest.mark.timeout(3600)
+def test_random_simulations_detect_most_removals_of_a_safeguard() -> None:
+    """All guards try the same seed in turn, so that few runs go to those that no seed finds."""
+    unfound = list(GUARDS)
+    for seed in range(400):
+        unfound = [guard for guard in unfound if passes_without(guard, seed)]
+        if len(unfound) < len(GUARDS) / 2:
+            return
+    pytest.fail(f"400 seeds pass without each of these: {'; '.join(map(str, unfound))}")
 
 
-def seeds_needed(guard: Guard, most: int) -> int:
-    """Return how many random seeds run until one fails without the guard, or 0 if none does."""
+def passes_without(guard: Guard, seed: int) -> bool:
     with guard.removed():
-        found = (not run_seed(seed, ladder=False).ok for seed in range(most))
-        return next((at + 1 for at, is_found in enumerate(found) if is_found), 0)
+        return run_seed(seed, ladder=False).ok
