@@ -37,20 +37,12 @@ from dynamo_ray.sim.outside.limits import Limits
 from dynamo_ray.sim.outside.promises import judge
 from dynamo_ray.sim.workloads.exact import ExactHistory
 from tests.sim.guards.test_coverage import GUARDS
+from tests.support.manual import PAGES, README, ROOT, RUN, program
 
-ROOT = Path(__file__).resolve().parents[1]
 DATA = "/var/lib/dynamo_ray"
-PAGES = {
-    str(path.relative_to(ROOT)): path.read_text("utf-8")
-    for pattern in ("*.md", "docs/**/*.md", "benchmarks/*.md", "dynamo_ray/**/*.md")
-    for path in sorted(ROOT.glob(pattern))
-}
-README = PAGES["README.md"]
 API = PAGES["docs/reference/api.md"]
 SETTINGS = PAGES["docs/reference/settings.md"]
 FENCE = re.compile(r"^```(\w*)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
-RUN = re.compile(r"^<!-- run -->\n```python\n(.*?)^```$", re.DOTALL | re.MULTILINE)
-PROMISED = re.compile(r"^(\s*)(\S.*?)\s+# → (.+)$")
 
 
 def between(page: str, name: str) -> str:
@@ -320,27 +312,6 @@ def test_version_matches_changelog_and_deployment_files() -> None:
 
 
 # ---- snippets
-
-
-def program(page: str) -> str:
-    """Join the runnable blocks of a page into one program that asserts the documented results."""
-    lines = [
-        "import sys",
-        "def promised(value, text, where):",
-        "    assert repr(value) == text, f'{where}: {value!r}, not {text}'",
-    ]
-    for block in RUN.findall(PAGES[page]):
-        lines += [checked(line, page) for line in block.splitlines()]
-    return "\n".join(lines) + "\n"
-
-
-def checked(line: str, page: str) -> str:
-    found = PROMISED.match(line)
-    if found is None:
-        return line
-    indent, expression, promise = found.groups()
-    shown = repr(ast.literal_eval(promise)) if not re.match(r"\w+\(", promise) else promise
-    return f"{indent}promised(({expression}), {shown!r}, {page + ': ' + expression!r})"
 
 
 @pytest.mark.parametrize("page", [page for page, text in PAGES.items() if RUN.search(text)])

@@ -30,7 +30,7 @@ from dynamo_ray.core.membership.machines import MACHINE, Disk, Machine
 from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.errors import BadRequestError
-from tests.core.following.test_follower import Model
+from tests.core.following.model import Model
 
 ID = bytes(16)
 

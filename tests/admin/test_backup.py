@@ -12,8 +12,7 @@ import pytest
 from pyarrow import fs
 
 from dynamo_ray.admin import backup as backups
-from dynamo_ray.admin.backup import create, listing, opened, verify
-from dynamo_ray.admin.restore import ClusterInternals, restore
+from dynamo_ray.admin.backup import listing, opened, verify
 from dynamo_ray.admin.restore_report import DryRunCounts, RestoreResult
 from dynamo_ray.admin.scan import Reader
 from dynamo_ray.client.results import CONCURRENT
@@ -24,43 +23,16 @@ from dynamo_ray.core.messages.repair import RestoreMerge
 from dynamo_ray.core.node.command_queue import CommandQueue
 from dynamo_ray.core.settings import Settings, settings_from
 from dynamo_ray.core.versions.version import decode
-from dynamo_ray.errors import (
-    BackupError,
-    BackupNotFoundError,
-    BackupRefusedError,
-    UnavailableError,
-)
+from dynamo_ray.errors import BackupError, BackupNotFoundError, BackupRefusedError, UnavailableError
 from dynamo_ray.process import runtime
 from dynamo_ray.server.node.requests import check_envelope
 from dynamo_ray.sim.faults.releases import restrict
 from dynamo_ray.sim.virtual.patching import Patches
 from dynamo_ray.storage import archive
-from dynamo_ray.storage.checksummed import decode_checksummed, encode_checksummed
+from dynamo_ray.storage.checksummed import decode_checksummed
 from dynamo_ray.storage.locations import RemoteFolder
+from tests.admin.backups import SMALL, back_up, ignore, restored, rewrite_manifest
 from tests.support.loopback import Loopback, run
-
-SMALL = Settings(partitions=8)
-
-
-def ignore(*_: int) -> None:
-    pass
-
-
-async def back_up(cluster: Loopback, where: Path) -> Path:
-    client = await cluster.connect()
-    info = await create(client.session, cluster.credentials, str(where), "1.2.3", ignore)
-    return where / info.name
-
-
-async def restored(cluster: Loopback, where: Path, dry_run: bool = False) -> RestoreResult:
-    inside = ClusterInternals(cluster.config, cluster.view(), cluster.secrets)
-    return await restore(inside, *opened(str(where)), ignore, dry_run)
-
-
-def rewrite_manifest(where: Path, **changes: Any) -> None:
-    file = where / "MANIFEST"
-    content = decode_checksummed(file.read_bytes())
-    file.write_bytes(encode_checksummed({**content, **changes}))
 
 
 def a_file(where: Path) -> Path:

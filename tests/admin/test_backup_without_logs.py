@@ -10,7 +10,7 @@ import pytest
 
 from dynamo_ray.core.healing.healer import Healer
 from dynamo_ray.errors import DynamoError
-from tests.admin.test_exact_copies import back_up, restored
+from tests.admin.exact_backups import back_up, restored
 from tests.server.node.test_lost_files import assert_complete, cluster_in, filled
 from tests.support.loopback import run, until
 

@@ -27,15 +27,12 @@ from dynamo_ray.core.messages.repair import Copied
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import BackupRefusedError, UnavailableError
 from dynamo_ray.storage.checksummed import decode_checksummed, encode_checksummed
-from tests.server.test_changing import balanced, join
+from tests.admin.exact_backups import back_up, ignore, restored
+from tests.server.joining import balanced, join
 from tests.support.loopback import Loopback, run, until
 
 SMALL = Settings(partitions=4)
 KEYS = {f"k{i}": b"v%d" % i for i in range(200)}
-
-
-def ignore(*_: int) -> None:
-    pass
 
 
 async def filled(cluster: Loopback) -> AsyncClient:
@@ -50,18 +47,6 @@ async def filled(cluster: Loopback) -> AsyncClient:
 async def scanned(cluster: Loopback, client: AsyncClient) -> list[bytes]:
     pages = scan_exact(client.session, cluster.credentials)
     return [key async for page in pages for key in page]
-
-
-async def back_up(cluster: Loopback, client: AsyncClient, where: Path) -> Path:
-    backup = await create(client.session, cluster.credentials, str(where), "1.2.3", ignore)
-    return where / backup.name
-
-
-async def restored(
-    cluster: Loopback, where: Path, dry_run: bool = False
-) -> ExactRestoreResult | None:
-    inside = ClusterInternals(cluster.config, cluster.view(), cluster.secrets)
-    return (await restore(inside, *opened(str(where)), ignore, dry_run)).exact
 
 
 def test_scan_lists_each_linearizable_key_once_while_a_minority_is_down(

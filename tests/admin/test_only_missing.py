@@ -11,8 +11,8 @@ from dynamo_ray.admin.exact import Values
 from dynamo_ray.admin.restore import _Restorer
 from dynamo_ray.admin.restore_report import RestoreCounts as Counts
 from dynamo_ray.resolvers import last_write_wins
-from tests.admin.test_overwrite import Site, make_mistakes
-from tests.admin.test_overwrite import run_scenario as run_scenario
+from tests.admin.sites import Site, make_mistakes
+from tests.admin.sites import run_scenario as run_scenario
 
 pytestmark = pytest.mark.extended
 

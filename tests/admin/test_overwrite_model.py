@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from dynamo_ray.client.async_client import AsyncClient
-from tests.admin.test_overwrite import Site, run_scenario  # noqa: F401 (a fixture)
+from tests.admin.sites import Site, run_scenario  # noqa: F401 (a fixture)
 
 KINDS = ("ordinary", "exact", "set")
 Model = dict[tuple[str, str], set[bytes]]

@@ -13,8 +13,8 @@ import pytest
 from dynamo_ray.client.results import CONCURRENT
 from dynamo_ray.core.settings import settings_from
 from dynamo_ray.errors import BackupRefusedError
-from tests.admin.test_backup import rewrite_manifest
-from tests.admin.test_overwrite import Site
+from tests.admin.backups import rewrite_manifest
+from tests.admin.sites import Site
 from tests.support.loopback import Loopback, run
 
 pytestmark = pytest.mark.extended

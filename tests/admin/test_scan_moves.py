@@ -30,7 +30,7 @@ from dynamo_ray.core.scan.partition_scan import RequestPage
 from dynamo_ray.errors import UnavailableError
 from dynamo_ray.server.node.server import NodeServer
 from tests.admin.test_scan import ONE, all_of
-from tests.server.test_changing import join, start
+from tests.server.joining import join, start
 from tests.support.loopback import Loopback, run, until
 
 KEYS = [b"k%02d" % i for i in range(40)]

@@ -14,7 +14,7 @@ import pytest
 import dynamo_ray
 from dynamo_ray import CONCURRENT, BatchError, ConditionFailedError, DecodeError, WrongTypeError
 from tests.client.contract import fresh
-from tests.client.test_contract import ByAsyncClient, ByClient
+from tests.client.kinds import ByAsyncClient, ByClient
 from tests.support.loopback import Threaded, run_for_real
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from itertools import chain, repeat
 from typing import Any
 
@@ -16,7 +16,6 @@ from dynamo_ray.client.results import Found
 from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone
 from dynamo_ray.core.messages.messages import ClientGet, Code, Failure, GetDone, PutDone, Refused
-from dynamo_ray.core.settings import Limits, Settings
 from dynamo_ray.core.versions.version import EMPTY_CLOCK
 from dynamo_ray.errors import (
     BatchError,
@@ -27,32 +26,11 @@ from dynamo_ray.errors import (
     ValueTooLargeError,
 )
 from dynamo_ray.wire.flush_scheduler import scheduler_for
+from tests.client.scripted import ScriptedSession, run_scenario
 from tests.client.test_results import longest, state_of
-from tests.support.fake_sessions import FakeSession
 from tests.support.loopback import rest, run
 
 UNKNOWN, BUSY = Refused(Code.UNKNOWN, "?"), Refused(Code.OVERLOADED, "busy")
-
-
-class ScriptedSession(FakeSession):
-    """A fake session that answers each request at once with `answer(request)`."""
-
-    def __init__(self, answer: Callable[[Any], Any], **limits: int) -> None:
-        super().__init__(Settings(limits=Limits(**limits)))
-        self.asked: list[Any] = []
-        self._answer = answer
-
-    def ask(
-        self, message: Any, timeout_s: float, on_answer: Callable[[Any], None], *_: Any
-    ) -> None:
-        self.asked.append(message)
-        on_answer(self._answer(message))
-
-    @property
-    def sizes(self) -> list[int]:
-        sizes = [len(message.keys) for message in self.asked]
-        self.asked.clear()
-        return sizes
 
 
 class Slow(ScriptedSession):
@@ -63,10 +41,6 @@ class Slow(ScriptedSession):
     ) -> None:
         self.asked.append(message)
         asyncio.get_running_loop().call_later(0.01, on_answer, self._answer(message))
-
-
-def run_scenario(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
-    run(scenario(), 10)
 
 
 def states_of(size: int) -> Callable[[Any], Any]:

@@ -9,7 +9,7 @@ import pytest
 
 from dynamo_ray.client import update_queue
 from dynamo_ray.client.update_queue import SyncUpdateLock, UpdateLock, UpdateQueue
-from tests.client.test_many import run_scenario
+from tests.client.scripted import run_scenario
 from tests.support.loopback import Loopback, run
 
 

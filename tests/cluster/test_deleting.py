@@ -17,7 +17,7 @@ from dynamo_ray.profiles.files import Profile, remove_profile, save_profile
 from dynamo_ray.profiles.locks import starting
 from dynamo_ray.profiles.lookup import known_clusters
 from dynamo_ray.storage.disk import RealDisk
-from tests.cluster.test_directory import identity_of
+from tests.cluster.start_arguments import identity_of
 from tests.support.leftovers import litter
 
 

@@ -45,20 +45,11 @@ from dynamo_ray.profiles.files import CONFIG_FILE
 from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage.codec import Record
 from dynamo_ray.storage.disk import RealDisk
-from dynamo_ray.storage.identity import Identity
 from dynamo_ray.storage.ownership import OpenOptions, has_records
 from dynamo_ray.storage.store import Store
 from dynamo_ray.storage.views import save_view
+from tests.cluster.start_arguments import arguments, identity_of
 from tests.support.leftovers import litter
-
-
-def arguments(
-    settings: dict[str, Any] | None = None,
-    nodes: int | None = None,
-    zones: tuple[str, ...] = (),
-    weights: tuple[float, ...] = (),
-) -> StartArguments:
-    return StartArguments(settings or {}, nodes, zones, weights)
 
 
 def test_unreadable_certificate_error_says_whether_the_path_came_from_saved_settings(
@@ -415,20 +406,6 @@ def test_concurrent_creations_yield_same_cluster(tmp_path: Path) -> None:
         assert len(all_found) == 4
         assert all(one == all_found[0] for one in all_found)
         assert [path.name for path in folder.iterdir()] == [CONFIG_FILE]
-
-
-def identity_of(folder: Path, name: str, **changes: Any) -> None:
-    """Write the identity file of node `name`, with `changes` overriding its fields."""
-    founded = create_or_read(folder, "carts", arguments())
-    member = founded.config.member(name)
-    given = {
-        "cluster_id": founded.config.cluster_id,
-        "node_id": member.node,
-        "name": name,
-        "partitions": 256,
-        "created_ms": 1,
-    }
-    identities.save(RealDisk(folder / name), Identity(**{**given, **changes}))
 
 
 def test_start_check_refuses_unsuitable_data_directory(tmp_path: Path) -> None:

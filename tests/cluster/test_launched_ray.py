@@ -21,7 +21,7 @@ from dynamo_ray.profiles.files import (
     remove_profile,
     save_profile,
 )
-from tests.cluster.test_directory import arguments
+from tests.cluster.start_arguments import arguments
 
 
 @pytest.fixture(autouse=True)

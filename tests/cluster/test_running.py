@@ -20,7 +20,7 @@ from dynamo_ray.cluster.running import has_exited, only_cluster, running_cluster
 from dynamo_ray.cluster.start_arguments import StartArguments
 from dynamo_ray.profiles.files import Profile, save_profile
 from dynamo_ray.storage.disk import RealDisk
-from tests.cluster.test_directory import identity_of
+from tests.cluster.start_arguments import identity_of
 
 SAID = StartArguments({}, None, (), ())
 

@@ -17,7 +17,7 @@ from dynamo_ray import (
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.results import state_of
 from dynamo_ray.crdt.key import _Change
-from tests.crdt.test_requests import on_cluster, recording
+from tests.crdt.requests import on_cluster, recording
 from tests.support.loopback import rest
 
 

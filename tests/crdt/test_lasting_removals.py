@@ -14,7 +14,7 @@ from dynamo_ray.core.versions.version import has_value
 from dynamo_ray.crdt.encoding import encode
 from dynamo_ray.crdt.logic.header import header
 from dynamo_ray.crdt.logic.value import Kind, Part, Value
-from tests.crdt.test_requests import LARGE, on_cluster
+from tests.crdt.requests import LARGE, on_cluster
 from tests.support.loopback import until
 
 

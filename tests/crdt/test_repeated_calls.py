@@ -9,7 +9,7 @@ from dynamo_ray.crdt.logic import policy
 from dynamo_ray.crdt.logic.header import header
 from dynamo_ray.crdt.logic.value import Kind
 from tests.crdt.model import GET, Call
-from tests.crdt.test_requests import LARGE, on_cluster, slow_compactions, twenty_writers
+from tests.crdt.requests import LARGE, on_cluster, slow_compactions, twenty_writers
 
 
 @on_cluster()

@@ -4,46 +4,19 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from functools import wraps
 
 import pytest
 
 from dynamo_ray import CONCURRENT, OperationTimeoutError, UnavailableError, ValueTooLargeError
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.results import state_of
-from dynamo_ray.core.settings import settings_from
 from dynamo_ray.crdt.encoding import decode, encode
 from dynamo_ray.crdt.logic import policy
 from dynamo_ray.crdt.logic.compaction import compact
 from dynamo_ray.crdt.logic.header import compaction_notice
 from dynamo_ray.crdt.logic.value import Kind
 from dynamo_ray.process import runtime
-from tests.support.loopback import Loopback, run
-
-
-def on_cluster(**limits):
-    """Return a decorator that runs an async test with a client of a new three-node cluster."""
-
-    def decorate(test):
-        async def scenario(folder, **fixtures):
-            async with Loopback(folder, 3, 1, settings_from({"limits": limits})) as cluster:
-                await test(cluster, await cluster.connect(), **fixtures)
-
-        @wraps(test, assigned=("__name__", "__doc__"))
-        def wrapper(tmp_path, monkeypatch):
-            wants = "monkeypatch" in test.__code__.co_varnames
-            run(scenario(tmp_path, **({"monkeypatch": monkeypatch} if wants else {})))
-
-        del wrapper.__wrapped__
-        return wrapper
-
-    return decorate
-
-
-def recording(client):
-    """Return a copy of `client`, and the list to which it appends the kind of each request."""
-    kinds = []
-    return client.with_options(trace=lambda trace: kinds.append(trace.operation)), kinds
+from tests.crdt.requests import LARGE, on_cluster, recording, slow_compactions, twenty_writers
 
 
 async def size_of(client, key):
@@ -102,37 +75,6 @@ async def test_concurrent_writers_beyond_the_sibling_limit_lose_nothing(cluster,
     await asyncio.gather(*(clients[n % 10].shared_set("set").add(n) for n in range(150)))
     await asyncio.gather(*(clients[n % 10].shared_set("set").discard(n) for n in range(50, 150)))
     assert await client.shared_set("set").read() == set(range(50))
-
-
-def slow_compactions(monkeypatch, seconds):
-    """Delay the put of each compaction. Return how many were under way as each one began."""
-    _write_back, running, counts = AsyncClient._write_back, [], []
-
-    async def delayed(*arguments):
-        running.append(None)
-        counts.append(len(running))
-        try:
-            await asyncio.sleep(seconds)
-            return await _write_back(*arguments)
-        finally:
-            running.pop()
-
-    monkeypatch.setattr(AsyncClient, "_write_back", delayed)
-    return counts
-
-
-async def twenty_writers(cluster, change, each):
-    """Make `20 * each` changes through clients that share no lock, as if in separate processes."""
-
-    async def write(at):
-        client = await cluster.connect()
-        for number in range(at * each, (at + 1) * each):
-            await change(client, number)
-
-    await asyncio.gather(*map(write, range(20)))
-
-
-LARGE = "x" * 2 * policy.SMALL_BYTES
 
 
 @pytest.mark.extended

@@ -6,7 +6,7 @@ import pytest
 
 from dynamo_ray.errors import BadRequestError
 from dynamo_ray.langgraph import DynamoRaySaver, DynamoRayStore
-from tests.admin.test_overwrite import Site
+from tests.admin.sites import Site
 from tests.langgraph.harness import contents, leftovers, serving, step, stored_keys
 from tests.support.loopback import run
 

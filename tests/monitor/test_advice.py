@@ -18,7 +18,7 @@ from dynamo_ray.monitor.health import health_of
 from dynamo_ray.monitor.history import History
 from dynamo_ray.monitor.samples import Sample
 from tests.monitor.samples import coordinator, node, sample
-from tests.server.node.test_capacity import little_memory, status_of
+from tests.server.node.full_nodes import little_memory, status_of
 from tests.support.loopback import Loopback, run, until
 
 WAITING = "dynamo_tombstones_waiting"

@@ -18,7 +18,7 @@ from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.core.settings import Limits
 from dynamo_ray.native import module
 from dynamo_ray.sim.run import run_seed
-from tests.native.test_inline_serving import counting
+from tests.native.inline_servers import counting
 
 pytestmark = pytest.mark.skipif(module() is None, reason="the backlog is part of the fast path")
 LIMIT = 16

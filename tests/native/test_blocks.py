@@ -16,7 +16,7 @@ from dynamo_ray.core.replica.forest import Hasher
 from dynamo_ray.core.versions.version import hide_expired, is_simple
 from dynamo_ray.native import CompiledHasher, module, new_map
 from dynamo_ray.native.blocks import CompiledFingerprints
-from tests.native.test_node_fast_path import NODES, WALL_MS, Served, compiled, frame_of, history
+from tests.native.node_paths import NODES, WALL_MS, Served, compiled, frame_of, history
 
 pytestmark = compiled
 LATER_MS = WALL_MS + 10_000

@@ -7,8 +7,8 @@ import pytest
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.messages import Fetch, Mint
 from dynamo_ray.core.versions.mint import CONCURRENT
-from tests.native.test_coordinator_fast_path import compiled
-from tests.native.test_node_fast_path import RING, Served, frame_of
+from tests.native.coordinator_paths import compiled
+from tests.native.node_paths import RING, Served, frame_of
 
 
 @compiled

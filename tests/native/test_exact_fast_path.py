@@ -27,17 +27,9 @@ from dynamo_ray.errors import OperationTimeoutError, UnavailableError
 from dynamo_ray.native import compiled_node, new_map
 from dynamo_ray.wire.frames import HEADER_BYTES, FrameReader, pack
 from tests.core.histories import placement
-from tests.native import test_coordinator_fast_path as coordinator_path
-from tests.native.test_coordinator_fast_path import Clock, Cluster, clock, outcome  # noqa: F401
-from tests.native.test_node_fast_path import (
-    NODES,
-    NOW_MS,
-    RING,
-    SETTINGS,
-    WALL_MS,
-    Served,
-    compiled,
-)
+from tests.native import coordinator_paths
+from tests.native.coordinator_paths import Clock, Cluster, clock, outcome  # noqa: F401
+from tests.native.node_paths import NODES, NOW_MS, RING, SETTINGS, WALL_MS, Served, compiled
 from tests.support.loopback import Loopback, run
 
 pytestmark = compiled
@@ -173,7 +165,7 @@ class ScriptedOwner:
 def play(seed: int, clock: Clock, with_fast_path: bool, faults: float) -> Cluster:  # noqa: F811
     clock.now = NOW_MS / 1000
     rng, cluster = random.Random(seed), Cluster(clock, with_fast_path)
-    cluster.nodes = {node: ScriptedOwner(node, faults) for node in coordinator_path.NODES}
+    cluster.nodes = {node: ScriptedOwner(node, faults) for node in coordinator_paths.NODES}
     cluster.server.exact_requests.has_quorum_reads = True
     cluster.server.exact_requests._limit.size = 1 << 40
     for number in range(40):
@@ -195,7 +187,7 @@ def play(seed: int, clock: Clock, with_fast_path: bool, faults: float) -> Cluste
             clock.now += rng.choice((0.01, 0.3, 1.5))
             cluster.tick()
         if rng.random() < faults / 2:
-            node = rng.choice(coordinator_path.NODES)
+            node = rng.choice(coordinator_paths.NODES)
             (cluster.connect if node in cluster.suspected else cluster.lose)(node)
     cluster.drain(together=False)
     return cluster

@@ -11,7 +11,7 @@ from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind
 from dynamo_ray.core.messages.messages import Code, Failure, RequestOptions
 from dynamo_ray.native import module
 from dynamo_ray.wire.frames import pack
-from tests.native.test_node_fast_path import NOW_MS, WALL_MS, compiled
+from tests.native.node_paths import NOW_MS, WALL_MS, compiled
 
 pytestmark = compiled
 CALL, ID = 101, TIME.pack(WALL_MS).ljust(ID_BYTES, b"c")

@@ -19,15 +19,9 @@ from dynamo_ray.core.messages.messages import Code, Failure
 from dynamo_ray.core.versions.expiry import KEEP_TTL
 from dynamo_ray.server.coordinator.client_metrics import fast_path_keys
 from dynamo_ray.wire.frames import HEADER, PREFIX, FrameReader, pack
-from tests.native.test_coordinator_fast_path import (
-    NODES,
-    Clock,
-    Cluster,
-    messages_during_hang,
-    outcome,
-)
-from tests.native.test_coordinator_fast_path import clock as clock
-from tests.native.test_node_fast_path import NOW_MS, compiled
+from tests.native.coordinator_paths import NODES, Clock, Cluster, messages_during_hang, outcome
+from tests.native.coordinator_paths import clock as clock
+from tests.native.node_paths import NOW_MS, compiled
 
 pytestmark = compiled
 PUT = ClientExact([b"key"], [1], [b"value"], [None], [0], [bytes(16)])

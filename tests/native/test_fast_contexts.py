@@ -20,7 +20,7 @@ from dynamo_ray.core.versions.expiry import absolute_ttl
 from dynamo_ray.core.versions.version import EMPTY_CLOCK, State, clock_of, decode, values
 from dynamo_ray.server.coordinator.client_metrics import fast_path_keys
 from dynamo_ray.wire.frames import HEADER_BYTES
-from tests.native.test_coordinator_fast_path import (
+from tests.native.coordinator_paths import (
     CONFIG,
     NODES,
     RING,
@@ -30,8 +30,8 @@ from tests.native.test_coordinator_fast_path import (
     compiled,
     outcome,
 )
+from tests.native.node_paths import NOW_MS, SETTINGS, WALL_MS
 from tests.native.test_fast_merges import random_state
-from tests.native.test_node_fast_path import NOW_MS, SETTINGS, WALL_MS
 
 __all__ = ["clock"]
 pytestmark = compiled

@@ -31,7 +31,7 @@ from dynamo_ray.core.versions.version import (
 )
 from dynamo_ray.native import module
 from dynamo_ray.wire.frames import HEADER_BYTES, FrameReader
-from tests.native.test_node_fast_path import (
+from tests.native.node_paths import (
     INCARNATION,
     NODES,
     NOW_MS,

@@ -35,12 +35,12 @@ from dynamo_ray.storage.codec import Columns, encode_columns
 from dynamo_ray.storage.frames import BATCH
 from dynamo_ray.storage.frames import frame as frame_of_log
 from dynamo_ray.wire.frames import HEADER_BYTES, pack
-from tests.native.test_coordinator_fast_path import Clock, Cluster, clock  # noqa: F401
+from tests.native.coordinator_paths import Clock, Cluster, clock  # noqa: F401
+from tests.native.node_paths import NODES, NOW_MS, RING, WALL_MS, Served, frame_of, history
 from tests.native.test_exact_fast_path import KEYS, Owner
 from tests.native.test_exact_write_routing import cluster_of, random_writes
 from tests.native.test_fast_merges import KEYS as MERGED_KEYS
 from tests.native.test_fast_merges import PARTITIONS, random_state
-from tests.native.test_node_fast_path import NODES, NOW_MS, RING, WALL_MS, Served, frame_of, history
 
 pytestmark = [
     pytest.mark.skipif(module() is None, reason="the C library is not built"),

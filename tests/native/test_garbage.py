@@ -10,14 +10,7 @@ from dynamo_ray.core.versions.self_contained import SELF_CONTAINED, last_expiry_
 from dynamo_ray.core.versions.version import EMPTY_CLOCK, clock_of, decode, hide_expired
 from dynamo_ray.native import new_map
 from tests.core.histories import dot, state, version, writer
-from tests.native.test_node_fast_path import (
-    NODES,
-    WALL_MS,
-    Served,
-    compiled,
-    frame_of,
-    of_one_route,
-)
+from tests.native.node_paths import NODES, WALL_MS, Served, compiled, frame_of, of_one_route
 
 pytestmark = compiled
 

@@ -6,12 +6,10 @@ import asyncio
 import errno
 import os
 import random
-import resource
-import signal
 import socket
 import sys
 import time
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from dataclasses import replace
 
 import pytest
@@ -30,8 +28,6 @@ from dynamo_ray.native import has_poller
 from dynamo_ray.server.coordinator.late_requests import LateRequests
 from dynamo_ray.server.node import server as nodes
 from dynamo_ray.server.node.fast_path import NodeFastPath
-from dynamo_ray.storage import disk as disks
-from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.frames import SEGMENT_BYTES
 from dynamo_ray.storage.log import Log
 from dynamo_ray.wire import connections
@@ -39,6 +35,8 @@ from dynamo_ray.wire.event_loop import InlineLoop, new_event_loop
 from dynamo_ray.wire.frames import PING, FrameReader, pack
 from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import peer_credentials
+from tests.native.inline_servers import _plain_disks as _plain_disks  # a fixture
+from tests.native.inline_servers import counting, file_size_limit
 from tests.support.loopback import HOST, Loopback, until
 from tests.support.loopback import run as run_in_virtual_time
 from tests.support.loopback import run_for_real as run
@@ -46,17 +44,6 @@ from tests.support.loopback import run_for_real as run
 pytestmark = pytest.mark.skipif(not has_poller(), reason="needs epoll and C code")
 SINGLE = Settings(n=1, r=1, w=1, partitions=4)
 MINT_MS = 2000
-
-
-@pytest.fixture(autouse=True)
-def _plain_disks(monkeypatch):
-    """C code writes to the log's file itself only if the disk is exactly a RealDisk."""
-
-    def disk_at(folder):
-        folder.mkdir(parents=True, exist_ok=True)
-        return RealDisk(folder)
-
-    monkeypatch.setattr(disks, "disk_at", disk_at)
 
 
 def inline_server():
@@ -93,14 +80,6 @@ class Peer:
 
 def put_id():
     return int(time.time() * 1000).to_bytes(6, "big") + os.urandom(10)
-
-
-@contextmanager
-def counting(monkeypatch, owner, name):
-    calls, original = [], getattr(owner, name)
-    with monkeypatch.context() as patch:
-        patch.setattr(owner, name, lambda *args: calls.append(args) or original(*args))
-        yield calls
 
 
 def test_event_loop_is_uvloop_when_the_c_extension_is_disabled(monkeypatch):
@@ -207,18 +186,6 @@ def test_put_is_refused_and_rolled_back_after_a_partial_log_write(tmp_path):
             assert states_of(restarted) == held and not restarted.storage.recovery["notes"]
 
     run(scenario())
-
-
-@contextmanager
-def file_size_limit(size):
-    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
-    handler = signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
-    resource.setrlimit(resource.RLIMIT_FSIZE, (size, limits[1]))
-    try:
-        yield
-    finally:
-        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
-        signal.signal(signal.SIGXFSZ, handler)
 
 
 def test_replies_from_c_reveal_no_write_before_it_is_durable(tmp_path, monkeypatch):

@@ -33,8 +33,8 @@ from dynamo_ray.storage.log import Log
 from dynamo_ray.wire.frames import HEADER, HEADER_BYTES, PREFIX, FrameReader, pack
 from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import peer_credentials
+from tests.native.inline_servers import _plain_disks, counting, file_size_limit  # noqa: F401
 from tests.native.test_fuzzing import damaged
-from tests.native.test_inline_serving import _plain_disks, counting, file_size_limit  # noqa: F401
 from tests.support.loopback import HOST, Loopback, in_both_ways, run, run_for_real, until
 
 pytestmark = pytest.mark.skipif(not has_poller(), reason="needs epoll and C code")

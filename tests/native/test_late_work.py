@@ -13,8 +13,9 @@ from dynamo_ray.core.messages.messages import ClientGet, ClientPut, Code, Mint, 
 from dynamo_ray.core.versions.version import decode
 from dynamo_ray.server.node.fast_path import NodeFastPath
 from dynamo_ray.wire.frames import FrameReader, pack
-from tests.native.test_coordinator_fast_path import NODES, RING, SETTINGS, Cluster, compiled
-from tests.native.test_coordinator_fast_path import clock as clock
+from tests.native.coordinator_paths import NODES, RING, Cluster, compiled
+from tests.native.coordinator_paths import clock as clock
+from tests.native.node_paths import SETTINGS
 
 pytestmark = compiled
 KEYS = [key for n in range(999) if partition_of(key := b"%16d" % n, RING.partitions) == 0][:20]

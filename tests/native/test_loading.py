@@ -10,9 +10,7 @@ import pytest
 from dynamo_ray import native
 from dynamo_ray.admin.status import status
 from dynamo_ray.native import ENVIRONMENT, module
-from tests.native.test_node_fast_path import (
-    compiled,
-)
+from tests.native.node_paths import compiled
 from tests.support.loopback import Loopback, run
 
 

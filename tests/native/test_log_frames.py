@@ -13,7 +13,7 @@ from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.frames import StoreId
 from dynamo_ray.storage.log import PACKED_BYTES_MAX, Log
 from dynamo_ray.wire.frames import HEADER_BYTES
-from tests.native.test_node_fast_path import (
+from tests.native.node_paths import (
     NODES,
     NOW_MS,
     RING,

@@ -11,7 +11,7 @@ from dynamo_ray.core.replica.merkle import BUCKETS, WIDTH
 from dynamo_ray.core.versions.version import is_simple
 from dynamo_ray.native import CompiledHasher, module, new_map
 from dynamo_ray.wire.frames import HEADER_BYTES
-from tests.native.test_node_fast_path import (
+from tests.native.node_paths import (
     NODES,
     NOW_MS,
     RING,

@@ -10,7 +10,7 @@ from dynamo_ray.core.exact.metadata import META_KEY, PartitionMeta
 from dynamo_ray.core.healing.fingerprints import RegisterFingerprints, TableFingerprints
 from dynamo_ray.core.replica.fingerprints import Selection
 from dynamo_ray.native import new_map
-from tests.native.test_node_fast_path import compiled
+from tests.native.node_paths import compiled
 
 pytestmark = compiled
 

@@ -14,8 +14,8 @@ from dynamo_ray.core.versions.version import decode, siblings
 from dynamo_ray.native import module
 from dynamo_ray.native.columns import highest_writers
 from tests.core.histories import state, version
+from tests.native.node_paths import compiled
 from tests.native.test_blocks import many_states
-from tests.native.test_node_fast_path import compiled
 
 pytestmark = compiled
 WRITER = restorer_id(1, bytes(8))

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 
 from dynamo_ray.core.membership.membership import View, merge_views
-from dynamo_ray.core.membership.plan import rebalance_moves
 from dynamo_ray.core.membership.ring import Member, partition_of
 from dynamo_ray.core.messages.effects import Grant
 from dynamo_ray.core.messages.messages import Refused
@@ -19,45 +18,12 @@ from dynamo_ray.core.repair.rebuild import Rebuild
 from dynamo_ray.core.settings import Settings, Times
 from dynamo_ray.server.gossip_driver import GossipDriver
 from dynamo_ray.server.member import monotonic_ms
-from dynamo_ray.server.node.server import NodeServer, open_node
 from dynamo_ray.server.node.storage import NodeStorage
+from tests.server.joining import SETTINGS, balanced, join, start
 from tests.support.load import Load
-from tests.support.loopback import HOST, Loopback, run, until
+from tests.support.loopback import Loopback, run, until
 
-# Long timeouts, so that a slow node on a busy machine is not suspected and requests do not fail.
-SETTINGS = Settings(partitions=32, times=Times(repair_s=2.0, suspect_s=2.0, timeout_s=5.0))
 KEYS = {f"key:{i}": b"%d" % i * 20 for i in range(600)}
-
-
-async def join(cluster: Loopback, name: str) -> NodeServer:
-    """Start a new node with the given name and let it join the cluster."""
-    known = next(iter(cluster.nodes.values())).view
-    return await start(cluster, Member(os.urandom(8), name), known)
-
-
-async def start(cluster: Loopback, member: Member, known: View) -> NodeServer:
-    """Start a node that is not in the cluster config, with `known` as its initial view."""
-    folder = str(cluster.folder / member.name)
-    args = cluster.config, cluster.secrets, member, folder, HOST, known
-    server = await open_node(*args, first_start=False)
-    cluster.nodes[member.name] = server
-    return server
-
-
-async def balanced(cluster: Loopback, timeout_s: float = 30.0) -> None:
-    """Request transfers until the ring is balanced and all members have the same epoch."""
-
-    def is_balanced() -> bool:
-        members = [*cluster.nodes.values(), *cluster.coordinators.values()]
-        one = next(iter(cluster.nodes.values())).placement
-        moves = rebalance_moves(one)
-        if moves:
-            view = one.with_transfer_requests(moves.items(), os.urandom(8))
-            next(iter(cluster.nodes.values())).learn(view)
-        epochs = {member.ring.epoch for member in members}
-        return not moves and not one.under_way and len(epochs) == 1
-
-    await until(is_balanced, timeout_s)
 
 
 def owned(cluster: Loopback) -> dict[str, int]:

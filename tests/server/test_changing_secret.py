@@ -14,28 +14,11 @@ from dynamo_ray.wire import rekeying
 from dynamo_ray.wire.errors import RefusedError
 from dynamo_ray.wire.handshake import AcceptingHandshake
 from dynamo_ray.wire.handshake_protocol import connect
-from dynamo_ray.wire.keys import client_credentials, client_token, key_id, read_only_token
+from dynamo_ray.wire.keys import client_credentials, key_id, read_only_token
 from dynamo_ray.wire.tls.encryption import ENVIRONMENT, HAS_TLS_PSK
 from tests.redis.harness import serving
+from tests.server.new_secret import NEW, NEW_CREDENTIALS, find_new, hand_out, members
 from tests.support.loopback import Loopback, run, run_for_real, until
-
-NEW = b"n" * 32
-NEW_CREDENTIALS = client_credentials(client_token(NEW))
-
-
-def members(cluster):
-    return [*cluster.nodes.values(), *cluster.coordinators.values()]
-
-
-async def hand_out(cluster, *steps, pause_s=1.0):
-    for cluster.secrets in steps:
-        for one in members(cluster):
-            one.set_secrets(cluster.secrets)
-            await asyncio.sleep(pause_s)
-
-
-async def find_new(wanted_id):
-    return NEW_CREDENTIALS
 
 
 def test_steps_are_compatible_and_resume_with_the_same_secret():

@@ -11,7 +11,7 @@ import pytest
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.settings import Settings, Times
 from dynamo_ray.process import runtime
-from tests.native.test_coordinator_fast_path import puts
+from tests.native.coordinator_paths import puts
 from tests.support.loopback import Loopback, run, until
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.errors import OperationTimeoutError, OverloadedError, UnavailableError
-from tests.server.test_changing import SETTINGS, balanced, join
+from tests.server.joining import SETTINGS, balanced, join
 from tests.support.loopback import Loopback, run
 
 KEYS = [f"n{i}" for i in range(20)]

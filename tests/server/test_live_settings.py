@@ -14,7 +14,7 @@ from dynamo_ray.core.membership.rolling import outage_of
 from dynamo_ray.core.setting_changes import needing_restart, with_values
 from dynamo_ray.core.settings import MIB, Limits, Settings, Times
 from dynamo_ray.errors import DynamoError
-from tests.admin.test_backup import back_up
+from tests.admin.backups import back_up
 from tests.redis.harness import serving
 from tests.support.loopback import Loopback, run, until
 

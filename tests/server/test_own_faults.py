@@ -27,7 +27,7 @@ from dynamo_ray.monitor.polling import Poller
 from dynamo_ray.process import runtime
 from dynamo_ray.server.coordinator.embedded import embedded_channel
 from dynamo_ray.server.coordinator.embedded_restarts import EmbeddedCoordinator
-from tests.server.test_changing_secret import NEW, NEW_CREDENTIALS, hand_out
+from tests.server.new_secret import NEW, NEW_CREDENTIALS, hand_out
 from tests.support.loopback import Loopback, Threaded, run, until
 
 SMALL = {"nodes": 3, "coordinators": 1, "settings": Settings(partitions=4)}

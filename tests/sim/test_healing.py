@@ -22,7 +22,7 @@ from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run
 from dynamo_ray.sim.workloads.clients import Worker
 from dynamo_ray.wire.keys import client_credentials, client_token
-from tests.sim.test_compaction import play
+from tests.sim.caches import play
 
 PLAN = Plan(nodes=3, partitions=2, clients=0, timeout_ms=2000, native=True, inline_serving=True)
 KEYS = [b"k%d" % i for i in range(100)]

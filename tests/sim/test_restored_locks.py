@@ -13,7 +13,7 @@ from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run
 from dynamo_ray.sim.workloads.clients import Worker
 from dynamo_ray.wire.keys import client_credentials, client_token
-from tests.admin.test_exact_copies import ignore
+from tests.admin.exact_backups import ignore
 
 
 class Site:

@@ -12,7 +12,7 @@ from dynamo_ray.errors import OperationTimeoutError, UnavailableError
 from dynamo_ray.sim import plan
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run
-from tests.sim.test_compaction import play
+from tests.sim.caches import play
 
 
 @pytest.fixture

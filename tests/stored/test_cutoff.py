@@ -11,7 +11,7 @@ from pathlib import Path
 
 from dynamo_ray.cluster.preparing import create_or_read
 from dynamo_ray.cluster.start_arguments import StartArguments
-from tests.stored.test_exact import get_exact_when_available
+from tests.stored.reading import get_exact_when_available
 from tests.support.loopback import Loopback
 from tests.support.loopback import run_for_real as run
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.admin.test_overwrite import Site
+from tests.admin.sites import Site
 from tests.redis.harness import serving
 from tests.support.loopback import run
 

@@ -15,7 +15,7 @@ from dynamo_ray.core.exact.content import lifetime_of
 from dynamo_ray.core.exact.lease_dates import LeaseClock
 from dynamo_ray.core.exact.version_floors import TIMED_VERSIONS
 from dynamo_ray.core.membership.cluster_time import Reading
-from tests.stored.test_exact import get_exact_when_available
+from tests.stored.reading import get_exact_when_available
 from tests.support.loopback import Loopback
 from tests.support.loopback import run_for_real as run
 

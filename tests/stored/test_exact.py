@@ -5,32 +5,19 @@ That release wrote the files in `exact/`, with three nodes that were stopped gra
 
 from __future__ import annotations
 
-import asyncio
 import json
 import shutil
 from pathlib import Path
 
-from dynamo_ray import AsyncClient, BatchError, ExactFound, UnavailableError
 from dynamo_ray.cluster.preparing import create_or_read
 from dynamo_ray.cluster.start_arguments import StartArguments
+from tests.stored.reading import get_exact_when_available
 from tests.support.loopback import Loopback
 from tests.support.loopback import run_for_real as run
 
 FIXTURES = Path(__file__).parent / "exact"
 ORDINARY = {f"key-{i}": b"value %d" % i for i in range(1, 20)}
 EXACT = {f"key-{i}": b"exact %d" % i for i in range(1, 20)} | {"key-2": b"second", "count": b"42"}
-
-
-async def get_exact_when_available(client: AsyncClient, keys: list[str]) -> dict[str, ExactFound]:
-    """Read exact keys, retrying while they are unavailable, as they are just after startup."""
-    async with asyncio.timeout(60):
-        while True:
-            try:
-                return await client.exact.get_many(keys)
-            except BatchError as error:
-                if any(type(one) is not UnavailableError for one in error.failures.values()):
-                    raise
-                await asyncio.sleep(0.02)
 
 
 def test_data_versions_and_context_tokens_of_release_0_5_remain_valid(tmp_path: Path) -> None:

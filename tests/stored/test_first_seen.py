@@ -26,7 +26,7 @@ from dynamo_ray.cluster.start_arguments import StartArguments
 from dynamo_ray.first_seen import client as first_seen
 from dynamo_ray.first_seen.ray_task import TaskRun
 from tests.first_seen.test_calls import on_cluster
-from tests.stored.test_exact import get_exact_when_available
+from tests.stored.reading import get_exact_when_available
 from tests.support.loopback import Loopback
 from tests.support.loopback import run_for_real as run
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.admin.test_backup import SMALL, restored
+from tests.admin.backups import SMALL, restored
 from tests.support.loopback import Loopback, run
 
 FIXTURES = Path(__file__).parent / "no_exact"

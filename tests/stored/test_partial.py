@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from dynamo_ray.admin.backup import listing
-from tests.admin.test_backup import SMALL, restored
+from tests.admin.backups import SMALL, restored
 from tests.support.loopback import Loopback, run
 
 FIXTURES = Path(__file__).parent / "partial"

@@ -20,7 +20,7 @@ from cli.demo.demo_steps import put_counts
 from dynamo_ray import CONCURRENT, AsyncClient, Client
 from dynamo_ray.crdt.logic.header import is_shared
 from dynamo_ray.native import module
-from tests.test_docs import PAGES, README, ROOT, RUN, program
+from tests.support.manual import PAGES, README, ROOT, RUN, program
 
 pytestmark = pytest.mark.ray
 

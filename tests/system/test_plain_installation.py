@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from tests.test_docs import README, ROOT, program
+from tests.support.manual import README, ROOT, program
 
 BIN = ROOT / "build/plain/bin"
 QUIET_S = 35  # Ray's processes report an agent that they cannot reach after 30 s

@@ -21,7 +21,7 @@ from dynamo_ray.cluster.start_arguments import StartArguments
 from dynamo_ray.profiles.files import Profile, save_profile
 from dynamo_ray.profiles.lookup import data_dir_of
 from tests.cli.conftest import IN_A_PROCESS, ROOT, Command, known_as
-from tests.server.node.test_capacity import little_memory
+from tests.server.node.full_nodes import little_memory
 from tests.support.loopback import Threaded
 
 pytestmark = pytest.mark.extended

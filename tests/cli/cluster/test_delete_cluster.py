@@ -8,7 +8,7 @@ import pytest
 
 from dynamo_ray.storage.disk import RealDisk
 from tests.cli.conftest import Command
-from tests.cluster.test_directory import identity_of
+from tests.cluster.start_arguments import identity_of
 
 
 @pytest.fixture

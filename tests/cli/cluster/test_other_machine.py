@@ -13,7 +13,7 @@ from dynamo_ray.cluster import deleting, running
 from dynamo_ray.process import leases
 from dynamo_ray.profiles import locks
 from dynamo_ray.profiles.files import NODES, Profile, save_profile
-from tests.cluster.test_directory import identity_of
+from tests.cluster.start_arguments import identity_of
 from tests.support.other_machine import other_machine  # noqa: F401
 
 

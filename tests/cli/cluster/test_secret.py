@@ -9,7 +9,7 @@ import pytest
 import dynamo_ray
 from dynamo_ray.cluster.connecting import ConnectArguments
 from dynamo_ray.profiles.files import load_profile, save_profile
-from tests.server.test_changing_secret import NEW, hand_out, members
+from tests.server.new_secret import NEW, hand_out, members
 from tests.support.loopback import until
 
 PARTITIONS = 16

@@ -21,7 +21,7 @@ from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.native import has_poller
 from dynamo_ray.server.coordinator.embedded import embedded_channel
-from tests.client.blocking.test_direct import make_callers_patient, wait
+from tests.client.blocking.scripted import make_callers_patient, wait
 from tests.support.loopback import Threaded
 
 pytestmark = pytest.mark.skipif(not has_poller(), reason="needs epoll and C code")

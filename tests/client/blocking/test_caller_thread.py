@@ -13,8 +13,8 @@ from dynamo_ray.core.versions.expiry import absolute_ttl
 from dynamo_ray.core.versions.version import Kind, State, Version, clock_of, encode
 from dynamo_ray.errors import OperationTimeoutError
 from dynamo_ray.native import module
-from tests.client.blocking.test_direct import blocked_loop, setup  # noqa: F401
-from tests.client.transport.test_single_requests import PUT_DONE
+from tests.client.blocking.scripted import blocked_loop, setup  # noqa: F401
+from tests.client.transport.scripted import PUT_DONE
 
 # ruff: noqa: F811
 pytestmark = pytest.mark.skipif(module() is None, reason="the fast path is not built")

@@ -26,7 +26,7 @@ from dynamo_ray.client.blocking.caller_thread import CallerThreadClient
 from dynamo_ray.client.exact.api import AsyncExactKeys
 from dynamo_ray.cluster.connecting import connect
 from dynamo_ray.process import green
-from tests.client.blocking.test_direct import wait
+from tests.client.blocking.scripted import wait
 from tests.client.contract import fresh
 from tests.support.loopback import Threaded, until
 from tests.support.loopback import run_for_real as run

@@ -11,7 +11,7 @@ import pytest
 
 from dynamo_ray.native import module
 from dynamo_ray.process import green
-from tests.client.blocking.test_direct import Setup, make_callers_patient, wait
+from tests.client.blocking.scripted import Setup, make_callers_patient, wait
 
 
 def pipes():

@@ -24,9 +24,9 @@ from dynamo_ray.errors import (
 )
 from dynamo_ray.profiles.files import Profile, save_profile
 from dynamo_ray.wire.keys import CLIENT, client_token, read_only_token
-from tests.client.blocking.test_direct import wait
+from tests.client.blocking.scripted import wait
 from tests.client.callers import in_a_fork
-from tests.server.test_changing_secret import NEW, find_new, hand_out, members
+from tests.server.new_secret import NEW, find_new, hand_out, members
 from tests.support.loopback import Loopback, Threaded
 
 both_coordinations = pytest.mark.parametrize("coordination", ["server", "client"])

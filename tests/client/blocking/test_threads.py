@@ -21,7 +21,7 @@ from dynamo_ray.errors import ClosedError
 from dynamo_ray.native import module
 from dynamo_ray.wire.frames import pack
 from dynamo_ray.wire.peers import Peer
-from tests.client.blocking.test_direct import (
+from tests.client.blocking.scripted import (
     WRITTEN,
     Setup,
     answer_with_key,

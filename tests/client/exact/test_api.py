@@ -29,7 +29,7 @@ from dynamo_ray.errors import (
     UnavailableError,
 )
 from tests.client.exact.exact_owner import Registers
-from tests.client.test_many import ScriptedSession
+from tests.client.scripted import ScriptedSession
 
 
 class RegisterSession(ScriptedSession):

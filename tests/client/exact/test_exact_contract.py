@@ -8,7 +8,7 @@ import pytest
 
 from tests.client.contract import Clause
 from tests.client.exact.exact_contract import CLAUSES
-from tests.client.test_contract import SETTINGS, ByAsyncClient, ByClient, ByItself, Made
+from tests.client.kinds import SETTINGS, ByAsyncClient, ByClient, ByItself, Made
 from tests.support.loopback import Threaded
 from tests.support.loopback import run_for_real as run
 

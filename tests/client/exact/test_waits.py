@@ -32,7 +32,7 @@ from dynamo_ray.process import runtime
 from dynamo_ray.server.coordinator import server as coordinator
 from dynamo_ray.server.coordinator.embedded import embedded_channel
 from dynamo_ray.server.node import server as node
-from tests.server.test_changing import balanced, join
+from tests.server.joining import balanced, join
 from tests.support.loopback import Loopback, Threaded, run, until
 
 SETTINGS = Settings(partitions=2)

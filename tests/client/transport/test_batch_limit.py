@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import dynamo_ray
-from tests.client.test_contract import SETTINGS
+from tests.client.kinds import SETTINGS
 from tests.support.loopback import Threaded
 
 

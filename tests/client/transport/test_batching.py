@@ -14,7 +14,7 @@ from dynamo_ray.client.transport.shared_timer import SharedTimer
 from dynamo_ray.core.client.call import Answer
 from dynamo_ray.core.client.timeouts import DefaultTimeout
 from dynamo_ray.core.messages.messages import Code, Refused
-from tests.client.test_many import run_scenario
+from tests.client.scripted import run_scenario
 from tests.support.loopback import rest
 
 

@@ -17,7 +17,7 @@ from dynamo_ray.core.messages.encoding import to_fields
 from dynamo_ray.core.messages.messages import ClientPut, Code, PutDone, Refused
 from dynamo_ray.core.messages.messages import Failure as KeyFailure
 from dynamo_ray.wire.errors import Failure
-from tests.client.test_many import run_scenario
+from tests.client.scripted import run_scenario
 from tests.support.loopback import rest
 
 PUT = ClientPut([b"k"], [b"v"], [None], [b"i" * 16], [0])

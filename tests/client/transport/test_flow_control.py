@@ -20,7 +20,7 @@ from dynamo_ray.errors import (
     OverloadedError,
     UnavailableError,
 )
-from tests.client.test_many import ScriptedSession, run_scenario
+from tests.client.scripted import ScriptedSession, run_scenario
 from tests.support.fake_sessions import FakeSession
 from tests.support.loopback import run
 

@@ -19,7 +19,7 @@ from dynamo_ray.native import module
 from dynamo_ray.server.view_replies import ViewReplies
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.keys import CLIENT
-from tests.native.test_inline_serving import counting
+from tests.native.inline_servers import counting
 
 pytestmark = pytest.mark.skipif(module() is None, reason="the model needs the fast path")
 

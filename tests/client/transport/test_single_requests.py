@@ -22,9 +22,7 @@ from dynamo_ray.client.transport.session import Session
 from dynamo_ray.client.transport.single_requests import POLL_S
 from dynamo_ray.core.client.attempts import MAX_PATIENCE_S, Attempt
 from dynamo_ray.core.client.timeouts import DefaultTimeout
-from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
-from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
 from dynamo_ray.core.messages.exact import ExactDone
 from dynamo_ray.core.messages.messages import (
@@ -37,19 +35,18 @@ from dynamo_ray.core.messages.messages import (
     Refused,
 )
 from dynamo_ray.core.messages.options import RequestOptions
-from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import KeyTooLargeError, OperationTimeoutError, ValueTooLargeError
 from dynamo_ray.native import module
 from dynamo_ray.server.coordinator import embedded_restarts
 from dynamo_ray.server.coordinator.embedded import EmbeddedChannel, embedded_channel
 from dynamo_ray.server.coordinator.embedded_restarts import EmbeddedCoordinator
-from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.frames import HEADER_BYTES, pack
 from dynamo_ray.wire.handshake import Identity
 from dynamo_ray.wire.keys import client_credentials, client_token
 from dynamo_ray.wire.listener import ListenerConfig, serve
 from dynamo_ray.wire.options import ignore
 from dynamo_ray.wire.peers import Hooks, Peer
+from tests.client.transport.scripted import CONFIG, PUT_DONE, SECRET, Coordinator
 from tests.core.client.test_coordinators import client_at
 from tests.server.coordinator.test_embedded_restarts import start_at_new_ports
 from tests.support.loopback import Loopback, until
@@ -57,29 +54,6 @@ from tests.support.loopback import run_for_real as run
 
 needs_fast_path = pytest.mark.skipif(module() is None, reason="the fast path is not built")
 ways = pytest.mark.parametrize("is_fast", [True, False], ids=["fast path", "slow path"])
-SECRET = b"s" * 32
-CONFIG = ClusterConfig(bytes(16), "alone", Settings(), (Member(b"n" * 8, "n1"),))
-PUT_DONE = PutDone([b"context"])
-
-
-class Coordinator:
-    """A fake coordinator that replies with `answer(message)`, or not at all if that is None."""
-
-    def __init__(self) -> None:
-        self.asked: list[Any] = []
-        self.expires_ms: list[int] = []
-        self.connection: Any = None
-        self.call = 0
-        self.answer: Callable[[Any], Any] = lambda message: PUT_DONE
-
-    def handle(self, connection: Connection, call: int, kind: int, fields: list[Any]) -> None:
-        self.connection, self.call = connection, call
-        message = from_fields(kind, fields[1:])
-        self.expires_ms.append(fields[0])
-        self.asked.append(message)
-        reply = self.answer(message)
-        if reply is not None:
-            connection.reply(call, reply.KIND, to_fields(reply))
 
 
 @contextlib.asynccontextmanager

@@ -9,7 +9,7 @@ import pytest
 from dynamo_ray.core.coordination.admission import EXPIRED, refusal
 from dynamo_ray.core.messages.messages import ClientGet, Code
 from dynamo_ray.core.settings import Limits
-from tests.core.coordination.test_requests import put_of
+from tests.core.coordination.routes import put_of
 
 LIMITS = Limits(batch_keys=3, batch_bytes=4, in_flight=2)
 PUT = put_of(keys=[b"a", b"b"], values=[b"12", b"34"])

@@ -37,7 +37,7 @@ from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.clock import Dot
 from dynamo_ray.core.versions.duplicate_puts import is_mark
 from dynamo_ray.core.versions.version import clock_of, decode, decode_clock
-from tests.core.coordination.test_requests import KEYS, ROUTING, keys_of_different_routes, put_of
+from tests.core.coordination.routes import KEYS, ROUTING, keys_of_different_routes, put_of
 from tests.core.histories import dot, state, version
 
 WALL = 1_000

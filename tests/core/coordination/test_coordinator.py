@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.core.coordination.coordinator import Coordinator, ToClient, ToNode
+from dynamo_ray.core.coordination.coordinator import Coordinator, ToNode
 from dynamo_ray.core.coordination.rerouting import TRIES
 from dynamo_ray.core.coordination.speculation import BURST
 from dynamo_ray.core.lateness import FIRST_LATE_S, FIRST_SLOW_S, MAX_KEYS
@@ -29,41 +29,24 @@ from dynamo_ray.core.messages.messages import (
 from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.core.settings import Limits, Times
 from dynamo_ray.core.versions.version import clock_of
-from tests.core.coordination.test_requests import KEYS, ROUTING, keys_of_different_routes, put_of
+from tests.core.coordination.coordinators import (
+    GET,
+    HELD,
+    MINTED,
+    OWNERS,
+    PARTITION,
+    WALL,
+    ask,
+    coordinator,
+    never_heard,
+    reply,
+    ring_with,
+    to_client,
+)
+from tests.core.coordination.routes import KEYS, ROUTING, keys_of_different_routes, put_of
 from tests.core.histories import dot, state, version
 
-WALL = 1_000
-HELD = state(version(dot("a", 1), b"v")._replace(wall_ms=0))  # too old for a delayed repair
-MINTED = Minted([HELD], [clock_of(HELD)])
-OWNERS = ROUTING.ring.owners(partition_of(b"k", 16))
-GET = ClientGet([b"k"])
 STRICT = RequestOptions(0, True)
-
-
-def never_heard(node: bytes) -> float:
-    return 1e9
-
-
-def coordinator(**settings: Any) -> Coordinator:
-    return Coordinator(replace(ROUTING, settings=replace(ROUTING.settings, **settings)))
-
-
-def ask(
-    at: Coordinator,
-    message: Any,
-    now: float = 0.0,
-    to: str = "client",
-    timeout_s: float = 1.0,
-) -> list[Any]:
-    return at.on_request(to, message, now + timeout_s, now, WALL)
-
-
-def reply(at: Coordinator, call: ToNode, message: Any, now: float = 0.1) -> list[Any]:
-    return at.on_reply(call.call, message, now, WALL)
-
-
-def to_client(out: list[Any]) -> list[Any]:
-    return [effect.message for effect in out if isinstance(effect, ToClient)]
 
 
 def test_put_is_answered_once_a_quorum_has_stored_it() -> None:
@@ -368,16 +351,8 @@ def test_reply_to_an_unknown_call_is_ignored() -> None:
 
 # Ring changes (rule same-ring).
 
-PARTITION = partition_of(b"k", 16)
 SPARES = ROUTING.ring.preference(PARTITION)[3:]
 OTHER = Refused(Code.OTHER_EPOCH)
-
-
-def ring_with(*owners: bytes, of: int = PARTITION, ring: Ring = ROUTING.ring) -> Ring:
-    """Return a copy of `ring` in which partition `of` has the given owners."""
-    slots, first = list(ring.slots), of * 3
-    slots[first : first + 3] = owners
-    return replace(ring, slots=tuple(slots))
 
 
 GIVEN = ring_with(SPARES[0], *OWNERS[1:])

@@ -11,7 +11,7 @@ from dynamo_ray.core.coordination.delayed_repair import BATCH_KEYS, RECENT_MS, D
 from dynamo_ray.core.messages.messages import Fetch, Fetched, Merge
 from dynamo_ray.core.versions.duplicate_puts import mark_of, with_mark
 from dynamo_ray.core.versions.version import put_ids_of
-from tests.core.coordination.test_coordinator import (
+from tests.core.coordination.coordinators import (
     GET,
     OWNERS,
     WALL,

@@ -15,8 +15,8 @@ from dynamo_ray.core.coordination.coordinator import ToClient, ToNode
 from dynamo_ray.core.coordination.exact_requests import ExactRequests
 from dynamo_ray.core.messages.exact import ExactDone, Kind, Outcome
 from dynamo_ray.core.messages.messages import Code
+from tests.core.coordination.routes import ROUTING, keys_of_different_routes
 from tests.core.coordination.test_exact_requests import put_of
-from tests.core.coordination.test_requests import ROUTING, keys_of_different_routes
 
 KEYS = keys_of_different_routes(6)
 WALL = 1_000

@@ -15,8 +15,8 @@ from dynamo_ray.core.messages.effects import ExchangeViews
 from dynamo_ray.core.messages.encoding import TOO_OLD
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind, Operate, Outcome
 from dynamo_ray.core.messages.messages import Code, Failure, Refused
-from tests.core.coordination.test_coordinator import never_heard
-from tests.core.coordination.test_requests import MEMBERS, ROUTING, keys_of_different_routes
+from tests.core.coordination.coordinators import never_heard
+from tests.core.coordination.routes import MEMBERS, ROUTING, keys_of_different_routes
 
 KEY = b"k"
 PARTITION = partition_of(KEY, 16)

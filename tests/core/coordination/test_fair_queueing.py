@@ -16,8 +16,8 @@ from dynamo_ray.core.coordination.fairness import QUANTUM
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.messages import ClientGet, Code, Fetched, Mint, Minted
 from dynamo_ray.core.versions.version import clock_of
-from tests.core.coordination.test_coordinator import ring_with
-from tests.core.coordination.test_requests import ROUTING, keys_of_different_routes, put_of
+from tests.core.coordination.coordinators import ring_with
+from tests.core.coordination.routes import ROUTING, keys_of_different_routes, put_of
 from tests.core.histories import dot, state, version
 
 WALL = 1_000

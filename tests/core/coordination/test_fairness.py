@@ -17,7 +17,7 @@ from dynamo_ray.core.coordination.fairness import (
     QueuedRequest,
 )
 from dynamo_ray.core.messages.messages import ClientGet
-from tests.core.coordination.test_requests import put_of
+from tests.core.coordination.routes import put_of
 
 GET = ClientGet([b"k"])
 

@@ -11,6 +11,7 @@ from dynamo_ray.core.coordination.exact_requests import ExactRequests
 from dynamo_ray.core.coordination.owner_calls import ToNode
 from dynamo_ray.core.messages.exact import FetchedExact, FetchExact, Kind, Operate
 from dynamo_ray.core.messages.read_replies import encode_read_reply
+from tests.core.coordination.routes import ROUTING
 from tests.core.coordination.test_exact_requests import (
     CLOSED,
     EPOCH,
@@ -26,7 +27,6 @@ from tests.core.coordination.test_exact_requests import (
     to_client,
     to_node,
 )
-from tests.core.coordination.test_requests import ROUTING
 
 FETCH = FetchExact([KEY], [PARTITION])
 TO_PROPOSER = [to_node(A, 4, again=False, message=GET)]

@@ -5,44 +5,17 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from dynamo_ray.core.coordination.requests import GetRequest, PutRequest, RoutingContext
-from dynamo_ray.core.membership.ring import Member, claim, partition_of
+from dynamo_ray.core.coordination.requests import GetRequest, PutRequest
+from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.effects import GetOutcome, PutOutcome, Send
-from dynamo_ray.core.messages.messages import ClientGet, ClientPut, Code, Failure, GetDone, PutDone
+from dynamo_ray.core.messages.messages import ClientGet, Code, Failure, GetDone, PutDone
 from dynamo_ray.core.messages.options import RequestOptions
-from dynamo_ray.core.settings import Limits, Settings
-from dynamo_ray.core.versions.context import ContextKeys
 from dynamo_ray.core.versions.mint import CONCURRENT
 from dynamo_ray.core.versions.version import EMPTY_CLOCK, clock_of, purged
-from tests.core.histories import dot, node_id, seen, state, version
+from tests.core.coordination.routes import KEYS, ROUTING, keys_of_different_routes, put_of
+from tests.core.histories import dot, seen, state, version
 
-SETTINGS = Settings(partitions=16, limits=Limits(key_bytes=8, value_bytes=10))
-MEMBERS = [Member(node_id(letter), letter) for letter in "abcdef"]
-KEYS = ContextKeys(b"c" * 16, [b"secret"])
-ROUTING = RoutingContext(claim(MEMBERS, 16), SETTINGS, KEYS)
 NOW = 1_000
-
-
-def put_of(w: int = 0, strict: bool = False, **columns: Any) -> ClientPut:
-    """Return a put of `keys`, with defaults for the columns that are not passed."""
-    count = len(columns["keys"])
-    defaults: dict[str, Any] = {
-        "values": [b"v"] * count,
-        "contexts": [None] * count,
-        "put_ids": [bytes([i]) * 16 for i in range(count)],
-        "ttls_ms": [0] * count,
-    }
-    return ClientPut(**{**defaults, **columns}, options=RequestOptions(w, strict))
-
-
-def keys_of_different_routes(count: int) -> list[bytes]:
-    found: dict[int, bytes] = {}
-    number = 0
-    while len(found) < count:
-        key = b"%d" % number
-        found.setdefault(ROUTING.ring.route_key(partition_of(key, 16)), key)
-        number += 1
-    return list(found.values())
 
 
 def answer(request: PutRequest | GetRequest, now_ms: int = NOW) -> Any:

@@ -23,7 +23,7 @@ from dynamo_ray.core.coordination.staleness import (
 from dynamo_ray.core.messages.messages import ClientGet, Fetch, Fetched
 from dynamo_ray.core.versions.clock import Clock
 from dynamo_ray.core.versions.version import Dot, Kind, State, Version, encode
-from tests.core.coordination.test_coordinator import GET, OWNERS, WALL, ask, coordinator, reply
+from tests.core.coordination.coordinators import GET, OWNERS, WALL, ask, coordinator, reply
 
 NODES = ("a", "b", "c", "d")
 TIMES = st.lists(st.floats(0.01, 500.0), min_size=1, max_size=5)

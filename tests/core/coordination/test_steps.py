@@ -9,8 +9,8 @@ from dynamo_ray.core.coordination.exact_requests import ExactRequests
 from dynamo_ray.core.coordination.steps import TraceRecorder
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind
 from dynamo_ray.core.messages.messages import ClientGet, Code, Fetched, GetDone, Merged, Refused
-from tests.core.coordination.test_coordinator import HELD, MINTED, OWNERS, WALL, coordinator, reply
-from tests.core.coordination.test_requests import ROUTING, put_of
+from tests.core.coordination.coordinators import HELD, MINTED, OWNERS, WALL, coordinator, reply
+from tests.core.coordination.routes import ROUTING, put_of
 from tests.core.histories import dot, state, version
 
 OLDER = state(version(dot("b", 1), b"older"))

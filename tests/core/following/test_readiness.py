@@ -5,7 +5,7 @@ import pytest
 from dynamo_ray.core.following.follower import SetWeight
 from dynamo_ray.core.following.readiness import keeps_pod_ready, readiness
 from dynamo_ray.core.membership.membership import MemberRecord, View
-from tests.core.following.test_follower import Model
+from tests.core.following.model import Model
 
 UP = {"state": "up"}
 

@@ -5,7 +5,7 @@ import pytest
 from dynamo_ray.core.following.follower import StartNode
 from dynamo_ray.core.following.setting import Following
 from dynamo_ray.core.membership.ring import Member
-from tests.core.following.test_follower import ROUND_S, Model
+from tests.core.following.model import ROUND_S, Model
 
 SOON_S = 3 * ROUND_S
 

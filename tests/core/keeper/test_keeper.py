@@ -9,7 +9,7 @@ from dynamo_ray.core.following.journal import Journal
 from dynamo_ray.core.keeper.keeper import Keeper, RequestMachines
 from dynamo_ray.core.keeper.observation import Actor, Observation, Survey
 from dynamo_ray.core.keeper.repairs import Move, Recreate, ResizePool
-from tests.core.following.test_follower import Model
+from tests.core.following.model import Model
 
 NODES, HOMES = ({f"{role}{i}": f"m{i}" for i in (1, 2, 3)} for role in "nc")
 MACHINES = {one: frozenset([one]) for one in NODES.values()}  # with Ray nodes of the same names

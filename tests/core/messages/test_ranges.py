@@ -19,11 +19,11 @@ from dynamo_ray.core.replica import key_index
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.native import new_map
 from tests.core.histories import placement
+from tests.core.node.nodes import HELD as STATE
+from tests.core.node.nodes import NOW, B, answers, ask, code_of, node
 from tests.core.node.test_exact_pages import DELETED, HELD, owner
-from tests.core.node.test_node import HELD as STATE
-from tests.core.node.test_node import NOW, B, answers, ask, code_of, node
+from tests.core.replica.replicas import mint
 from tests.core.replica.test_key_index import native
-from tests.core.replica.test_replica import mint
 
 SETTINGS = Settings(partitions=2)
 

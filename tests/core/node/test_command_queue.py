@@ -10,7 +10,8 @@ from dynamo_ray.core.node.command_queue import MAX_DELAY_S, MAX_SORTING_S, MAX_W
 from dynamo_ray.core.pace import IdleTime
 from dynamo_ray.core.replica.key_index import KeyIndex
 from dynamo_ray.native import new_map
-from tests.core.node.test_node import HELD, NOW, OWNED, WALL, ask, node
+from tests.core.node.nodes import HELD, NOW, WALL, ask, node
+from tests.core.replica.replicas import OWNED
 from tests.core.replica.test_key_index import native
 
 

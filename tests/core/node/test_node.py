@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -31,38 +30,24 @@ from dynamo_ray.core.node.fast_path import FastPathHooks
 from dynamo_ray.core.node.node import VIEW_NOT_SAVED, Node
 from dynamo_ray.core.replica.fast_path import FastResults
 from dynamo_ray.core.replica.pages import COPY_KEYS
-from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Durability, Settings
-from tests.core.histories import dot, incarnation, node_id, placement, shown, state, version
-from tests.core.replica.test_replica import FOREIGN, OWNED, merge_of, mint
+from tests.core.histories import dot, incarnation, placement, shown, state, version
+from tests.core.node.nodes import (
+    HELD,
+    LATER,
+    NOW,
+    WALL,
+    A,
+    B,
+    answers,
+    ask,
+    code_of,
+    new_keys,
+    node,
+)
+from tests.core.replica.replicas import FOREIGN, OWNED, merge_of, mint
 
-A, B = node_id("a"), node_id("b")
-NOW, LATER, WALL = 50_000, 51_000, 1_000
-HELD = state(version(dot("b", 1), b"v"))
 FETCH = Fetch([b"k"], [OWNED])
-
-
-def node(durability: str = "written") -> Node:
-    settings = Settings(partitions=2, durability=durability)
-    ring = Ring(2, 1, (Member(A, "a"), Member(B, "b")), (A, B))
-    replica = Replica(A, settings, [{}, {}], frozenset({OWNED}))
-    messages = Node(replica, settings, placement(ring, settings))
-    messages.on_incarnation(incarnation(1))
-    return messages
-
-
-def ask(at: Node, message: Any, expires_ms: int = LATER, epoch: bytes | None = None) -> list[Any]:
-    return at.on_request("co", message, expires_ms, NOW, WALL, epoch)
-
-
-def answers(out: list[Any]) -> list[Any]:
-    return [effect.message for effect in out if isinstance(effect, SendReply)]
-
-
-def code_of(out: list[Any]) -> int:
-    (message,) = answers(out)
-    assert isinstance(message, Refused)
-    return message.code
 
 
 # Deadlines.
@@ -122,16 +107,6 @@ def test_write_with_synced_durability_is_acknowledged_only_after_the_fsync() -> 
 
 
 READ = FastResults(b"read ", [(1, 5, [b"l"])], b"", [], None)
-
-
-def new_keys(partition: int, states: dict[bytes, bytes]) -> Any:
-    """Return the changes with which the fast path reports that it has stored new keys."""
-    count, after = len(states), list(states.values())
-    size = sum(map(len, after))
-    columns = {"partitions": [partition] * count, "keys": list(states), "before": [None] * count}
-    log = {"records": after, "owners": [b""] * count, "hints": [b""] * count, "hinted": []}
-    growth = size + sum(map(len, states))
-    return SimpleNamespace(**columns, **log, after=after, growth=growth, size=size)
 
 
 def mixed(key: bytes = b"k") -> FastResults:

@@ -28,8 +28,8 @@ from dynamo_ray.core.settings import MIB
 from dynamo_ray.core.versions.mint import CONCURRENT
 from dynamo_ray.core.versions.version import decode_clock
 from tests.core.histories import dot, incarnation, state, version
-from tests.core.node.test_node import B, answers, ask, code_of, node
-from tests.core.replica.test_replica import FOREIGN, OWNED, merge_of, mint
+from tests.core.node.nodes import B, answers, ask, code_of, node
+from tests.core.replica.replicas import FOREIGN, OWNED, merge_of, mint
 
 LONG = b"v" * 500
 SHORT, NONE = DiskSpace(10, 1000, 100, 0, 0), DiskSpace(200, 1000, 100, 0, 0)

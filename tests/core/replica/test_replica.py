@@ -22,60 +22,25 @@ from dynamo_ray.core.versions.merge import merge
 from dynamo_ray.core.versions.mint import CONCURRENT
 from dynamo_ray.core.versions.version import clock_of, decode, digest
 from tests.core.histories import dot, incarnation, node_id, seen, shown, state, version
-
-A, B, C = node_id("a"), node_id("b"), node_id("c")
-NOW = 1_000
-OWNED, FOREIGN = 0, 1  # partitions of the replica under test
-SETTINGS = Settings(partitions=2)
+from tests.core.replica.replicas import (
+    FOREIGN,
+    NOW,
+    OWNED,
+    SETTINGS,
+    A,
+    B,
+    C,
+    merge_of,
+    mint,
+    minted,
+    put,
+    replica,
+)
 
 
 def delivered(node: Replica, owner: bytes) -> list[Effect]:
     """Report a successful hint delivery to `owner`, and return the replica's effects."""
     return node.on_delivered(owner, node.owned.__contains__)
-
-
-def replica(
-    node: bytes = A, settings: Settings = SETTINGS, owned: tuple[int, ...] = (OWNED,)
-) -> Replica:
-    minted_keys = Replica(node, settings, [{}, {}], frozenset(owned))
-    minted_keys.on_incarnation(incarnation(1))
-    return minted_keys
-
-
-def mint(
-    key: bytes,
-    value: bytes | None,
-    context: bytes | None = None,
-    put_id: bytes = b"1",
-    hint_for: bytes = b"",
-    partition: int = OWNED,
-    ttl_ms: int = 0,
-) -> Mint:
-    put_ids = [put_id.ljust(16, b".")]
-    return Mint([key], [partition], [value], [context], put_ids, [ttl_ms], hint_for)
-
-
-def merge_of(
-    key: bytes, held: bytes, hint_for: bytes = b"", partition: int = OWNED, durable: bool = False
-) -> Merge:
-    return Merge([key], [partition], [held], hint_for, durable)
-
-
-def minted(effects: list[Any]) -> Minted:
-    """Return the Minted answer among the effects, with any omitted contexts filled in."""
-    message = effects[-1].message
-    assert isinstance(message, Minted), message
-    contexts = message.contexts or [clock_of(state) for state in message.states]
-    return Minted(list(message.states), list(contexts), list(message.codes))
-
-
-def put(node: Replica, *args: Any, **options: Any) -> bytes:
-    """Mint a put, persist it immediately, and return the key's new state."""
-    message = mint(*args, **options)
-    effects = node.on_mint("put", message, NOW)
-    node.on_persisted(node.queue.last)
-    assert minted(effects).states[0] is not None
-    return node.maps[message.partitions[0]][message.keys[0]]
 
 
 # Persist before answering (rules persist-first and durable-release).

@@ -29,7 +29,7 @@ from dynamo_ray.core.versions.restoring import live_versions
 from dynamo_ray.core.versions.version import Kind, clock_of, decode
 from tests.core.histories import body, dot, state
 from tests.core.histories import version as plain_version
-from tests.core.replica.test_replica import OWNED, A, B, C, merge_of, minted, put, replica
+from tests.core.replica.replicas import OWNED, A, B, C, merge_of, minted, put, replica
 
 NOW_MS = 1_800_000_000_000
 PUT = NOW_MS.to_bytes(6, "big") + b"chance...."

@@ -24,7 +24,7 @@ from dynamo_ray.core.metrics.histogram import histogram_from
 from dynamo_ray.server.coordinator import server
 from dynamo_ray.server.coordinator.client_metrics import ClientMetrics, outcomes_of
 from dynamo_ray.server.coordinator.server import SHUTTING_DOWN
-from tests.native.test_coordinator_fast_path import puts
+from tests.native.coordinator_paths import puts
 from tests.support.loopback import Loopback, run
 
 BUSY, UNSURE = Failure(1, Code.OVERLOADED, 2, 0), Failure(1, Code.UNKNOWN, 2, 1)

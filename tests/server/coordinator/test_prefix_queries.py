@@ -20,7 +20,7 @@ from dynamo_ray.server.coordinator.server import CoordinatorServer
 from dynamo_ray.server.node import server as nodes
 from dynamo_ray.server.node.requests import NODE_KINDS
 from dynamo_ray.wire.keys import PEER
-from tests.server.test_changing import balanced, join
+from tests.server.joining import balanced, join
 from tests.support.loopback import Loopback, run
 
 SETTINGS = Settings(partitions=32, times=Times(suspect_s=2.0, timeout_s=5.0))

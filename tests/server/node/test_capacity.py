@@ -10,28 +10,19 @@ from pathlib import Path
 
 import pytest
 
-from dynamo_ray.admin.status import Status, status
-from dynamo_ray.core.settings import MIB, Settings
+from dynamo_ray.core.settings import MIB
 from dynamo_ray.errors import BatchError, ClusterFullError, UnavailableError
 from dynamo_ray.process import memory
 from dynamo_ray.server import host
 from dynamo_ray.server.host import ENVIRONMENT, MIN_DATA_BYTES, MemoryBudget
-from dynamo_ray.server.node import housekeeping
 from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.puts import load_puts, save_puts
 from dynamo_ray.storage.store import Store
+from tests.server.node.full_nodes import ONE, THREE, little_memory, status_of
 from tests.support.loopback import Loopback, rest, run, run_for_real, until
 
 VALUE = bytes(10_000)
-ONE, THREE = Settings(n=1, r=1, w=1, partitions=8), Settings(partitions=8)
 PATIENT = {"timeout_s": 9.0}  # long enough for a busy machine
-
-
-def little_memory(monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
-    """Set each node's memory limit, and report the memory of the shared test process as 0."""
-    monkeypatch.setenv(ENVIRONMENT, limit)
-    for module in (host, housekeeping):
-        monkeypatch.setattr(module, "resident", lambda: 0)
 
 
 def small_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pause_s: float = 0.0):
@@ -65,10 +56,6 @@ async def fill(client: object, first: int = 0) -> int:
         except ClusterFullError:
             return number
     raise AssertionError("it was never full")
-
-
-async def status_of(cluster: Loopback, client: object) -> Status:
-    return await status(client.session, cluster.credentials)  # type: ignore[attr-defined]
 
 
 @pytest.mark.extended

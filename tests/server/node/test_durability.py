@@ -25,7 +25,7 @@ from dynamo_ray.server.node.log_driver import INLINE_BYTES
 from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.storage import disk as disk_module
 from dynamo_ray.storage.errors import SyncFailedError
-from tests.core.node.test_node import new_keys
+from tests.core.node.nodes import new_keys
 from tests.support.load import Load
 from tests.support.loopback import Loopback, is_in_thread, rest, run, until
 

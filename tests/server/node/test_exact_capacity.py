@@ -17,7 +17,7 @@ from dynamo_ray.core.node.memory import estimate_memory
 from dynamo_ray.core.node.write_admission import READ_ONLY, WriteAdmission
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import BatchError, ClusterFullError, UnavailableError
-from tests.server.node.test_capacity import ONE, little_memory, status_of
+from tests.server.node.full_nodes import ONE, little_memory, status_of
 from tests.server.node.test_exact_expiry import new_keys
 from tests.support.loopback import Loopback, run, until
 

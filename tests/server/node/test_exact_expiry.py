@@ -17,7 +17,7 @@ from dynamo_ray.core.exact.removal import Remover
 from dynamo_ray.core.messages.paxos import Accept, Forget, Vote
 from dynamo_ray.core.settings import Limits, Settings, Times
 from dynamo_ray.server.node.server import NodeServer
-from tests.server.test_changing import balanced, join
+from tests.server.joining import balanced, join
 from tests.support.loopback import Loopback, run, until
 
 pytestmark = pytest.mark.extended

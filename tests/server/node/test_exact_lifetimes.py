@@ -12,8 +12,8 @@ from dynamo_ray.core.messages.exact import ClientExact, Kind, Outcome
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.expiry import TTL_MAX_MS
 from dynamo_ray.process import runtime
-from tests.admin.test_exact_copies import back_up, restored
-from tests.server.test_changing import balanced, join
+from tests.admin.exact_backups import back_up, restored
+from tests.server.joining import balanced, join
 from tests.support.loopback import Loopback, run
 
 SETTINGS = Settings(partitions=2)

@@ -22,7 +22,7 @@ from dynamo_ray.monitor.history import History
 from dynamo_ray.server.node.file_watch import FileWatch
 from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.errors import WriteFailedError
-from tests.admin.test_exact_copies import back_up, restored
+from tests.admin.exact_backups import back_up, restored
 from tests.support.loopback import Loopback, run, run_for_real
 from tests.support.other_machine import other_machine  # noqa: F401
 

@@ -25,8 +25,8 @@ from dynamo_ray.core.settings import Settings
 from dynamo_ray.native import ENVIRONMENT, module
 from dynamo_ray.server.node.metrics import FAST, NodeMetrics
 from dynamo_ray.wire.frames import FrameReader, pack
-from tests.native.test_node_fast_path import NODES, history
-from tests.native.test_node_fast_path import Served as Node
+from tests.native.node_paths import NODES, history
+from tests.native.node_paths import Served as Node
 from tests.support.loopback import Loopback, run, run_for_real
 
 WAYS = ["Python", *(["native"] if module() is not None else [])]

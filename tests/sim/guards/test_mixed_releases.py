@@ -21,7 +21,7 @@ from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run
 from tests.core.exact.breaks import around
-from tests.sim.test_compaction import CACHE, play
+from tests.sim.caches import CACHE, play
 from tests.support.guards import MS, Guard, Patch
 
 MIXED = Plan(

@@ -18,7 +18,7 @@ import pytest
 
 from tests.system.chaos.clusters import DrillCluster, _ran, wait
 from tests.system.chaos.drills import DrillResult, drill
-from tests.system.chaos.test_members import assert_nothing_failed, assert_sound
+from tests.system.chaos.expectations import assert_nothing_failed, assert_sound
 
 pytestmark = [pytest.mark.ray, pytest.mark.chaos, pytest.mark.timeout(300)]
 slow = pytest.mark.slow

@@ -22,6 +22,7 @@ import pytest
 import dynamo_ray
 from tests.system.chaos.clusters import DrillCluster, wait
 from tests.system.chaos.drills import DrillResult, Outside, drill
+from tests.system.chaos.expectations import GAP_S, assert_nothing_failed, assert_sound
 from tests.system.chaos.sockets import cut, hindrance, reset_all
 
 pytestmark = [pytest.mark.ray, pytest.mark.chaos, pytest.mark.timeout(240)]
@@ -30,8 +31,6 @@ slow = pytest.mark.slow
 KILL, STOP, GO_ON = signal.SIGKILL, signal.SIGSTOP, signal.SIGCONT
 NODES = [f"n{i}" for i in range(1, 6)]
 COORDINATORS = ["c1", "c2"]
-# Three times the failure detection time, to allow for a busy machine, plus the request itself.
-GAP_S = 3 * 0.6 + 1.0
 # A request may use up its whole timeout before the client retries.
 LONGEST_S = 2.0 + GAP_S
 WORKERS = 10
@@ -46,29 +45,12 @@ def whole(cluster: DrillCluster) -> DrillCluster:
     return cluster
 
 
-def assert_nothing_failed(drilled: DrillResult, gap_s: float = GAP_S) -> None:
-    """Assert that no sloppy request failed or stalled, and that all checkers passed."""
-    failed = drilled.puts_failed, drilled.puts_unknown, drilled.gets_failed
-    assert failed == (0, 0, 0), drilled.errors
-    assert drilled.longest_gap_s < gap_s
-    assert_sound(drilled)
-
-
 def assert_writes_went_on(drilled: DrillResult) -> None:
     """Assert that no put was refused, and that at most one per worker has an unknown outcome."""
     assert drilled.puts_failed == 0, drilled.errors
     assert drilled.puts_unknown <= WORKERS, drilled.errors
     assert drilled.longest_gap_s < LONGEST_S
     assert_sound(drilled)
-
-
-def assert_sound(drilled: DrillResult) -> None:
-    """Assert that enough requests ran, the replicas converged and all checkers passed."""
-    assert drilled.puts > 50 and drilled.gets > 50
-    assert drilled.found == {}
-    assert drilled.exact > 100
-    assert drilled.lost == 0
-    assert drilled.settled_s is not None
 
 
 def killed(cluster: DrillCluster, fault: str, *names: str) -> DrillResult:

@@ -18,7 +18,7 @@ import pytest
 
 from tests.system.chaos.clusters import ROOT, DrillCluster, environment, wait
 from tests.system.chaos.drills import DrillResult, Outside, drill
-from tests.system.chaos.test_members import GAP_S, assert_nothing_failed
+from tests.system.chaos.expectations import GAP_S, assert_nothing_failed
 
 pytestmark = [pytest.mark.ray, pytest.mark.chaos, pytest.mark.slow, pytest.mark.timeout(400)]
 

@@ -30,7 +30,7 @@ from dynamo_ray.storage.errors import NewerFormatError
 from dynamo_ray.storage.frames import BATCH, CLOSED, DELTAS, Frame, StoreId, scan
 from dynamo_ray.storage.log import list_segments, segment_path
 from dynamo_ray.storage.markers import EARLIER
-from tests.server.test_changing import balanced, join
+from tests.server.joining import balanced, join
 from tests.support.loopback import Loopback, until
 from tests.support.loopback import run_for_real as run
 from tests.system.upgrade.releases import release, sources

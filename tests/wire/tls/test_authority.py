@@ -15,7 +15,7 @@ from dynamo_ray.wire.keys import peer_credentials
 from dynamo_ray.wire.tls.encryption import AUTHORITY, known_encryption
 from tests.wire.conftest import SECRET as KEY
 from tests.wire.tls.conftest import write
-from tests.wire.tls.test_connections import CLIENT_S, speaking
+from tests.wire.tls.ways import CLIENT_S, speaking
 
 
 @pytest.fixture

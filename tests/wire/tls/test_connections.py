@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import ssl
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -16,28 +15,15 @@ import trustme
 from dynamo_ray.wire.errors import RefusalCode, RefusedError, UnreachableError
 from dynamo_ray.wire.frames import FrameReader, pack
 from dynamo_ray.wire.handshake import ConnectingHandshake, EncryptionInfo
-from dynamo_ray.wire.keys import CLIENT, PEER, client_credentials, client_token, peer_credentials
-from dynamo_ray.wire.options import Options
+from dynamo_ray.wire.keys import CLIENT, PEER, peer_credentials
 from dynamo_ray.wire.tls.encryption import HAS_TLS_PSK, SECRET, known_encryption, remember
-from tests.wire.conftest import ECHO, QUICK, SILENT, only_real_sockets
+from tests.wire.conftest import ECHO, SILENT, only_real_sockets
 from tests.wire.conftest import SECRET as KEY
 from tests.wire.tls.conftest import EARLY, ENDED, HERE, write
+from tests.wire.tls.ways import CLIENT_S, speaking
+from tests.wire.tls.ways import how as how  # a fixture
 
 OTHER = b"o" * 32
-CLIENT_S = client_credentials(client_token(KEY))
-by_secret = pytest.param(
-    SECRET, marks=pytest.mark.skipif(not HAS_TLS_PSK, reason="Python 3.13 has it")
-)
-
-
-@pytest.fixture(params=["certificates", by_secret])
-def how(request: pytest.FixtureRequest, folder: Path) -> str:
-    """The value of `Options.encrypt` for each encryption mode: certificates, or the secret."""
-    return request.param if request.param == SECRET else str(folder)
-
-
-def speaking(how: str, **given: Any) -> Options:
-    return replace(QUICK, encrypt=how, **given)
 
 
 class Proxy:

@@ -20,10 +20,10 @@ from dynamo_ray.wire.tls.encryption import ENVIRONMENT
 from tests.client.blocking import test_caller_io as caller_io
 from tests.client.blocking import test_direct as direct
 from tests.client.blocking import test_threads as in_threads
-from tests.client.blocking.test_direct import wait
-from tests.client.transport.test_single_requests import PUT_DONE
+from tests.client.blocking.scripted import Setup, wait
+from tests.client.transport.scripted import PUT_DONE
 from tests.native import test_inline_serving as inline_serving
-from tests.native.test_inline_serving import _plain_disks  # noqa: F401  # a fixture
+from tests.native.inline_servers import _plain_disks  # noqa: F401  # a fixture
 from tests.support.loopback import Loopback, Threaded, until
 from tests.support.loopback import run_for_real as run
 from tests.wire.tls.test_ciphers import damaged, needs_native
@@ -145,7 +145,7 @@ class TestInlineServing:
 class TestBlockingClient:
     @pytest.fixture
     def setup(self, request, folder):
-        made = direct.Setup(getattr(request, "param", 1000), str(folder))
+        made = Setup(getattr(request, "param", 1000), str(folder))
         made.borrow()
         yield made
         made.close()
@@ -259,7 +259,7 @@ class TestPythonCipher:
     """PythonCipher releases the GIL, so the loop could reclaim the connection during a call."""
 
     def test_blocking_call_does_no_socket_io_itself_if_tls_runs_in_python(self, folder):
-        setup = direct.Setup(1000, str(folder))
+        setup = Setup(1000, str(folder))
         try:
             setup.coordinator.answer = lambda message: PUT_DONE
             for _ in range(30):

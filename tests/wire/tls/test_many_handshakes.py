@@ -18,7 +18,7 @@ from dynamo_ray.wire.options import Options
 from dynamo_ray.wire.tls.encryption import client_context, remember
 from tests.wire.conftest import QUICK, SECRET
 from tests.wire.tls.conftest import HERE
-from tests.wire.tls.test_connections import speaking
+from tests.wire.tls.ways import speaking
 
 CROWD = 60
 

@@ -13,7 +13,7 @@ from dynamo_ray.wire.keys import peer_credentials
 from dynamo_ray.wire.tls.encryption import known_encryption, remember
 from tests.wire.conftest import SECRET as KEY
 from tests.wire.tls.conftest import write
-from tests.wire.tls.test_connections import speaking
+from tests.wire.tls.ways import speaking
 
 PEER_S = peer_credentials(KEY)
 
