@@ -61,15 +61,15 @@ def worked(place: Path, address: str, token: str) -> dict[str, Any]:
         return dict(json.loads(output))
 
 
-FIRST, *BETWEEN = list(COMMITS)[:-3]
-LATEST = list(COMMITS)[-3:]
+FIRST, *BETWEEN, PREVIOUS, LAST = COMMITS
+each_release = pytest.mark.parametrize(
+    "version",
+    [FIRST, *(pytest.param(one, marks=pytest.mark.slow) for one in BETWEEN), PREVIOUS, LAST],
+)
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(
-    "version",
-    [FIRST, *(pytest.param(one, marks=pytest.mark.slow) for one in BETWEEN), *LATEST],
-)
+@each_release
 def test_clients_and_clusters_of_different_releases_work_together(
     version: str, tmp_path: Path
 ) -> None:
@@ -114,7 +114,7 @@ async def readable(space: Any, keys: list[str]) -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("version", COMMITS)
+@each_release
 def test_current_node_joins_a_cluster_of_each_earlier_release(version: str, tmp_path: Path) -> None:
     """The new node receives its partitions, including any registers of exact keys."""
     secret, keys = os.urandom(32), {f"key {number}": b"%d" % number for number in range(40)}

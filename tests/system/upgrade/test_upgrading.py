@@ -82,9 +82,14 @@ def test_a_cluster_of_the_first_release_is_upgraded_while_it_serves(installed: I
 
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(sys.platform != "linux" or not module(), reason="needs Linux and the C library")
-def test_upgrade_from_the_baseline_under_load_loses_and_revives_nothing(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "commit", [BASELINE, pytest.param(COMMITS["0.8.0"], marks=pytest.mark.slow)]
+)
+def test_upgrade_from_the_baseline_under_load_loses_and_revives_nothing(
+    tmp_path: Path, commit: str
+) -> None:
     """Clients of both builds check every read of live, deleted and expired keys (sessions.py)."""
-    installed = Installed(tmp_path, BASELINE)
+    installed = Installed(tmp_path, commit)
     build_c_library(tmp_path / OLD)
     with started(installed), ExitStack() as stack:
         assert members_running(installed, OLD) == 6
