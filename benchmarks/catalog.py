@@ -6,6 +6,7 @@ import runpy
 import sys
 
 QUESTIONS = {
+    "beside_release": "Is this checkout worse than an earlier release in anything?",
     "latency_across_failure": "How slow do calls get when a server dies, hangs or stalls?",
     "hedging_under_overload": "What does hedging cost on an overloaded machine?",
     "call_cost": "What do contexts, lifetimes and faults add to a call?",
