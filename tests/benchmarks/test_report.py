@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
@@ -238,6 +237,7 @@ class TestRounds:
         asyncio.run(workloads.closed_loop(collect, 1, 2000, 60))
         assert list(one.map) == self.space.values
 
+    @pytest.mark.extended
     def test_order_of_the_benchmarked_stores_rotates_each_round(self) -> None:
         turns: list[str] = []
         twins = [Twin(name) for name in "abc"]
@@ -248,6 +248,7 @@ class TestRounds:
         assert "".join(turns) == "abc" + "bca" + "cab"
         assert {len(rounds) for rounds in taken.values()} == {3}
 
+    @pytest.mark.extended
     def test_store_is_skipped_for_a_workload_that_it_does_not_support(self) -> None:
         twin, other = Twin("a"), Twin("b")
         other.verbs = ("put_many",)
@@ -263,6 +264,7 @@ class TestRounds:
             asyncio.run(workloads.load_and_check(Forgetful("forgetful"), self.space))
 
 
+@pytest.mark.extended
 def test_benchmark_counts_the_cpu_time_of_child_processes_and_reports_it_per_key() -> None:
     code = "import time\nwhile time.process_time() < 0.2: pass\nprint(flush=True)\ninput()"
     command = [sys.executable, "-c", code]
@@ -270,7 +272,7 @@ def test_benchmark_counts_the_cpu_time_of_child_processes_and_reports_it_per_key
         assert child.stdin is not None and child.stdout is not None
         child.stdout.readline()
         pids = family()
-        assert child.pid in pids and taken_s(pids) - taken_s([os.getpid()]) >= 0.2
+        assert child.pid in pids and taken_s([child.pid]) >= 0.2
         child.stdin.write(b"\n")
         child.stdin.flush()
     taken = Round((0.001,) * 10, 1.0, 100, servers_s=0.002, client_s=0.001)

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from cli.main import run
-from dynamo_ray.core.settings import Settings
+from dynamo_ray.core.settings import Settings, Times
 from dynamo_ray.profiles.files import Profile, save_profile
 from tests.cli.fake_ray import alive, fake  # noqa: F401 (fixtures)
 from tests.support.loopback import Threaded
@@ -101,7 +101,9 @@ def served(
     tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest
 ) -> Iterator[Threaded]:
     """A five-node cluster that a module's tests share. Each test must use its own keys."""
-    settings = Settings(partitions=getattr(request.module, "PARTITIONS", 256))
+    # Its members share a process with the tests, so a busy machine would make them suspect others.
+    times = Times(suspect_s=60.0)
+    settings = Settings(partitions=getattr(request.module, "PARTITIONS", 256), times=times)
     with Threaded(
         tmp_path_factory.mktemp("served"), zones=("a", "b"), settings=settings
     ) as threaded:
@@ -110,7 +112,8 @@ def served(
 
 @pytest.fixture
 def carts(served: Threaded, at_home: Path) -> Threaded:
-    """The shared cluster, with a profile named `carts`."""
+    """The shared cluster, healthy again after earlier tests, with a profile named `carts`."""
+    served.run(served.cluster.healthy())
     return known_as("carts", served)
 
 
