@@ -7,17 +7,21 @@ import asyncio
 import gc
 import os
 import secrets
+import shutil
 import signal
 import sys
+import tempfile
 import time
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import hypothesis
 import pytest
 
+from tests.support import real_time
 from tests.support.seeds import first_seed  # noqa: F401 (a fixture)
 
 if TYPE_CHECKING:
@@ -25,20 +29,31 @@ if TYPE_CHECKING:
 
 # Make failed assertions in the client contract show their values, as in test files.
 pytest.register_assert_rewrite("tests.client.contract")
-hypothesis.settings.register_profile("default", deadline=None, max_examples=100)
-# CI uses the same examples in every run, so that an unrelated change cannot fail by chance.
-hypothesis.settings.register_profile(
-    "ci",
-    deadline=None,
-    max_examples=100,
-    derandomize=True,
-    print_blob=True,
-    suppress_health_check=[hypothesis.HealthCheck.too_slow],
+# The same examples in every run, and no limits on time, so that no test fails by chance.
+_patient = hypothesis.settings(
+    deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
 )
-hypothesis.settings.register_profile("soak", deadline=None, max_examples=5000)
-hypothesis.settings.load_profile(
-    os.environ.get("HYPOTHESIS_PROFILE") or ("ci" if os.environ.get("CI") else "default")
-)
+hypothesis.settings.register_profile("seeded", _patient, derandomize=True, print_blob=True)
+hypothesis.settings.register_profile("soak", _patient, derandomize=False, max_examples=5000)
+hypothesis.settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "seeded"))
+
+MEMORY, MEMORY_BYTES = "/dev/shm", 2 * 2**30
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(real_time)
+    if config.getoption("in_memory") and not config.option.basetemp and _memory_has_room():
+        config.option.basetemp = tempfile.mkdtemp(prefix="pytest-", dir=MEMORY)
+        config.add_cleanup(partial(shutil.rmtree, config.option.basetemp, ignore_errors=True))
+
+
+def _memory_has_room() -> bool:
+    """Return whether MEMORY can hold the tests' files, and run the programs that they compile."""
+    if sys.platform != "linux" or not os.access(MEMORY, os.W_OK):
+        return False
+    found = os.statvfs(MEMORY)
+    return found.f_bavail * found.f_frsize > MEMORY_BYTES and not found.f_flag & os.ST_NOEXEC
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -58,6 +73,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--chaos-json",
         metavar="FILE",
         help="write what came out of the drills (tests/system/chaos) to this file, as JSON",
+    )
+    group.addoption(
+        "--in-memory",
+        action="store_true",
+        help=f"keep temporary folders in {MEMORY} if it has room, which is faster than a disk",
     )
     group.addoption(
         "--no-skips",
@@ -94,12 +114,6 @@ def rewrite(pytestconfig: pytest.Config) -> bool:
 @pytest.fixture(scope="session")
 def seeds(pytestconfig: pytest.Config) -> range:
     return range(pytestconfig.getoption("seeds"))
-
-
-@pytest.hookimpl(optionalhook=True)
-def pytest_xdist_auto_num_workers() -> int:
-    """Use one worker more than there are cores, because many tests wait for time-outs."""
-    return (os.cpu_count() or 1) + 1
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -16,6 +16,7 @@ import pytest
 
 pytestmark = pytest.mark.extended
 
+MAY_WAIT = "import pytest; pytestmark = pytest.mark.extended\n"
 CONFTEST = Path(__file__).with_name("conftest.py")
 # Run in a single process, and in pytest-xdist workers as `make test` does.
 HOW = pytest.mark.parametrize("how", [(), ("-n", "2")], ids=["alone", "in workers"])
@@ -30,9 +31,11 @@ def run(
     """
     patient = CONFTEST.read_text("utf-8").replace("GRACE_S = 10.0", f"GRACE_S = {grace_s}")
     (folder / "conftest.py").write_text(patient, "utf-8")
-    (folder / "test_made_up.py").write_text(textwrap.dedent(source), "utf-8")
+    (folder / "test_made_up.py").write_text(MAY_WAIT + textwrap.dedent(source), "utf-8")
     # As in pyproject.toml. These plugins would take most of the time.
-    settings = "[pytest]\nmarkers = ray\naddopts = -p no:langsmith_plugin -p no:anyio\n"
+    settings = (
+        "[pytest]\nmarkers =\n ray\n extended\naddopts = -p no:langsmith_plugin -p no:anyio\n"
+    )
     (folder / "pytest.ini").write_text(settings, "utf-8")
     command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", *options, str(folder)]
     return subprocess.run(command, capture_output=True, text=True, cwd=folder, timeout=280, **how)
@@ -46,6 +49,7 @@ def is_alive(pid: int) -> bool:
     return state != "Z"
 
 
+@pytest.mark.slow
 @HOW
 def test_pytest_reports_and_kills_leaked_processes(tmp_path: Path, how: tuple[str, ...]) -> None:
     """Both a leaked child and a detached daemon fail the run and are killed."""
@@ -72,6 +76,7 @@ def test_pytest_reports_and_kills_leaked_processes(tmp_path: Path, how: tuple[st
     assert not is_alive(int((tmp_path / "daemon").read_text()))
 
 
+@pytest.mark.slow
 def test_leftover_process_of_dead_worker_is_killed(tmp_path: Path) -> None:
     done = run(
         tmp_path,
@@ -93,6 +98,7 @@ def test_leftover_process_of_dead_worker_is_killed(tmp_path: Path) -> None:
     assert not is_alive(int((tmp_path / "child").read_text()))
 
 
+@pytest.mark.slow
 @HOW
 def test_process_leak_check_neither_reports_nor_kills_unrelated_processes(
     tmp_path: Path, how: tuple[str, ...]
@@ -150,6 +156,7 @@ def test_pytest_accepts_the_options_seeds_and_rewrite(tmp_path: Path) -> None:
     assert run(tmp_path, source).returncode == 1
 
 
+@pytest.mark.slow
 @HOW
 def test_a_test_that_hangs_fails_and_the_others_still_run(
     tmp_path: Path, how: tuple[str, ...]
@@ -211,6 +218,7 @@ def test_slow_test_fails_at_timeout(tmp_path: Path) -> None:
     assert "1 failed" in done.stdout and "Timeout (>0.3s)" in done.stdout
 
 
+@pytest.mark.slow
 @HOW
 def test_sigint_reaches_tests_run_as_a_background_job(tmp_path: Path, how: tuple[str, ...]) -> None:
     """SIGINT reaches tests and their children even in a background job, as in `make test &`."""
@@ -236,3 +244,35 @@ def test_skipped_test_fails_only_with_no_skips(
     source = "import pytest\ndef test_it(): pytest.skip('needs root')"
     done = run(tmp_path, source, "-ra", *options)
     assert done.returncode == code and "needs root" in done.stdout
+
+
+def test_quick_test_that_waits_in_real_time_fails(tmp_path: Path) -> None:
+    source = """
+        import asyncio, subprocess, threading, time, uvloop
+        from tests.support.loopback import run
+        pytestmark = []
+        @pytest.fixture
+        def slept(): time.sleep(0.001)
+        def test_sleep(): time.sleep(0.001)
+        def test_fixture(slept): ...
+        def test_event(): threading.Event().wait(0.001)
+        def test_asyncio(): asyncio.run(asyncio.sleep(0.05))
+        def test_uvloop(): uvloop.run(asyncio.sleep(0.001))
+        def test_virtual_time(): run(asyncio.sleep(5))
+        def test_limit_for_a_hang(): asyncio.run(asyncio.wait_for(asyncio.sleep(0), 600))
+        def test_child(): subprocess.run(["sleep", "0.1"], timeout=600)
+        @pytest.mark.extended
+        def test_marked(): time.sleep(0.001)
+        """
+    output = run(tmp_path, source).stdout
+    failed = re.findall(r"FAILED \S+::test_(\w+)", output)
+    assert failed == ["sleep", "fixture", "event", "asyncio", "uvloop"] and "4 passed" in output
+
+
+def test_stale_seed_fails_without_a_search(tmp_path: Path) -> None:
+    source = """
+        def test_guard(first_seed):
+            first_seed(lambda seed: print("tried", seed) or seed == 1)
+        """
+    output = run(tmp_path, source).stdout
+    assert "1 failed" in output and "--rewrite" in output and "tried 1" not in output

@@ -66,6 +66,7 @@ def api_section(name: str) -> str:
     return API.split(f"\n### {name}\n")[1].split("\n##")[0]
 
 
+@pytest.mark.extended
 def test_api_reference_is_current() -> None:
     is_current = generate_api.page() == API  # a diff of the whole page would be slow
     assert is_current, "run `make docs`"
@@ -247,6 +248,7 @@ def test_readme_has_a_table_of_all_pages() -> None:
     assert {page for page in PAGES if page.startswith("docs/")} <= listed
 
 
+@pytest.mark.extended
 def test_pages_named_in_code_and_messages_exist() -> None:
     folders = "dynamo_ray", "cli", "benchmarks", "examples", "docs"
     for file in (*ROOT.iterdir(), *(x for name in folders for x in (ROOT / name).rglob("*"))):
@@ -327,6 +329,7 @@ def test_python_blocks_compile(page: str) -> None:
             compile(block, page, "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("page", ["docs/using/codecs.md", "docs/internals/simulator.md"])
 def test_snippets_that_need_no_cluster_run_as_printed(page: str) -> None:
     exec(compile(program(page), page, "exec"), {})

@@ -74,6 +74,7 @@ def test_actor_stub_unpickles_and_reports_the_error_if_dynamo_ray_is_not_install
     assert reply.endswith("True\n")
 
 
+@pytest.mark.slow
 @pytest.mark.ray
 def test_actor_recovers_once_broken_installation_is_completed(
     ray_here: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -13,7 +13,7 @@ import dynamo_ray
 from dynamo_ray.resolvers import last_write_wins
 
 pytest.importorskip("pandas", reason="the extra `data` is not installed")
-pytestmark = pytest.mark.ray
+pytestmark = [pytest.mark.slow, pytest.mark.ray]
 
 
 def test_dataset_round_trip_preserves_rows(cluster: dynamo_ray.Cluster) -> None:

@@ -27,6 +27,8 @@ from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.server.node.server import open_node
 
+pytestmark = pytest.mark.extended
+
 REQUEST = msgpack.packb((1, STATUS))
 
 
@@ -170,7 +172,6 @@ import pandas  # whoever does want it gets it
 """
 
 
-@pytest.mark.extended
 def test_node_process_imports_arrow_without_pandas() -> None:
     """A node avoids importing pandas, which would double its startup CPU time and add 40 MB."""
     subprocess.run([sys.executable, "-c", WARMED_UP], check=True, timeout=60)

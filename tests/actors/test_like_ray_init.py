@@ -112,6 +112,7 @@ for turn in ("first", "second"):  # by the second, Ray has read the member's log
 """
 
 
+@pytest.mark.slow
 @pytest.mark.ray
 def test_ray_init_options_take_effect_and_the_driver_prints_task_output_but_not_server_output(
     run: Run,
@@ -177,6 +178,7 @@ def test_members_inherit_the_runtime_env_if_the_package_is_not_installed_on_the_
     assert "members will need this job's runtime_env (working_dir)" in run(OTHER_RELEASE)
 
 
+@pytest.mark.slow
 @pytest.mark.ray
 def test_client_with_embedded_coordinator_finds_the_ray_started_by_the_cli(run: Run) -> None:
     program = (

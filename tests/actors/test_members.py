@@ -18,6 +18,8 @@ from dynamo_ray.errors import UnavailableError
 from dynamo_ray.storage.errors import InUseElsewhereError
 from dynamo_ray.storage.views import read_view
 
+pytestmark = pytest.mark.extended
+
 NODE = Member(b"1" * 8, "n1")
 
 

@@ -17,7 +17,7 @@ from tests.client.contract import fresh
 from tests.support.load import Load
 from tests.support.loopback import run_for_real, until
 
-pytestmark = pytest.mark.ray
+pytestmark = [pytest.mark.slow, pytest.mark.ray]
 
 
 def names(cluster: dynamo_ray.Cluster) -> list[str]:

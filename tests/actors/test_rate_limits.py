@@ -13,7 +13,7 @@ from dynamo_ray.cluster import reconfiguring
 from dynamo_ray.cluster.directory import read_stored
 from tests.actors.test_lifecycle import wait
 
-pytestmark = pytest.mark.ray
+pytestmark = [pytest.mark.slow, pytest.mark.ray]
 REPAIR = "limits.repair_bytes"
 
 
@@ -51,7 +51,6 @@ def test_rate_limit_changes_while_a_node_is_down_and_persists(
         assert in_force() == [3000, 3000] and cluster.settings()[REPAIR] == 3000
 
 
-@pytest.mark.slow
 def test_limits_rise_in_an_outage_and_reach_the_absent_node(ray_here: str, tmp_path: Path) -> None:
     def bounds() -> list[int | None]:
         return [node.memory.get("bound") for node in cluster.status().nodes]

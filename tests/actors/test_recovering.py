@@ -109,6 +109,7 @@ def test_start_does_not_wait_for_failed_node(ray: FakeRay) -> None:
     assert ray.now < 5
 
 
+@pytest.mark.extended
 def test_recovering_actor_reports_its_progress(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -16,7 +16,7 @@ import redis
 import dynamo_ray
 from dynamo_ray.actors.ray_cluster import log_filter
 
-pytestmark = pytest.mark.ray
+pytestmark = [pytest.mark.slow, pytest.mark.ray]
 
 
 def until(look):

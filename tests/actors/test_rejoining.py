@@ -23,6 +23,7 @@ from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.views import save_view
 
 
+@pytest.mark.slow
 @pytest.mark.ray
 @pytest.mark.parametrize("nodes", [3, 1])
 def test_node_with_a_lost_disk_rejoins_without_a_command(
@@ -49,6 +50,7 @@ def test_node_with_a_lost_disk_rejoins_without_a_command(
             time.sleep(0.2)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("has_disk", "names", "answers", "outcome"),
     [
@@ -98,6 +100,7 @@ def test_restarted_node_asks_the_others_for_its_weight_only_if_its_disk_is_empty
     assert outcome in problem and {*asked} == (set() if has_disk else {*names} - {"n1"})
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("known", [None, View()])
 def test_restarted_coordinator_does_not_offer_its_first_view_as_current(monkeypatch, known) -> None:
     config = ClusterConfig(bytes(16), "c", Settings(n=1, r=1, w=1), (Member(b"1" * 8, "n1"),))
@@ -112,6 +115,7 @@ def test_restarted_coordinator_does_not_offer_its_first_view_as_current(monkeypa
         actor.hosted.close()
 
 
+@pytest.mark.slow
 @pytest.mark.ray
 def test_drained_node_with_a_lost_disk_stays_drained(ray_here: str, tmp_path: Path) -> None:
     with dynamo_ray.start(

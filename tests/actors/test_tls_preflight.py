@@ -48,6 +48,7 @@ def test_tls_with_a_pre_shared_key_needs_no_certificate_files() -> None:
     assert problem == "" if HAS_TLS_PSK else "needs Python 3.13" in problem
 
 
+@pytest.mark.extended
 def test_certificate_check_does_not_import_ray() -> None:
     """The check avoids importing Ray, which would take a second on each machine."""
     code = (

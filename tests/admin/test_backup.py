@@ -39,6 +39,7 @@ def a_file(where: Path) -> Path:
     return sorted(where.glob("p*.arrow"))[0]
 
 
+@pytest.mark.extended
 def test_backup_manifest_records_contents_and_origin(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path / "a", settings=SMALL) as cluster:
@@ -106,6 +107,7 @@ def test_backup_is_restored_into_cluster_of_another_size(
     run(scenario())
 
 
+@pytest.mark.extended
 def test_restore_of_old_backup_keeps_newer_writes_and_deletes(
     tmp_path: Path,
 ) -> None:
@@ -155,6 +157,7 @@ def test_restore_dry_run_counts_keys_by_how_backup_and_cluster_differ(tmp_path: 
     run(scenario())
 
 
+@pytest.mark.extended
 def test_put_gets_an_unused_version_id_after_a_lost_key_is_restored_from_backup(
     tmp_path: Path,
 ) -> None:
@@ -190,6 +193,7 @@ def test_put_gets_an_unused_version_id_after_a_lost_key_is_restored_from_backup(
     run(scenario())
 
 
+@pytest.mark.extended
 def test_restore_needs_w_owners_and_names_nodes_that_missed_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -229,6 +233,7 @@ def test_restore_stays_within_a_small_frame_limit(tmp_path: Path) -> None:
     run(scenario())
 
 
+@pytest.mark.extended
 def test_restore_retries_only_temporary_refusals(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -254,6 +259,7 @@ def test_restore_retries_only_temporary_refusals(
     run(scenario())
 
 
+@pytest.mark.extended
 def test_backup_and_restore_wait_for_pauses_but_clients_do_not(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -286,6 +292,7 @@ def test_nodes_of_an_earlier_release_are_backed_up_and_restored(tmp_path: Path) 
         run(scenario())
 
 
+@pytest.mark.extended
 def test_backup_tolerates_one_dead_node_but_stays_unfinished_with_two(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path / "a", settings=SMALL) as cluster:
@@ -426,6 +433,7 @@ def test_an_unfinished_backup_is_never_used(copy: Path) -> None:
         opened(str(copy))
 
 
+@pytest.mark.extended
 def test_path_without_backup_is_reported_as_not_found(copy: Path, tmp_path: Path) -> None:
     for where in (
         tmp_path / "nowhere" / copy.name,
@@ -441,6 +449,7 @@ def test_path_without_backup_is_reported_as_not_found(copy: Path, tmp_path: Path
         listing("nothing://at/all")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["old", "März (2)?", ".hidden", "-x", "other-20260101T000000Z"])
 @pytest.mark.parametrize("make", [shutil.copytree, os.symlink])
 def test_a_backup_may_have_any_name_or_be_a_link(
@@ -552,6 +561,7 @@ def test_backups_that_begin_at_the_same_time_get_different_names(
     run(scenario())
 
 
+@pytest.mark.extended
 def test_backup_goes_around_a_node_whose_disk_is_stalled(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path / "a", nodes=3, settings=Settings(partitions=32)) as cluster:

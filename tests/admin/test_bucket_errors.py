@@ -23,6 +23,8 @@ from dynamo_ray.storage.locations import RemoteFolder, open_location
 from dynamo_ray.storage.remote import systems, transfers
 from dynamo_ray.storage.remote.requests import Request
 
+pytestmark = pytest.mark.extended
+
 URIS = {
     "s3": "s3://key:secret@bucket/b?region=us-east-1&scheme=http&endpoint_override={}",
     "gs": "gs://anonymous@bucket/b?scheme=http&endpoint_override={}",
@@ -115,7 +117,6 @@ def test_a_refusal_is_no_outage_and_creates_no_container(
     assert not [x for x in server.requests if x.startswith("PUT") and "restype=container" in x]
 
 
-@pytest.mark.extended
 def test_silence_is_an_outage_and_the_process_exits(server: Any) -> None:
     commits = iter([(403, "AuthenticationFailed")])
 

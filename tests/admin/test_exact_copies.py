@@ -119,6 +119,7 @@ def test_linearizable_keys_are_restored_into_a_cluster_of_another_size(tmp_path:
     run(scenario())
 
 
+@pytest.mark.extended
 def test_ids_recorded_for_deduplication_are_still_duplicates_after_backup_and_restore(
     tmp_path: Path,
 ) -> None:
@@ -139,6 +140,7 @@ def test_ids_recorded_for_deduplication_are_still_duplicates_after_backup_and_re
     run(scenario())
 
 
+@pytest.mark.extended
 def test_restore_does_not_overwrite_linearizable_keys_that_changed_after_the_backup(
     tmp_path: Path,
 ) -> None:
@@ -176,6 +178,7 @@ def test_backup_without_a_majority_works_only_if_it_skips_linearizable_keys(tmp_
     run(scenario())
 
 
+@pytest.mark.extended
 def test_backup_does_not_take_silent_nodes_for_nodes_without_linearizable_keys(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -244,6 +247,7 @@ def test_backup_after_losing_two_of_three_disks_lists_partitions_with_lost_paxos
     run(scenario())
 
 
+@pytest.mark.extended
 def test_verify_names_a_damaged_backup_file_of_linearizable_keys(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path / "a", nodes=3, settings=SMALL) as cluster:
@@ -326,6 +330,7 @@ def test_inspecting_a_linearizable_key_shows_the_version_each_replica_accepted(
     run(scenario())
 
 
+@pytest.mark.extended
 def test_node_that_lost_its_paxos_state_is_reported_as_not_voting(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SMALL) as cluster:
@@ -374,6 +379,7 @@ def test_node_refuses_to_list_linearizable_keys_for_a_caller_with_a_different_ri
     run(scenario())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("mode", "fault"),
     [

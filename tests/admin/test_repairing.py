@@ -104,6 +104,7 @@ def test_repair_command_restores_copies_and_reports_its_work(tmp_path: Path) -> 
     run(scenario(), 40)
 
 
+@pytest.mark.extended
 def test_repair_of_one_partition_does_not_touch_other_partitions(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, settings=SETTINGS) as cluster:
@@ -123,6 +124,7 @@ def test_repair_of_one_partition_does_not_touch_other_partitions(tmp_path: Path)
     run(scenario(), 40)
 
 
+@pytest.mark.extended
 def test_repair_and_verify_report_a_node_that_is_down(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, settings=SETTINGS) as cluster:
@@ -164,6 +166,7 @@ def test_client_token_may_compare_merkle_trees_but_not_send_garbage_collection_r
     run(scenario(), 40)
 
 
+@pytest.mark.extended
 def test_verify_ignores_differences_that_soon_disappear(tmp_path: Path) -> None:
 
     async def scenario() -> None:

@@ -82,6 +82,7 @@ def test_partition_scan_tolerates_one_dead_replica_but_fails_with_two(tmp_path: 
     run(scenario())
 
 
+@pytest.mark.extended
 def test_scan_that_misses_a_write_after_a_lost_disk_says_so(tmp_path, caplog):
     async def scenario():
         async with Loopback(tmp_path, nodes=4, settings=ONE) as cluster:

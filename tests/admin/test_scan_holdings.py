@@ -35,6 +35,7 @@ def leave_only_at(cluster: Loopback, holder: NodeServer) -> None:
     holder.node.replica._on_changed([0] * len(states), list(states))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("event", ["none", "delivery", "no answer"])
 def test_scan_finds_keys_that_only_a_stand_in_holds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, event: str

@@ -210,6 +210,7 @@ def test_backup_is_complete_if_a_partition_moves_meanwhile(
     run(scenario())
 
 
+@pytest.mark.extended
 def test_scan_reads_from_a_replacement_node_once_that_node_has_copied_all_data(
     tmp_path: Path,
 ) -> None:
@@ -232,6 +233,7 @@ def test_scan_reads_from_a_replacement_node_once_that_node_has_copied_all_data(
     run(scenario())
 
 
+@pytest.mark.extended
 def test_replica_with_a_stale_view_of_the_ring_is_excluded_from_the_scan_quorum(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -253,6 +255,7 @@ def test_replica_with_a_stale_view_of_the_ring_is_excluded_from_the_scan_quorum(
     run(scenario())
 
 
+@pytest.mark.extended
 def test_replica_verification_compares_the_new_owners_after_a_partition_has_moved(
     tmp_path: Path,
 ) -> None:
@@ -308,6 +311,7 @@ async def repaired(cluster: Loopback, session: Session, act: Move) -> RepairResu
     return found
 
 
+@pytest.mark.extended
 def test_repair_compares_the_new_owners_after_a_partition_transfer(tmp_path: Path) -> None:
     """The owner that should lead the comparison gives its slot away before it starts."""
 
@@ -324,6 +328,7 @@ def test_repair_compares_the_new_owners_after_a_partition_transfer(tmp_path: Pat
     run(scenario())
 
 
+@pytest.mark.extended
 def test_verify_gives_replicas_longer_to_converge_during_a_partition_transfer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -26,6 +26,7 @@ from dynamo_ray.wire.keys import client_credentials, client_token
 from tests.support.loopback import Loopback, Threaded, run, run_for_real, until
 
 
+@pytest.mark.extended
 def test_status_reports_all_members_of_a_healthy_cluster(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, zones=("a", "b")) as cluster:
@@ -103,6 +104,7 @@ def test_status_shows_lost_connection_as_down_and_timeout_as_silent(
     run(scenario())
 
 
+@pytest.mark.extended
 def test_node_with_a_full_accept_queue_counts_as_listening() -> None:
     """The accept queue of a process that has been hung for a long time is full."""
 
@@ -121,6 +123,7 @@ def test_node_with_a_full_accept_queue_counts_as_listening() -> None:
     run_for_real(scenario())
 
 
+@pytest.mark.extended
 def test_scan_finds_every_key_once(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, settings=Settings(partitions=32)) as cluster:
@@ -194,6 +197,7 @@ def test_status_and_scan_work_with_an_address_and_a_token(tmp_path: Path) -> Non
             by_address.status(address, token)
 
 
+@pytest.mark.extended
 def test_status_returns_in_time_if_all_nodes_hang(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
@@ -210,6 +214,7 @@ def test_status_returns_in_time_if_all_nodes_hang(tmp_path: Path) -> None:
     run(scenario())
 
 
+@pytest.mark.extended
 def test_status_and_scan_may_be_called_inside_a_running_loop(tmp_path: Path) -> None:
     """In a notebook, the blocking call occupies the caller's event loop."""
     with Threaded(tmp_path, nodes=3) as threaded:

@@ -33,6 +33,7 @@ async def beside(
         await scenario(strict, other)
 
 
+@pytest.mark.extended
 def test_strict_quorum_and_linearizable_benchmarks_read_what_they_wrote(tmp_path: Path) -> None:
     async def scenario(strict: exact_key_speed.Strict, other: exact_key_speed.Exact) -> None:
         again = exact_key_speed.StrictAgain(strict)
@@ -44,6 +45,7 @@ def test_strict_quorum_and_linearizable_benchmarks_read_what_they_wrote(tmp_path
     run_for_real(beside(tmp_path, scenario))
 
 
+@pytest.mark.extended
 def test_put_if_absent_workload_fails_for_an_existing_key(tmp_path: Path) -> None:
     async def scenario(_: exact_key_speed.Strict, other: exact_key_speed.Exact) -> None:
         await other.put_new(b"1")
@@ -54,6 +56,7 @@ def test_put_if_absent_workload_fails_for_an_existing_key(tmp_path: Path) -> Non
     run_for_real(beside(tmp_path, scenario))
 
 
+@pytest.mark.extended
 def test_benchmark_fails_if_the_counter_lacks_an_increment(tmp_path: Path) -> None:
     async def scenario(_: exact_key_speed.Strict, other: exact_key_speed.Exact) -> None:
         add = workloads.call_of(other, "add", SPACE)

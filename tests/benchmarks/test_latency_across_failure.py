@@ -143,6 +143,7 @@ def has_changed(pid: int, how: int) -> bool:
     return bool(os.waitpid(pid, how | os.WNOHANG)[0])
 
 
+@pytest.mark.extended
 def test_stopped_process_is_continued_after_an_error(victim: int, monkeypatch) -> None:
     monkeypatch.setitem(RHYTHMS_S, THROTTLED, (600, 600))
     with pytest.raises(KeyError), stopping(victim, Fault("node", THROTTLED), 600):

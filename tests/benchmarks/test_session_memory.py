@@ -39,6 +39,7 @@ class Store(dict[str, bytes]):
         }
 
 
+@pytest.mark.extended
 def test_check_finds_missing_revived_and_outdated_sessions(monkeypatch) -> None:
     monkeypatch.setattr(workload, "time", clock := mock.Mock(time=lambda: 0, monotonic=lambda: 0))
     sessions = Sessions(store := Store(), mock.Mock(), MIXES["faults"], 4, 10)

@@ -31,6 +31,7 @@ def test_benchmark_data_directory_has_all_keys_in_its_snapshot_or_log_as_request
     store._disk.close()
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("native", "most"), [("0", 300), pytest.param("1", 100, marks=needs_fast_path)]
@@ -63,6 +64,7 @@ def test_linearizable_key_uses_at_most_250_bytes_of_memory_when_written_or_recov
         assert found["counted_overhead"] + storage_cost.KEY_BYTES + storage_cost.VALUE_BYTES <= 250
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 def test_single_node_serves_and_recovers_after_restart(tmp_path: Path) -> None:
     async def scenario() -> None:

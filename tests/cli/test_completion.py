@@ -10,6 +10,7 @@ from tests.support.loopback import Threaded
 NODES = "n1 n2 n3 n4 n5"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "line, offered",
     [

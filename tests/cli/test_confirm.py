@@ -13,6 +13,8 @@ import pytest
 
 from tests.cli.conftest import ROOT, Command
 
+pytestmark = pytest.mark.extended
+
 # `backup restore` prompts inside a coroutine, where asyncio has its own signal handlers. `data
 # repair` prompts outside one.
 ASKS = """
@@ -36,7 +38,7 @@ main.run()
 """
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["plain", "async"])
 @pytest.mark.parametrize(
     "typed, code, out, said",

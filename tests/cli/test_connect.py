@@ -10,6 +10,7 @@ from tests.cli.conftest import Command, known_as
 from tests.support.loopback import Threaded
 
 
+@pytest.mark.extended
 def test_cluster_name_may_be_omitted_if_there_is_only_one_cluster(
     dr: Command, carts: Threaded
 ) -> None:
@@ -21,6 +22,7 @@ def test_get_without_any_cluster_exits_7_and_suggests_start(dr: Command) -> None
     assert done.code == 7 and "dynamo-ray start" in done.err
 
 
+@pytest.mark.extended
 def test_cluster_must_be_named_if_several_exist(
     dr: Command, carts: Threaded, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -33,6 +35,7 @@ def test_cluster_must_be_named_if_several_exist(
     assert dr("get", "k").code == 3
 
 
+@pytest.mark.extended
 def test_cluster_option_after_command_overrides_one_before_it(dr: Command, carts: Threaded) -> None:
     assert dr("--cluster", "nowhere", "get", "k", "-c", "carts").code == 3
     assert dr("--cluster", "carts", "get", "k", "-c", "nowhere").code == 7
@@ -46,6 +49,7 @@ def test_cluster_option_overrides_environment(
     assert dr("-c", "carts", "get", "k").code == 3
 
 
+@pytest.mark.extended
 def test_address_and_token_options_connect_without_a_saved_profile(
     dr: Command, served: Threaded, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -57,6 +61,7 @@ def test_address_and_token_options_connect_without_a_saved_profile(
     assert dr("get", "k", "--address", f"127.0.0.1:1,{address}").code == 3
 
 
+@pytest.mark.extended
 def test_token_may_be_omitted_if_a_saved_profile_has_the_address(
     dr: Command, carts: Threaded
 ) -> None:
@@ -75,6 +80,7 @@ def test_malformed_address_exits_2(dr: Command, carts: Threaded) -> None:
     assert dr("get", "k", "--address", "nonsense", "-c", "carts").code == 2
 
 
+@pytest.mark.extended
 def test_unreachable_address_exits_7(
     dr: Command, served: Threaded, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -93,6 +99,7 @@ def test_broken_profile_is_reported_with_its_path(
     assert done.code == 2 and str(path) in done.err
 
 
+@pytest.mark.extended
 def test_strict_quorum_request_with_too_few_nodes_exits_4(dr: Command, fragile: Threaded) -> None:
     dr("put", "k", "v")
     for name in ("n1", "n2", "n3", "n4"):
@@ -102,6 +109,7 @@ def test_strict_quorum_request_with_too_few_nodes_exits_4(dr: Command, fragile: 
     assert dr("get", "k", "--strict").code == 4
 
 
+@pytest.mark.extended
 def test_the_token_is_never_printed(dr: Command, carts: Threaded) -> None:
     dr("put", "secret", "v")
     commands = (["status"], ["status", "--json"], ["ring", "--json"], ["get", "secret", "--json"])

@@ -25,6 +25,7 @@ def test_expected_example_files_exist() -> None:
     assert {path.name for path in (ROOT / "examples").glob("*.py")} == PROMISED.keys()
 
 
+@pytest.mark.slow
 @pytest.mark.ray
 @pytest.mark.parametrize(
     "name", [pytest.param(one, marks=() if one in IN_CI else pytest.mark.slow) for one in PROMISED]

@@ -25,6 +25,7 @@ def test_error_is_printed_as_json(line: str, error: str, dr: Command) -> None:
     assert (plain.code, plain.out, plain.err) == (done.code, b"", done.err)
 
 
+@pytest.mark.extended
 def test_failing_command_prints_no_json_error_after_a_json_result(
     dr: Command, carts: Threaded
 ) -> None:

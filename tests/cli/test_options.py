@@ -75,6 +75,7 @@ def takers_of_text(command: Any, path: list[str]) -> Iterator[tuple[str, str, li
         yield from takers_of_text(inner, [*path, name])
 
 
+@pytest.mark.extended
 def test_commands_refuse_an_empty_string_for_any_parameter_not_on_an_allowlist(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -108,6 +109,7 @@ def test_start_treats_empty_options_as_omitted(dr: Command) -> None:
     assert dr("start", "", *empty, "--dry-run") == left_out
 
 
+@pytest.mark.extended
 def test_load_treats_empty_options_as_omitted(dr: Command, carts: Threaded, tmp_path: Path) -> None:
     (tmp_path / "rows.csv").write_text("key,b\nunset,2\n")
     load = "load", str(tmp_path / "rows.csv"), "--json"
@@ -141,6 +143,7 @@ def test_cluster_name_given_as_an_argument_gets_a_hint_to_use_the_cluster_option
     assert other.code == 2 and "unexpected extra argument(s) (nobody)" in other.err
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 def test_a_shell_completes_commands_and_the_names_of_clusters(
     dr_in_a_process: Command, at_home: Path

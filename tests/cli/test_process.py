@@ -108,6 +108,7 @@ def test_closed_output_pipe_causes_no_traceback(carts: Threaded) -> None:
     assert err == b"" and child.returncode in (0, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "line, code, said",
     [
@@ -132,6 +133,7 @@ def test_closed_or_full_standard_streams_cause_no_traceback(
     assert (done.returncode, done.stderr.decode()) == (code, said)
 
 
+@pytest.mark.slow
 def test_json_output_is_utf8_in_any_locale(dr_in_a_process: Command, carts: Threaded) -> None:
     locale = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
     assert dr_in_a_process("put", "é", "ü", **locale).code == 0

@@ -59,6 +59,7 @@ def carts_in(folder: Path) -> Loopback:
     return cluster
 
 
+@pytest.mark.extended
 def test_status_after_a_kill(
     check: Check, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -87,6 +88,7 @@ def test_warning_of_a_slow_disk(check: Check, capsys: pytest.CaptureFixture[str]
     check("operating/monitoring.md", "slow", capsys.readouterr().out)
 
 
+@pytest.mark.extended
 def test_trace_of_a_put_whose_first_owner_hangs(
     check: Check, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -110,6 +112,7 @@ def test_trace_of_a_put_whose_first_owner_hangs(
     check("reference/traces.md", "trace", output)
 
 
+@pytest.mark.extended
 def test_dry_runs_of_restores(
     check: Check, dr: Command, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -212,6 +212,7 @@ def test_bulk_write_reports_an_invalid_item_by_key_and_writes_the_others() -> No
     assert (tally.objects, tally.refused, list(tally.failures)) == (1, 1, [b"k"])
 
 
+@pytest.mark.extended
 def test_slow_source_does_not_block_event_loop() -> None:
     """The source blocks until the event loop has run a callback, so it must be read in a thread."""
     awake = threading.Event()

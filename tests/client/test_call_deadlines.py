@@ -251,6 +251,7 @@ def test_calls_in_progress_end_soon_after_close(site: Site) -> None:
     check_closing(attempt)
 
 
+@pytest.mark.extended
 def test_calling_a_blocking_client_from_its_trace_callback_raises_instead_of_deadlocking(
     tmp_path: Path,
 ) -> None:

@@ -17,6 +17,8 @@ from tests.client.contract import fresh
 from tests.client.kinds import ByAsyncClient, ByClient
 from tests.support.loopback import Threaded, run_for_real
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):

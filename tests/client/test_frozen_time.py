@@ -9,6 +9,8 @@ from dynamo_ray import connect_async
 from tests.client.test_loop_shutdown import open_client
 from tests.support.loopback import Threaded
 
+pytestmark = pytest.mark.extended
+
 
 class FrozenLoop(asyncio.SelectorEventLoop):
     def time(self):

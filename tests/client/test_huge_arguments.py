@@ -65,6 +65,7 @@ NUMBER_CALLS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(30)
 @pytest.mark.parametrize("call", NUMBER_CALLS.values(), ids=NUMBER_CALLS)
 def test_huge_numbers_are_refused_in_a_short_message(client, call):
@@ -128,6 +129,7 @@ def low_limit(monkeypatch):
     monkeypatch.setattr(bounds, "memory_limit", lambda: MEMORY)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("call", COLLECTION_CALLS.values(), ids=COLLECTION_CALLS)
 def test_endless_iterators_are_refused_at_the_memory_limit(client, where, low_limit, call):
     async def call_async():

@@ -67,6 +67,7 @@ def test_no_attempt_to_connect_follows_the_cancellation(
     run(scenario())
 
 
+@pytest.mark.extended
 @in_both_modes
 def test_client_that_is_still_used_reconnects(tmp_path, coordination):
     async def scenario():
@@ -86,6 +87,7 @@ def test_client_that_is_still_used_reconnects(tmp_path, coordination):
     run(scenario())
 
 
+@pytest.mark.extended
 def test_cancelled_attempt_to_connect_is_repeated(tmp_path, monkeypatch):
     async def scenario():
         async with Loopback(tmp_path, nodes=3) as cluster:
@@ -131,6 +133,7 @@ def test_cancelled_start_of_a_coordinator_in_the_client_leaves_nothing_running(t
     run(scenario())
 
 
+@pytest.mark.extended
 def test_client_still_learns_of_new_coordinators_after_each_cancellation(tmp_path):
     async def scenario():
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
@@ -147,6 +150,7 @@ def test_client_still_learns_of_new_coordinators_after_each_cancellation(tmp_pat
     run(scenario())
 
 
+@pytest.mark.extended
 def test_coordinator_in_the_client_still_detects_failures_after_the_cancellation(tmp_path):
     async def scenario():
         async with Loopback(tmp_path, nodes=5) as cluster:

@@ -108,6 +108,7 @@ def test_tasks_that_share_a_key_iterator_get_each_key_once() -> None:
     run(read(), 10)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("takes_part", [False, True])
 def test_prefix_search_without_a_quorum_uses_the_most_complete_reply(
     monkeypatch: pytest.MonkeyPatch, takes_part: bool

@@ -35,6 +35,7 @@ def run(tmp_path_factory):
         yield partial(run_program, cluster)
 
 
+@pytest.mark.slow
 def test_client_with_certificates_works_among_greenlets(tmp_path, monkeypatch):
     monkeypatch.setenv(encryption.ENVIRONMENT, str(write(tmp_path / "tls", trustme.CA())))
     with Threaded(tmp_path, nodes=3) as cluster:
@@ -43,6 +44,7 @@ def test_client_with_certificates_works_among_greenlets(tmp_path, monkeypatch):
             run_program(cluster, "plain_calls", library, "before import")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "when",
     [

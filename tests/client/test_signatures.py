@@ -110,6 +110,7 @@ def use(client: Client) -> None:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 def test_mypy_infers_parameter_and_return_types_of_client_methods(tmp_path: Path) -> None:
     program = tmp_path / "program.py"

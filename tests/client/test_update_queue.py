@@ -71,6 +71,7 @@ def test_slow_update_loses_its_per_key_lock_after_the_time_limit(
     run_scenario(scenario)
 
 
+@pytest.mark.extended
 def test_update_that_times_out_waiting_for_the_per_key_lock_proceeds_without_it() -> None:
     async def scenario() -> None:
         turns = UpdateQueue(asyncio.get_running_loop())

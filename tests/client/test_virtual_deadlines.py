@@ -81,6 +81,7 @@ def test_calls_after_close_are_refused_at_once(with_client, state):
             assert isinstance(end.error, ClosedError) and end.took_s < TIMEOUT_S
 
 
+@pytest.mark.extended
 @in_each_state
 def test_calls_in_progress_end_soon_after_close(with_client, state):
     @with_client

@@ -58,6 +58,7 @@ def put(*name, **options):
         client.put("k", b"v")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("options", [{}, {"coordination": "client"}, {"transport": "ray"}])
 @pytest.mark.parametrize(
     "token", [WRONG, "", "no", READ_ONLY, READ_ONLY.encode(), f'"{READ_ONLY}"'], ids=range(6)
@@ -67,6 +68,7 @@ def test_no_other_token_writes(carts, token, options):
         put("carts", token=token, **options)
 
 
+@pytest.mark.extended
 def test_token_comes_from_the_argument_or_the_environment_or_the_profile(carts, monkeypatch):
     for where in ({"name": "carts"}, {"address": carts.address}):
         monkeypatch.setenv("DYNAMO_RAY_TOKEN", f"{READ_ONLY}\n")
@@ -77,6 +79,7 @@ def test_token_comes_from_the_argument_or_the_environment_or_the_profile(carts, 
         put(**where)
 
 
+@pytest.mark.extended
 def test_tasks_of_a_dataset_get_the_given_token(carts):
     arguments = pickle.loads(pickle.dumps(arguments_for_tasks("carts", None, WRONG)))
     with pytest.raises(AuthenticationError):
@@ -92,6 +95,7 @@ def test_client_with_a_given_token_never_looks_up_another(carts):
     assert [carts.run(renews(**one)) for one in ({}, {"token": TOKEN})] == [True, False]
 
 
+@pytest.mark.extended
 def test_handle_needs_the_client_token_if_one_is_set(carts, monkeypatch):
     for token, error in ((WRONG, AuthenticationError), (READ_ONLY, ReadOnlyTokenError)):
         monkeypatch.setenv("DYNAMO_RAY_TOKEN", token)

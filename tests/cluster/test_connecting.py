@@ -121,6 +121,7 @@ def slow_proxy(cluster: Threaded) -> Iterator[str]:
     cluster.run(close(server))
 
 
+@pytest.mark.extended
 def test_connect_ignores_refusal_by_member_of_other_cluster(
     tmp_path: Path, token: str, slow_proxy: str
 ) -> None:
@@ -135,6 +136,7 @@ def test_connect_ignores_refusal_by_member_of_other_cluster(
             connect(address=[*other.address, closed_port()], token=token)
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("short_timeout")
 def test_connect_to_closed_port_raises_cluster_not_found(token: str) -> None:
     address = closed_port()
@@ -143,6 +145,7 @@ def test_connect_to_closed_port_raises_cluster_not_found(token: str) -> None:
     assert isinstance(caught.value, ConnectionError)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "words",
     [b"", b"HTTP/1.1 400 Bad Request\r\n\r\n", random.Random(1).randbytes(4096)],
@@ -157,12 +160,14 @@ def test_connect_to_foreign_service_raises_cluster_not_found(
         connect(address=foreign_server["address"], token=token)
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("short_timeout")
 def test_unresolvable_host_raises_cluster_not_found(token: str) -> None:
     with pytest.raises(dynamo_ray.ClusterNotFoundError, match="no-such-host"):
         connect(address="no-such-host.invalid:7400", token=token)
 
 
+@pytest.mark.extended
 def test_connect_succeeds_if_one_of_several_addresses_works(cluster: Threaded, token: str) -> None:
     key = fresh()
     with connect(address=[closed_port(), cluster.address[0]], token=token) as client:
@@ -171,6 +176,7 @@ def test_connect_succeeds_if_one_of_several_addresses_works(cluster: Threaded, t
         assert client.get(key).value == b"x"
 
 
+@pytest.mark.extended
 def test_connect_works_through_address_of_storage_node(cluster: Threaded, token: str) -> None:
     record = cluster.cluster.nodes["n1"].record
     assert record is not None
@@ -208,12 +214,14 @@ def test_malformed_address_is_refused(address: Any) -> None:
     assert parse_address("[::1]:7400") == ("::1", 7400)
 
 
+@pytest.mark.extended
 def test_spaces_around_address_and_token_are_ignored(cluster: Threaded, token: str) -> None:
     for pasted in (f" {closed_port()}, {cluster.address[0]}\n", [f" {cluster.address[0]} "]):
         with connect(address=pasted, token=f" {token}\n") as client:
             assert client.get(fresh()).value is None
 
 
+@pytest.mark.extended
 def test_token_of_other_cluster_is_refused(cluster: Threaded) -> None:
     with pytest.raises(dynamo_ray.AuthenticationError, match=cluster.address[0]) as caught:
         connect(address=cluster.address[0], token=client_token(bytes(32)))
@@ -247,6 +255,7 @@ def test_invalid_options_are_refused_before_connecting(token: str) -> None:
         connect(address=address, token=token, r="2")
 
 
+@pytest.mark.extended
 def test_option_of_wrong_type_is_refused_with_clear_message(cluster: Threaded, token: str) -> None:
     options = {"address": cluster.address, "token": token}
     for wrong, message in (
@@ -282,6 +291,7 @@ def test_unknown_or_invalid_cluster_name_is_refused() -> None:
             connect(wrong)
 
 
+@pytest.mark.extended
 def test_connect_by_name_uses_the_addresses_saved_on_this_machine(
     cluster: Threaded, token: str
 ) -> None:
@@ -296,6 +306,7 @@ def test_connect_by_name_uses_the_addresses_saved_on_this_machine(
         connect("carts")
 
 
+@pytest.mark.extended
 def test_connect_to_cluster_without_coordinator_is_refused(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path / "c", nodes=3, coordinators=0) as cluster:
@@ -343,6 +354,7 @@ def ray_elsewhere(monkeypatch: pytest.MonkeyPatch) -> RayElsewhere:
     return ray
 
 
+@pytest.mark.extended
 def test_connect_by_name_asks_ray_for_the_cluster_address_once_and_caches_it(
     cluster: Threaded, ray_elsewhere: RayElsewhere, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -360,6 +372,7 @@ def test_connect_by_name_asks_ray_for_the_cluster_address_once_and_caches_it(
         connect("carts")
 
 
+@pytest.mark.extended
 def test_outdated_cluster_location_is_looked_up_in_ray_again(
     cluster: Threaded, ray_elsewhere: RayElsewhere
 ) -> None:
@@ -371,6 +384,7 @@ def test_outdated_cluster_location_is_looked_up_in_ray_again(
     assert ray_elsewhere.asked == 1
 
 
+@pytest.mark.extended
 def test_embedded_coordinator_needs_no_connection_to_ray(
     cluster: Threaded, ray_elsewhere: RayElsewhere
 ) -> None:
@@ -381,6 +395,7 @@ def test_embedded_coordinator_needs_no_connection_to_ray(
         assert client.get(key).value == b"x"
 
 
+@pytest.mark.extended
 def test_connect_uses_the_saved_profile_if_the_current_ray_does_not_know_the_cluster(
     cluster: Threaded, token: str, ray_elsewhere: RayElsewhere, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -415,6 +430,7 @@ def test_connect_by_name_propagates_errors_from_the_cluster_lookup_in_ray(
         connect("carts")
 
 
+@pytest.mark.extended
 def test_client_by_name_finds_cluster_restarted_on_new_ports(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -496,6 +512,7 @@ def test_embedded_coordinator_finds_cluster_restarted_on_new_ports(
     run(scenario(), 90)
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("short_timeout")
 def test_error_distinguishes_stopped_from_unknown_cluster(tmp_path: Path) -> None:
     for name in ("carts", "two"):
@@ -511,6 +528,7 @@ def test_error_distinguishes_stopped_from_unknown_cluster(tmp_path: Path) -> Non
         connect("two", coordination="client")  # only Ray knows whether the cluster runs
 
 
+@pytest.mark.extended
 def test_wrong_certificate_authority_is_explained(
     cluster: Threaded, token: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -60,11 +60,13 @@ def rows_of(read: ReadSpec, partitions: Any = range(256)) -> list[tuple[bytes, A
 WANTED = {**{b"k%d" % i: b"%d" % i for i in range(500)}, b"young": b"y"}
 
 
+@pytest.mark.extended
 def test_read_with_prefix_returns_only_matching_keys(served: Threaded) -> None:
     read = ReadSpec(arguments(served), last_write_wins, None, b"k1")
     assert dict(rows_of(read)) == {key: value for key, value in WANTED.items() if key[:2] == b"k1"}
 
 
+@pytest.mark.extended
 def test_read_split_over_tasks_returns_each_live_key_once(
     served: Threaded, monkeypatch: Any
 ) -> None:
@@ -76,6 +78,7 @@ def test_read_split_over_tasks_returns_each_live_key_once(
     assert len(rows) == len(dict(rows)) and dict(rows) == {**WANTED, b"twice": b"2"}
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 def test_dataset_read_can_raise_on_siblings_list_them_or_resolve_them(served: Threaded) -> None:
     with pytest.raises(ConflictError, match=r"the key b'twice' has 2") as caught:
@@ -97,6 +100,7 @@ def test_dataset_read_can_raise_on_siblings_list_them_or_resolve_them(served: Th
         rows_of(ReadSpec(arguments(served), keep_all, None))
 
 
+@pytest.mark.extended
 def test_dataset_read_decodes_values_and_names_a_key_it_cannot_decode(served: Threaded) -> None:
     read = ReadSpec(arguments(served), last_write_wins, "json")
     anything = ReadSpec(read.arguments, "list", None)
@@ -107,6 +111,7 @@ def test_dataset_read_decodes_values_and_names_a_key_it_cannot_decode(served: Th
     assert all(type(value) is int for _, value in rows_of(read, [partition]))
 
 
+@pytest.mark.extended
 def test_read_with_too_few_nodes_raises_unavailable_error(tmp_path: Path) -> None:
     with Threaded(tmp_path, nodes=3) as threaded:
         threaded.run(threaded.cluster.kill_node("n1"))
@@ -116,6 +121,7 @@ def test_read_with_too_few_nodes_raises_unavailable_error(tmp_path: Path) -> Non
             rows_of(ReadSpec(arguments(threaded), "error", None))
 
 
+@pytest.mark.extended
 def test_dataset_write_counts_the_rows_it_stored_and_those_it_refused(tmp_path: Path) -> None:
     with Threaded(tmp_path, nodes=3) as threaded:
         data = [
@@ -135,6 +141,7 @@ def test_dataset_write_counts_the_rows_it_stored_and_those_it_refused(tmp_path: 
         assert (tally.objects, tally.refused, set(tally.failures)) == (1, 1, {b"a"})
 
 
+@pytest.mark.extended
 def test_invalid_row_fails_alone_and_is_reported_by_key(tmp_path: Path) -> None:
     with Threaded(tmp_path, nodes=3) as threaded:
         raw = WriteSpec(arguments(threaded), ("key", "value"), None, WriteOptions())
@@ -159,6 +166,7 @@ def test_invalid_row_fails_alone_and_is_reported_by_key(tmp_path: Path) -> None:
         }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("block", "failed", "why"),
     [

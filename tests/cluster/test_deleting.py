@@ -62,6 +62,7 @@ def test_deletion_keeps_files_not_owned_by_cluster(carts: Path, tmp_path: Path) 
     assert sorted(path.name for path in carts.iterdir()) == ["backup", "n3"]
 
 
+@pytest.mark.extended
 def test_running_cluster_cannot_be_deleted(carts: Path) -> None:
     """One locked node directory prevents the whole deletion, even if the profile is gone."""
     before = sorted(carts.rglob("*"))

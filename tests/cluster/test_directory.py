@@ -363,6 +363,7 @@ def test_cluster_created_on_one_machine_refuses_to_start_on_several() -> None:
         absent_nodes(known, THREE, "ray")
 
 
+@pytest.mark.extended
 def test_failed_cluster_creation_deletes_no_files_while_any_node_directory_is_in_use(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -467,6 +468,7 @@ def test_cluster_can_be_created_with_new_settings_after_its_first_creation_is_un
     assert len(again.config.members) == 5
 
 
+@pytest.mark.extended
 def test_rollback_of_a_failed_start_keeps_an_existing_or_running_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -601,6 +603,7 @@ def test_full_disk_does_not_prevent_start_of_existing_cluster(
         check_writable(tmp_path)
 
 
+@pytest.mark.extended
 def test_running_node_is_detected_by_its_lock(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

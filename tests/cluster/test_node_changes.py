@@ -70,6 +70,7 @@ def test_ring_commit_requests_the_transfers_that_balance_the_ring(
     assert len(sent_views) == 1, "no new moves are planned while transfers are running"
 
 
+@pytest.mark.extended
 def test_node_change_waits_for_transfers_that_another_command_has_just_requested(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -159,6 +160,7 @@ def test_node_replacement_publishes_view_to_members(
     assert sent_views[-1] == placement.view
 
 
+@pytest.mark.extended
 def test_node_removal_is_published_together_with_the_full_membership_and_ring_state(
     monkeypatch: pytest.MonkeyPatch, sent_views: list[Any]
 ) -> None:
@@ -213,6 +215,7 @@ def test_ring_commit_with_too_few_live_replicas_needs_force(
     assert commit("carts", forced=True) > 0 and len(sent_views) == 1
 
 
+@pytest.mark.extended
 def test_progress_counts_only_what_this_change_has_sent(monkeypatch):
     # n1 has sent data before, misses one poll, and then restarts.
     polls = iter([(3, 5000), (2, 5300), (2, None), (1, 5400), (0, 70)])

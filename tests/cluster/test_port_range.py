@@ -33,6 +33,7 @@ def test_redis_port_must_be_outside_the_range(tmp_path):
         preparing.check_start(tmp_path, "c", arguments(ports="6000-7000", redis_port=6379))
 
 
+@pytest.mark.slow
 @pytest.mark.ray
 def test_first_and_later_members_use_the_range_until_it_is_used_up(ray_here, tmp_path):
     assert ray_internals.started_ray()

@@ -81,6 +81,7 @@ class Fake(NodeChanges):
         return min(len({where[node] for node in ring.owners(p)}) for p in range(ring.partitions))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("zones", ["abcabc", "abc" * 4, "abcdabcd", "aabb", [""] * 4, [""] * 6])
 def test_replacement_without_a_spare_machine_keeps_replicas_on_distinct_machines(
     zones, monkeypatch
@@ -104,6 +105,7 @@ def test_replacement_on_a_spare_machine_needs_no_rebalancing(
     assert cluster.new.machine == chosen and cluster.moved == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("zones", "spare", "words"),
     [
@@ -130,6 +132,7 @@ def test_replace_node_is_refused_if_two_replicas_would_have_to_share_a_surviving
         Fake(monkeypatch, [""] * 3, each=2).replace_node("n1")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("machines", "spare"), [(4, []), (3, [""])])
 def test_both_nodes_of_a_lost_machine_are_replaced(machines, spare, monkeypatch) -> None:
     cluster = Fake(monkeypatch, [""] * machines, spare, each=2)

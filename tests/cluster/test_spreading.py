@@ -135,6 +135,7 @@ def test_unusable_disk_is_reported(tmp_path: Path) -> None:
     assert "cannot be used" in disk_names.inspect(tmp_path / disk_names.NAME_FILE).problem
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_named", [False, True])
 def test_node_does_not_open_an_empty_or_foreign_disk(tmp_path: Path, is_named: bool) -> None:
     disk_names.inspect(tmp_path, "other" * is_named)

@@ -105,6 +105,7 @@ def round_trip(kind: Any, value: Any) -> Any:
     return codec(kind).decode(codec(kind).encode(value))
 
 
+@pytest.mark.extended
 @seed(1)
 @given(st.from_type(Cart))
 def test_dataclasses_round_trip(cart: Cart) -> None:
@@ -271,6 +272,7 @@ def test_creating_a_codec_for_an_unsupported_type_fails(kind: Any, message: str)
         codec(kind)
 
 
+@pytest.mark.extended
 def test_codec_of_classes_in_a_script_works_in_another_process() -> None:
     script = """from __future__ import annotations
 import cloudpickle, dataclasses, dynamo_ray, pydantic, sys

@@ -106,6 +106,7 @@ async def test_set_additions_with_different_quorums_or_ttls_are_not_batched_toge
     assert any(one.expiry_ms for one in state_of(await client.get("other")).versions)
 
 
+@pytest.mark.extended
 @on_cluster()
 async def test_set_additions_are_not_delayed_by_slow_removals_of_other_items(
     cluster, client, monkeypatch
@@ -164,6 +165,7 @@ async def test_caller_is_told_if_the_program_cancels_the_task_of_its_batch(
     assert await cart.read() >= {0, 2}
 
 
+@pytest.mark.extended
 @on_cluster()
 async def test_each_change_in_a_batch_has_its_own_timeout_and_maybe_applied_flag(
     cluster, client, monkeypatch
@@ -215,6 +217,7 @@ async def test_waiting_changes_fail_once_the_client_is_closed(cluster, client):
     assert {type(one) for one in await outcomes(*tasks)} == {ClosedError}
 
 
+@pytest.mark.extended
 @on_cluster()
 async def test_queued_crdt_updates_all_fail_after_one_timeout_if_the_coordinator_hangs(
     cluster, client
@@ -264,6 +267,7 @@ async def test_blocked_event_loop_does_not_make_a_queued_set_add_time_out(cluste
     assert (await outcomes(*tasks))[1] is None
 
 
+@pytest.mark.extended
 @on_cluster()
 async def test_queued_change_outlasts_an_earlier_ones_wait_for_another_client(
     cluster, client, monkeypatch

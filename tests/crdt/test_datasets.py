@@ -16,6 +16,8 @@ from dynamo_ray.crdt.encoding import decode
 from tests.crdt.samples import UNREADABLE, uncompacted_set
 from tests.support.loopback import Threaded
 
+pytestmark = pytest.mark.extended
+
 SMALL = {"nodes": 3, "coordinators": 1, "settings": Settings(partitions=4)}
 CART = frozenset({"bread", "milk", "tea"})
 CONTENTS = {b"cart": CART, b"user": {"name": "Ada", "tags": {1, "a"}}, b"flag": True}

@@ -52,6 +52,7 @@ def is_gone(cluster, key):
     return not any(cluster.states_of(key.encode()).values())
 
 
+@pytest.mark.extended
 @on_cluster()
 async def test_removal_lasts_as_long_as_a_concurrent_copy_whatever_their_lifetimes(cluster, client):
     cases = {str(one): one for one in product((None, 2), (None, 0.5, 2), (None, 2, 30))}
@@ -72,6 +73,7 @@ async def test_removal_lasts_as_long_as_a_concurrent_copy_whatever_their_lifetim
     await until(lambda: all(is_gone(cluster, key) for key in expiring), 200)
 
 
+@pytest.mark.extended
 @on_cluster()
 async def test_addition_neither_revives_expired_items_nor_keeps_them_in_memory(cluster, client):
     for key, ttl_s in (("renewed", 100), ("mixed", None)):
@@ -120,6 +122,7 @@ async def test_deleted_items_stay_removed_despite_a_concurrent_rewrite(cluster, 
         assert await items.read() == left, key
 
 
+@pytest.mark.extended
 @on_cluster()
 async def test_delete_waits_for_a_copy_at_a_stopped_node_and_then_leaves_memory(cluster, client):
     items = client.shared_set("set")
@@ -140,6 +143,7 @@ async def test_delete_waits_for_a_copy_at_a_stopped_node_and_then_leaves_memory(
     await until(lambda: is_gone(cluster, "set"), 200)
 
 
+@pytest.mark.extended
 @on_cluster()
 async def test_many_clients_can_delete_and_discard_at_once(cluster, client):
     await client.shared_set("set").add("eve")
@@ -177,6 +181,7 @@ async def test_delete_warns_if_it_cannot_record_the_items(cluster, client, monke
     assert not (await client.get("set")).found
 
 
+@pytest.mark.extended
 @on_cluster()
 async def test_suspended_client_reads_again_or_warns_if_it_has_already_written(cluster, client):
     items = client.shared_set("set", ttl_s=1)
@@ -191,6 +196,7 @@ async def test_suspended_client_reads_again_or_warns_if_it_has_already_written(c
         await writer()
 
 
+@pytest.mark.extended
 @on_cluster()
 async def test_interrupted_removal_from_a_deleted_set_leaves_no_lasting_key(cluster, client):
     await client.shared_set("k").add("x")

@@ -68,6 +68,7 @@ def test_discard_of_an_absent_item_writes_nothing_to_a_large_set(copies):
     assert copies.states[0] == before
 
 
+@pytest.mark.extended
 @on_cluster()
 async def test_removals_of_absent_items_share_one_rewrite(cluster, client, monkeypatch):
     await client.shared_set("set").add("eve")

@@ -147,6 +147,7 @@ async def test_twenty_concurrent_writers_renew_a_sets_ttl_without_each_rewriting
     assert not (await client.get("set")).found
 
 
+@pytest.mark.extended
 @on_cluster()
 async def test_concurrent_removals_by_twenty_clients_preserve_the_sets_ttl(
     cluster, client, monkeypatch

@@ -16,6 +16,8 @@ from dynamo_ray import BadRequestError, BatchError, WrongTypeError, shared_conte
 from dynamo_ray.crdt import guard
 from tests.support.loopback import Threaded
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
@@ -54,7 +56,6 @@ def outcome(operation, target):
     return None if result is target else result
 
 
-@pytest.mark.extended
 def test_changes_of_many_threads_are_combined_and_keep_their_order(client, key):
     requests = []
     shared = client.with_options(trace=requests.append).shared_set(key)
@@ -91,7 +92,6 @@ def test_set_behaves_like_a_python_set(client, key):
         assert set(shared) == model and bool(shared) == bool(model)
 
 
-@pytest.mark.extended
 def test_dict_behaves_like_a_python_dict(client, key):
     shared, model, rng = client.shared_dict(key), {}, random.Random(2)
     assert isinstance(shared, MutableMapping)

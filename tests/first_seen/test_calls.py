@@ -88,6 +88,7 @@ def test_first_seen_calls_with_the_same_call_id_report_the_same_keys_as_new(tmp_
     on_cluster(tmp_path, scenario)
 
 
+@pytest.mark.extended
 def test_one_coordinator_serves_all_clients_that_deduplicate_large_batches_against_the_same_set(
     tmp_path,
 ):
@@ -101,6 +102,7 @@ def test_one_coordinator_serves_all_clients_that_deduplicate_large_batches_again
     on_cluster(tmp_path, scenario, value_bytes=1000)
 
 
+@pytest.mark.extended
 def test_keys_stay_seen_after_all_members_were_killed(tmp_path):
     async def scenario(cluster, exact):
         for start in range(0, 100, 10):
@@ -188,6 +190,7 @@ def test_error_for_an_invalid_set_name_or_call_id_names_the_argument(tmp_path):
     on_cluster(tmp_path, scenario)
 
 
+@pytest.mark.extended
 def test_first_seen_calls_that_race_to_create_a_deduplication_set_use_the_same_set(tmp_path):
     async def after(pause_s, exact):
         async def slow_put(*arguments, **options):
@@ -248,6 +251,7 @@ def test_deduplication_survives_one_out_of_memory_error_while_storing_the_checks
     on_cluster(tmp_path, scenario)
 
 
+@pytest.mark.extended
 def test_deleting_the_set_of_seen_keys_resets_deduplication_and_leaves_nothing_stored(tmp_path):
     async def scenario(cluster, exact):
         await exact.first_seen(["a"], name="kept")
@@ -279,6 +283,7 @@ def test_deduplication_call_recreates_the_set_of_seen_keys_if_it_is_deleted_duri
     on_cluster(tmp_path, scenario)
 
 
+@pytest.mark.extended
 def test_slow_deletion_of_a_deduplication_set_spares_a_new_set_of_the_same_name(tmp_path):
     async def scenario(cluster, exact):
         async def delete_and_begin_again(key, **options):

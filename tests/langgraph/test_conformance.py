@@ -11,6 +11,7 @@ from dynamo_ray.langgraph.threads import paging
 from tests.langgraph.harness import new_prefix
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.parametrize("kind", ["Client", "AsyncClient", "AsyncClient, all in pages and pieces"])
 def test_conformance_suite_passes(kind, client, address, monkeypatch):

@@ -82,6 +82,7 @@ def sample():
     return read_sample(SAMPLE)
 
 
+@pytest.mark.extended
 def test_sample_of_format_2_can_be_read(client):
     client.exact.put_many(read_sample(SAMPLE.with_name("format2.json")))
     saver, store = DynamoRaySaver(client, prefix="two"), DynamoRayStore(client, prefix="two")

@@ -60,6 +60,7 @@ def child_of(parent, **values):
     return parent.config, checkpoint, {}, checkpoint["channel_versions"]
 
 
+@pytest.mark.extended
 def test_list_that_grows_at_every_graph_step_is_cheap_to_store_and_to_read(in_virtual_time):
     async def node(state):
         return {"log": [LOG[len(state["log"])]]}
@@ -105,6 +106,7 @@ def edited(log, rng):
     return rng.choice(edits) if rng.random() < 0.4 else [*log, new]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(3))
 def test_stored_lists_stay_correct_when_checkpoints_are_forked_or_deleted(in_virtual_time, seed):
     async def scenario(saver):

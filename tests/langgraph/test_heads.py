@@ -52,6 +52,7 @@ def test_every_writer_agrees_on_when_a_head_is_full():
     assert outcomes == {False, True}
 
 
+@pytest.mark.extended
 def test_head_of_a_graph_run_is_stored_in_a_fraction_of_its_size(saver, client):
     chain(saver, *map(str, range(12))).invoke({"log": []}, on(), durability="sync")
     value = client.exact.get(saver._threads.named("t").keys.head).value

@@ -217,6 +217,7 @@ def test_get_state_does_not_wait_for_a_running_graph_to_finish(in_virtual_time):
     in_virtual_time(scenario)
 
 
+@pytest.mark.extended
 def test_cancelled_stream_does_not_block_the_next_run_on_another_checkpointer(saver):
     async def scenario():
         first = chain(saver, says("a"), says("b"), says("last", 60))
@@ -324,6 +325,7 @@ def test_graph_can_be_resumed_again_after_asyncio_timeout_cancelled_the_first_re
     compare(program)
 
 
+@pytest.mark.extended
 def test_paused_graph_can_be_resumed_again_after_ctrl_c_aborted_the_first_attempt(saver):
     def pay(state):
         answer = interrupt("pay?")
@@ -411,6 +413,7 @@ def test_parallel_nodes_may_each_invoke_another_graph_on_the_same_thread(compare
     compare(program)
 
 
+@pytest.mark.extended
 def test_nested_graph_in_a_thread_pool_conflicts_with_its_parent_unless_context_is_copied(saver):
     def run(context):
         def node(state):
@@ -444,6 +447,7 @@ def test_langgraph_task_may_invoke_a_graph_after_the_node_that_started_it_return
     compare(program)
 
 
+@pytest.mark.extended
 def test_nested_invoke_works_if_each_stream_step_runs_in_a_new_contextvars_context(saver):
     def node(state):
         return chain(saver, "helper").invoke({"log": []}, on())
@@ -452,6 +456,7 @@ def test_nested_invoke_works_if_each_stream_step_runs_in_a_new_contextvars_conte
     assert len(list(iter(lambda: Context().run(next, stream, None), None))) == 3
 
 
+@pytest.mark.extended
 def test_synchronous_task_may_invoke_a_nested_graph_with_the_thread_id_of_the_outer_run(saver):
     def program(saver):
         @task
@@ -575,6 +580,7 @@ def test_checkpointer_accepts_writes_to_an_old_checkpoint_after_the_thread_has_c
     compare(program)
 
 
+@pytest.mark.extended
 def test_configs_of_state_snapshots_hold_only_plain_strings(saver):
     graph = chain(saver, "a")
     graph.invoke({"log": []}, on())
@@ -583,6 +589,7 @@ def test_configs_of_state_snapshots_hold_only_plain_strings(saver):
         assert {type(value) for value in config["configurable"].values()} == {str}
 
 
+@pytest.mark.extended
 def test_only_one_of_two_concurrent_state_updates_of_a_new_thread_succeeds(saver, monkeypatch):
     # One update may wait for the write of the other, which is held until both are writing.
     monkeypatch.setattr("dynamo_ray.langgraph.activity.PATIENCE_S", 0.1)
@@ -649,6 +656,7 @@ def test_unusual_values_and_metadata_round_trip_as_with_the_in_memory_saver(comp
     compare(program)
 
 
+@pytest.mark.extended
 def test_metadata_accepts_the_same_values_as_the_sql_checkpointers(saver):
     saver.put(on(), checkpoint_of(), metadata := {"id": 2**70, "cut": "\ud83d"}, {})
     assert [one.metadata for one in saver.list(on(), filter={"id": 2**70})] == [metadata]

@@ -12,6 +12,8 @@ from dynamo_ray import BadRequestError
 from dynamo_ray.langgraph import DynamoRaySaver, runs
 from tests.langgraph.harness import on
 
+pytestmark = pytest.mark.extended
+
 
 def test_checkpointer_refuses_an_outdated_langgraph_and_says_how_to_upgrade(
     saver, client, monkeypatch

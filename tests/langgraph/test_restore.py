@@ -10,6 +10,8 @@ from tests.admin.sites import Site
 from tests.langgraph.harness import contents, leftovers, serving, step, stored_keys
 from tests.support.loopback import run
 
+pytestmark = pytest.mark.extended
+
 
 async def grow(saver, thread_id, steps):
     """Add enough to a thread that it gets new pages and a large value."""
@@ -18,7 +20,6 @@ async def grow(saver, thread_id, steps):
     await step(saver, thread_id, large=os.urandom(100_000))
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("mistake", ["continue", "prune", "delete", "delete and continue"])
 def test_thread_overwritten_by_a_restore_matches_the_backup_and_can_be_continued(mistake, tmp_path):
     async def story():
@@ -66,7 +67,6 @@ def test_restore_brings_back_all_chunks_of_an_overwritten_large_item(tmp_path):
     run(story())
 
 
-@pytest.mark.extended
 def test_restore_of_missing_keys_brings_back_deleted_threads_and_items_whole(tmp_path):
     async def story():
         async with serving(tmp_path) as (cluster, client):

@@ -55,6 +55,7 @@ def kinds(requests):
 # ---- names
 
 
+@pytest.mark.extended
 def test_savers_with_different_prefixes_neither_see_nor_delete_each_others_threads(client):
     prefix = new_prefix()
     savers = [DynamoRaySaver(client, prefix=prefix + end) for end in ("", "/head", "x")]
@@ -286,6 +287,7 @@ def test_thread_from_another_checkpointer_can_be_imported_and_continued(saver, c
     assert len(list(old.list(on()))) == 3
 
 
+@pytest.mark.extended
 def test_async_client_serves_synchronous_calls_only_from_other_threads(address):
     async def scenario():
         async with await dynamo_ray.connect_async(**address) as client:

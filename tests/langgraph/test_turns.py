@@ -280,6 +280,7 @@ def test_no_checkpoint_expires_until_the_whole_thread_has_been_idle_for_its_ttl(
     in_virtual_time(scenario, ttl_s=2)
 
 
+@pytest.mark.extended
 def test_graph_runs_are_freed_from_memory_after_success_and_after_a_conflict(in_virtual_time):
     """The client's timers may keep a call's context variables, and so its run, for a while."""
 

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import pytest
 import yaml
 
 from dynamo_ray import monitor
@@ -82,6 +83,7 @@ def test_dashboard_panels_do_not_overlap() -> None:
     assert len({panel["id"] for panel in panels}) == len(panels)
 
 
+@pytest.mark.slow
 @needs_promtool
 def test_alert_rules_pass_promtool_tests(tmp_path: Path) -> None:
     assert PROMTOOL is not None

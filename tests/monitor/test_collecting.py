@@ -47,6 +47,7 @@ async def _until(collector: Collector, wanted: dict[str, str]) -> Sample:
     raise TimeoutError(f"expected the states {wanted}, got {sample.states}")
 
 
+@pytest.mark.extended
 def test_sample_contains_all_members_and_partition_owners(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with _collecting(tmp_path) as (cluster, collector):
@@ -64,6 +65,7 @@ def test_sample_contains_all_members_and_partition_owners(tmp_path: Path) -> Non
     run(scenario())
 
 
+@pytest.mark.extended
 def test_samples_follow_a_system_clock_that_steps_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -81,6 +83,7 @@ def test_samples_follow_a_system_clock_that_steps_back(
     run(scenario())
 
 
+@pytest.mark.extended
 def test_collector_reuses_its_connections(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         async with _collecting(tmp_path) as (cluster, collector):
@@ -94,6 +97,7 @@ def test_collector_reuses_its_connections(tmp_path: Path, monkeypatch: pytest.Mo
     run(scenario())
 
 
+@pytest.mark.extended
 def test_collector_sees_node_die_and_restart(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with _collecting(tmp_path) as (cluster, collector):

@@ -16,6 +16,8 @@ from dynamo_ray.monitor import http_server
 from dynamo_ray.monitor.access import Access, is_loopback, token_for
 from dynamo_ray.monitor.http_server import HttpReply, Request, Server, bind_error, text_reply
 
+pytestmark = pytest.mark.extended
+
 TOKEN = token_for("the cluster's")
 
 

@@ -105,6 +105,7 @@ def test_probe_does_not_ignore_options(pod):
     assert probe("ready", "--cluster", "other").returncode == 2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("end", ["Ray stops", "files deleted", "other variables"])
 def test_one_parent_runs_and_reaps_every_check(pod, locks, monkeypatch, end):
     pids, code = pod.folder / "pids", 0

@@ -112,6 +112,7 @@ def test_new_cluster_is_found_and_has_separate_history(tmp_path: Path) -> None:
     run(scenario(), 100)
 
 
+@pytest.mark.extended
 def test_dashboard_url_on_a_non_loopback_address_has_a_token_derived_from_the_cluster_token(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -42,6 +42,7 @@ def many_keys():
     return alike + [b"k" * (i % 90) + b"%d" % i for i in range(300)]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(4))
 def test_fingerprints_stay_equal_while_a_table_grows_changes_and_shrinks(seed):
     rng, plain, table = random.Random(seed), {}, new_map()

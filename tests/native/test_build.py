@@ -109,6 +109,7 @@ def test_c_library_is_not_loaded_if_its_format_constants_differ_from_those_in_py
     assert library is None and "make setup" in why
 
 
+@pytest.mark.extended
 def test_generating_the_c_header_needs_only_the_standard_library() -> None:
     """A wheel is built in an environment that lacks the package's dependencies."""
     code = "from dynamo_ray.native.sources import print_header; print_header()"

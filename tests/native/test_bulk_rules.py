@@ -38,6 +38,7 @@ def successes(case: Case) -> list[tuple[Any, bool]]:
     return [(case.message.kinds[one[0]], one[7] is None) for one in case.expected.answer]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("count", [1400, pytest.param(len(SEEDS), marks=pytest.mark.extended)])
 def test_c_and_python_agree_on_random_valid_and_damaged_input(count: int) -> None:
     for seed in SEEDS[:count]:
@@ -82,6 +83,7 @@ def test_batched_paxos_cannot_exceed_the_limit_on_operation_ids_remembered_per_k
     assert MAX_BULK_IDS <= content.MAX_RECENT_IDS
 
 
+@pytest.mark.extended
 def test_c_code_matches_python_or_falls_back_to_python_on_truncated_paxos_state() -> None:
     for case in filter(successes, (Generator(seed).case(1) for seed in range(60))):
         for size in range(250):

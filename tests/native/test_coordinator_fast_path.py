@@ -150,6 +150,7 @@ def test_both_paths_hedge_a_put_at_the_same_moment_and_node(clock: Clock) -> Non
     assert sum(hedges) > 24, "too few puts of the fast path were hedged"
 
 
+@pytest.mark.extended
 @compiled
 @pytest.mark.parametrize("count", [1, 8, 9, 64, 65])
 def test_mints_of_a_lone_request_have_the_same_deadlines_on_both_paths(clock, count) -> None:
@@ -162,6 +163,7 @@ def test_mints_of_a_lone_request_have_the_same_deadlines_on_both_paths(clock, co
     assert asyncio.run(scenario(True)) == asyncio.run(scenario(False))
 
 
+@pytest.mark.extended
 @compiled
 def test_fast_path_hashes_keys_and_values_of_any_length_like_python(clock: Clock) -> None:
     """The C code hashes short inputs in batches, which must not change owners or contexts."""
@@ -193,6 +195,7 @@ def test_fast_path_hashes_keys_and_values_of_any_length_like_python(clock: Clock
         asyncio.run(scenario(random.Random(seed)))
 
 
+@pytest.mark.extended
 @compiled
 def test_fast_path_hands_a_stalled_put_to_python_for_retry_but_keeps_a_get_until_it_times_out(
     clock: Clock,
@@ -218,6 +221,7 @@ def test_fast_path_hands_a_stalled_put_to_python_for_retry_but_keeps_a_get_until
     asyncio.run(scenario())
 
 
+@pytest.mark.extended
 @compiled
 @pytest.mark.parametrize("with_fast_path", [True, False], ids=["C", "Python"])
 @pytest.mark.parametrize("pause_s", [0.5, 3.5, 4.5, 3600])
@@ -281,6 +285,7 @@ def overwritten(clock: Clock, with_fast_path: bool) -> Any:
     return [version.payload for version in decode(dict(cluster.answers)[99].states[0]).versions]
 
 
+@pytest.mark.extended
 @compiled
 def test_put_handed_from_c_to_python_does_not_resurrect_an_overwritten_value(clock: Clock) -> None:
     """When a put falls back to Python, the slow path must know of the mint already sent."""
@@ -311,6 +316,7 @@ def test_error_in_an_answer_callback_does_not_block_other_answers(clock: Clock) 
     asyncio.run(scenario())
 
 
+@pytest.mark.extended
 @compiled
 @pytest.mark.parametrize("by_frame", [False, True], ids=["message", "frame"])
 def test_request_made_in_an_answer_callback_is_answered(clock: Clock, by_frame: bool) -> None:
@@ -383,6 +389,7 @@ def test_fast_path_uses_a_new_ring_even_if_a_request_is_made_while_the_ring_chan
     asyncio.run(scenario())
 
 
+@pytest.mark.extended
 @compiled
 @pytest.mark.parametrize("with_fast_path", [True, False], ids=["C", "Python"])
 def test_answer_over_the_clients_frame_limit_is_refused_as_too_long(
@@ -418,6 +425,7 @@ BEYOND = {
 }
 
 
+@pytest.mark.extended
 @compiled
 @pytest.mark.parametrize("message", BEYOND.values(), ids=BEYOND)
 def test_fast_path_passes_requests_over_a_size_limit_to_the_python_coordinator(
@@ -619,6 +627,7 @@ def test_connection_is_closed_if_a_memory_error_keeps_a_request_from_being_sent(
     asyncio.run(scenario())
 
 
+@pytest.mark.extended
 @compiled
 def test_retried_put_reaches_the_node_with_its_retry_flag(clock: Clock) -> None:
     """The C code handles only first attempts, so a retry must keep its flag on the slow path."""

@@ -23,7 +23,7 @@ from tests.native.coordinator_paths import NODES, Clock, Cluster, messages_durin
 from tests.native.coordinator_paths import clock as clock
 from tests.native.node_paths import NOW_MS, compiled
 
-pytestmark = compiled
+pytestmark = [pytest.mark.extended, compiled]
 PUT = ClientExact([b"key"], [1], [b"value"], [None], [0], [bytes(16)])
 CODES = Code.UNKNOWN, Code.UNAVAILABLE, Code.EXPIRED, Code.NO_MEMORY
 
@@ -125,7 +125,6 @@ def test_coordinator_forwards_linearizable_writes_alike_in_c_and_python(
     asyncio.run(scenario())
 
 
-@pytest.mark.extended
 def test_both_paths_hedge_an_exact_write_at_the_same_moment_and_node(clock: Clock) -> None:
     async def messages(seed: int, with_fast_path: bool) -> list[tuple[Any, ...]]:
         cluster = cluster_of(clock, with_fast_path)

@@ -34,7 +34,7 @@ from tests.native.node_paths import NOW_MS, SETTINGS, WALL_MS
 from tests.native.test_fast_merges import random_state
 
 __all__ = ["clock"]
-pytestmark = compiled
+pytestmark = [pytest.mark.extended, compiled]
 
 PARTITION = partition_of(b"key", SETTINGS.partitions)
 OWNERS = RING.owners(PARTITION)
@@ -132,7 +132,6 @@ def forgeries(token: bytes) -> list[bytes]:
     ]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("count", [1, 4, 6])
 def test_forged_context_token_is_refused_at_any_position_in_a_batch_put(
     clock: Clock, count: int
@@ -258,7 +257,6 @@ def test_owner_with_incomplete_data_does_not_count_towards_the_read_quorum(
     on_both_paths(clock, scenario)
 
 
-@pytest.mark.extended
 def test_diverged_replicas_are_merged_and_repaired_alike_in_c_and_python(clock: Clock) -> None:
     keys = [b"key %d" % number for number in range(3)]
 

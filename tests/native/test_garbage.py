@@ -2,6 +2,8 @@
 
 import random
 
+import pytest
+
 from dynamo_ray.core.messages.messages import Merge, Mint
 from dynamo_ray.core.versions.duplicate_puts import with_replaced
 from dynamo_ray.core.versions.garbage import Due, Garbage, garbage_in
@@ -30,6 +32,7 @@ def random_state(rng):
     return with_replaced(found, [versions[0].put_id]) if has_duplicate else found
 
 
+@pytest.mark.extended
 def test_table_finds_the_same_garbage_as_python():
     rng, table, kinds = random.Random(1), new_map(), set()
     table.update({b"%d" % number: random_state(rng) for number in range(300)})
@@ -54,6 +57,7 @@ def test_scan_misses_no_key_although_the_table_shrinks_meanwhile():
     assert not table
 
 
+@pytest.mark.extended
 def test_puts_with_lifetimes_give_the_same_bytes_and_never_outlive_a_self_contained_state():
     keys, partitions = of_one_route(1)
     contained = taken = 0

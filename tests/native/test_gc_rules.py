@@ -31,6 +31,7 @@ from tests.native.test_bulk_rules import leaked_by
 pytestmark = pytest.mark.skipif(module() is None, reason="needs the C extension")
 
 
+@pytest.mark.extended
 def test_c_and_python_find_the_same_garbage_and_propose_the_same_tombstones(monkeypatch) -> None:
     in_python, examine = [], gc_rules._examine
     monkeypatch.setattr(gc_rules, "_examine", lambda *all_: in_python.append(1) or examine(*all_))
@@ -56,6 +57,7 @@ def test_garbage_collection_timers_keep_their_deadlines_when_copied_from_python_
         assert drained(in_c) == drained(acceptor.timers)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_in_c, most_bytes", [(True, 110), (False, 450)])
 @pytest.mark.usefixtures("python_allocator")
 def test_expiry_timers_estimate_their_memory_use_closely(is_in_c, most_bytes) -> None:

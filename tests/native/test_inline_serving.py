@@ -41,7 +41,10 @@ from tests.support.loopback import HOST, Loopback, until
 from tests.support.loopback import run as run_in_virtual_time
 from tests.support.loopback import run_for_real as run
 
-pytestmark = pytest.mark.skipif(not has_poller(), reason="needs epoll and C code")
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.skipif(not has_poller(), reason="needs epoll and C code"),
+]
 SINGLE = Settings(n=1, r=1, w=1, partitions=4)
 MINT_MS = 2000
 
@@ -91,7 +94,6 @@ def test_event_loop_is_uvloop_when_the_c_extension_is_disabled(monkeypatch):
         loop.close()
 
 
-@pytest.mark.extended
 def test_linearizable_writes_use_the_c_fast_path_until_their_concurrency_limit_is_reached(
     tmp_path, monkeypatch
 ):
@@ -110,7 +112,6 @@ def test_linearizable_writes_use_the_c_fast_path_until_their_concurrency_limit_i
     run(scenario())
 
 
-@pytest.mark.extended
 def test_requests_served_in_c_are_counted_logged_and_recovered(tmp_path, monkeypatch):
     async def scenario():
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
@@ -423,7 +424,6 @@ def test_only_large_requests_update_the_adaptive_concurrency_limit(tmp_path):
     run(scenario())
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("size", [1000, 5000])
 def test_continuously_overlapping_requests_stay_on_the_fast_path(tmp_path, size):
     """Their gets are batched, so replies are large although no single value is."""
@@ -467,7 +467,6 @@ def exchange_in_pieces(peer, key, values, pause_s):
     return replies
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("pause_s", [0.001, 0.05], ids=["within a tick", "across ticks"])
 def test_frames_that_take_several_reads_arrive_whole_and_in_order(tmp_path, monkeypatch, pause_s):
     async def scenario():

@@ -225,6 +225,7 @@ def test_paxos_accept_is_refused_and_rolled_back_if_the_log_write_fails(
     run(scenario())
 
 
+@pytest.mark.extended
 def test_accepted_value_is_recoverable_after_a_partial_log_write_is_retried(tmp_path, monkeypatch):
     async def scenario():
         async with owners(tmp_path) as (one,):
@@ -252,6 +253,7 @@ async def fatal_error_of_a_vote(owner, monkeypatch):
     return reasons[0]
 
 
+@pytest.mark.extended
 @in_c_and_python
 def test_failed_fsync_is_fatal_and_recovery_suspects_data_loss(tmp_path, monkeypatch, is_inline):
     async def scenario():
@@ -437,6 +439,7 @@ def test_key_written_on_the_c_fast_path_is_removed_once_it_expires(tmp_path, mon
     run(scenario())
 
 
+@pytest.mark.extended
 def test_paxos_state_survives_log_rotation_and_snapshots_under_load(tmp_path):
     async def scenario():
         async with owners(tmp_path) as (one,):
@@ -484,6 +487,7 @@ def test_paxos_vote_queued_during_log_rotation_is_written_to_the_new_log_file(tm
     run(scenario())
 
 
+@pytest.mark.extended
 def test_graceful_stop_waits_for_the_paxos_log_write_and_ends_the_writer_thread(tmp_path):
     async def scenario():
         async with owners(tmp_path) as (one,):

@@ -55,6 +55,7 @@ def puts_beside_a_hung_owner(clock):
     return cluster
 
 
+@pytest.mark.extended
 @in_loop
 async def test_puts_end_in_c_if_the_owner_wakes(clock):
     cluster = puts_beside_a_hung_owner(clock)
@@ -63,6 +64,7 @@ async def test_puts_end_in_c_if_the_owner_wakes(clock):
     assert cluster.left == cluster.server.in_flight == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fault", ["suspected", "lost", "suspected after another change"])
 @in_loop
 async def test_stand_in_gets_all_copies_in_one_message(clock, fault):
@@ -83,6 +85,7 @@ async def test_stand_in_gets_all_copies_in_one_message(clock, fault):
     assert cluster.left == cluster.server.in_flight == 0 and len(cluster.answers) == 20
 
 
+@pytest.mark.extended
 @in_loop
 async def test_owner_that_never_answers_is_reported_as_behind(clock):
     cluster = puts_beside_a_hung_owner(clock)
@@ -91,6 +94,7 @@ async def test_owner_that_never_answers_is_reported_as_behind(clock):
     assert cluster.server.coordinator.skipped.owners == {THIRD} and not cluster.server.in_flight
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_doubted", [False, True])
 @in_loop
 async def test_stale_owner_is_repaired_although_few_gets_leave_c(clock, is_doubted):
@@ -129,6 +133,7 @@ def with_large_value(clock, with_fast_path):
     return cluster
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("with_fast_path", [True, False], ids=["C", "Python"])
 @pytest.mark.parametrize("fault", ["no budget", "other epoch"])
 @in_loop
@@ -146,6 +151,7 @@ async def test_large_get_does_not_depend_on_the_nearest_owner(clock, with_fast_p
     assert done.states[0].endswith(bytes(20_000)) and not done.degraded
 
 
+@pytest.mark.extended
 @in_loop
 async def test_lingering_is_limited_in_bytes(clock):
     cluster = with_large_value(clock, with_fast_path=True)

@@ -48,6 +48,7 @@ def test_reason_for_a_missing_fast_path_is_reported(
         assert native.found.__wrapped__() == (None, why)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("with_fast_path", ["0", pytest.param("1", marks=compiled)])
 def test_cluster_works_with_and_without_fast_path(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, with_fast_path: str

@@ -24,8 +24,9 @@ from tests.native.node_paths import (
     of_one_route,
 )
 
+pytestmark = pytest.mark.extended
 
-@pytest.mark.extended
+
 @compiled
 def test_compiled_merkle_trees_equal_those_of_python() -> None:
     """The trees cover simple and other states of many sizes, with several keys per bucket."""

@@ -81,6 +81,7 @@ def test_only_partitions_in_transfer_fall_back_to_python() -> None:
     assert node.taken == 2 and keys[0] in node.maps[partition]
 
 
+@pytest.mark.extended
 @compiled
 def test_fast_path_gives_the_same_results_for_frames_received_together_or_one_by_one() -> None:
     """The fast path consumes a chunk up to the first non-simple, damaged or incomplete frame."""
@@ -272,6 +273,7 @@ def test_reply_is_delayed_until_the_values_in_it_are_logged() -> None:
     assert sorted(call for one in refused for call in one.calls) == [1, 3]
 
 
+@pytest.mark.extended
 @compiled
 @pytest.mark.usefixtures("python_allocator")
 def test_data_in_memory_matches_the_log_if_an_allocation_fails() -> None:

@@ -99,6 +99,7 @@ def test_table_shrinks_although_it_was_compacted_while_its_keys_left() -> None:
     assert table.__sizeof__() - table.memory < 80 * len(table)
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(sys.platform != "linux" or getattr(LIBRARY, "ASSERTIONS", 0), reason="no limit")
 def test_table_works_without_slabs_if_addresses_are_limited() -> None:
     program = """

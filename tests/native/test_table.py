@@ -67,6 +67,7 @@ STATES = st.builds(
 DOTS = st.builds(lambda writer, counter: writer + counter.to_bytes(8, "big"), WRITERS, NUMBERS)
 
 
+@pytest.mark.extended
 @given(STATES | DOTS, st.sampled_from((1, 2, 255)))
 def test_table_returns_exactly_the_bytes_that_were_stored(state: bytes, bits: int) -> None:
     """The table stores valid states, corrupted states and truncated states without change."""
@@ -140,6 +141,7 @@ def test_table_behaves_like_a_dict_while_it_grows_and_shrinks(keys: int) -> None
         assert not any(b"%d" % key in table for key in range(keys) if b"%d" % key not in twin)
 
 
+@pytest.mark.extended
 @given(st.lists(KEYS, unique=True))
 def test_clearing_the_table_does_not_change_a_key_list_obtained_earlier(keys: list[bytes]) -> None:
     table = new_map()

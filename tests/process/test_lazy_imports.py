@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 AS_ON_WINDOWS = """
 import os, sys, pytest
 del os.fork, os.register_at_fork
@@ -13,5 +15,6 @@ import dynamo_ray.testing.plugin
 """
 
 
+@pytest.mark.extended
 def test_pytest_plugin_loads_on_a_system_without_fork() -> None:
     subprocess.run([sys.executable, "-c", AS_ON_WINDOWS], check=True, timeout=200)

@@ -8,6 +8,7 @@ import pytest
 from dynamo_ray.process.runtime import shielded
 
 
+@pytest.mark.extended
 def test_shielded_task_outlives_its_caller_and_its_late_error_is_not_logged():
     logged, steps = [], []
 

@@ -214,6 +214,7 @@ with starting("carts", "carts"):
 """
 
 
+@pytest.mark.extended
 def test_cluster_cannot_be_started_while_another_process_is_starting_it() -> None:
     command = [sys.executable, "-c", IN_ANOTHER_PROCESS]
     with subprocess.Popen(
@@ -255,6 +256,7 @@ def test_start_lock_is_exclusive_and_leaves_no_file(tmp_path: Path) -> None:
     assert list((config.home() / "starting").iterdir()) == []
 
 
+@pytest.mark.extended
 def test_clusters_that_are_being_started_or_stopped_can_be_listed() -> None:
     assert locks.under_way() == {}
     with starting("carts", "carts"), locks.stopping("two"):

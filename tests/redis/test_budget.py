@@ -270,6 +270,7 @@ def test_round_trips_to_the_lua_process_do_not_exhaust_a_transactions_time_limit
     run(scenario())
 
 
+@pytest.mark.extended
 def test_command_retried_after_a_conflict_counts_once_toward_the_memory_limit(
     tmp_path, monkeypatch
 ):

@@ -53,6 +53,7 @@ def test_replies_are_those_of_redis(tmp_path, is_pipeline, database):
     run(scenario())
 
 
+@pytest.mark.extended
 def test_unsupported_command_is_refused_with_an_alternative_and_changes_nothing(tmp_path):
     refused = {
         "HSET a f v": "one key per field",

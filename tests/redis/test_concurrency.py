@@ -174,6 +174,7 @@ def test_errors_say_whether_the_command_may_have_taken_effect(tmp_path):
     run(scenario())
 
 
+@pytest.mark.extended
 def test_only_keys_that_lost_a_majority_of_their_replicas_are_unavailable(tmp_path):
     async def scenario():
         async with serving(tmp_path, nodes=5) as cluster:
@@ -189,6 +190,7 @@ def test_only_keys_that_lost_a_majority_of_their_replicas_are_unavailable(tmp_pa
     run(scenario())
 
 
+@pytest.mark.extended
 def test_many_large_values_are_written_and_read_in_one_command(tmp_path):
     values = {f"k{n}": bytes([n]) * 2**20 for n in range(6)}
 
@@ -201,6 +203,7 @@ def test_many_large_values_are_written_and_read_in_one_command(tmp_path):
     run(scenario())
 
 
+@pytest.mark.extended
 def test_exec_aborts_if_an_absent_key_was_watched_for_longer_than_tombstones_last(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:

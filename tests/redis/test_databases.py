@@ -66,6 +66,7 @@ def test_no_name_reaches_a_key_of_another_database(tmp_path):
     run(scenario())
 
 
+@pytest.mark.extended
 def test_listings_of_several_pages_keep_the_databases_apart(tmp_path, monkeypatch):
     monkeypatch.setattr(store, "PAGE_KEYS", 2)
     keys = {

@@ -64,6 +64,7 @@ def test_flush_repeats_refused_deletes_and_stops_at_failed_ones(tmp_path, refusa
     run(scenario())
 
 
+@pytest.mark.extended
 def test_simultaneous_flushes_all_succeed(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:

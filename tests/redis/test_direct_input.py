@@ -15,7 +15,10 @@ from tests.redis.harness import serving
 from tests.redis.test_tls import _nothing_is_remembered, tls  # noqa: F401  # fixtures
 from tests.support.loopback import HOST, run_for_real, until
 
-pytestmark = pytest.mark.skipif(not has_poller(), reason="needs the C event loop")
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.skipif(not has_poller(), reason="needs the C event loop"),
+]
 
 
 def test_internal_error_closes_only_its_connection_and_is_counted(tmp_path, monkeypatch):
@@ -45,7 +48,6 @@ def test_file_descriptor_of_a_closed_connection_is_no_longer_read(tmp_path):
     run_for_real(scenario())
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("uses_tls", [False, True], ids=["plain", "TLS"])
 def test_commands_keep_their_order_however_the_input_is_split(tmp_path, request, uses_tls):
     ca_file = request.getfixturevalue("tls")["ssl_ca_certs"] if uses_tls else None

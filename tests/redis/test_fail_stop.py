@@ -12,6 +12,8 @@ from tests.redis.harness import serving
 from tests.server.test_fail_stop import break_invariant
 from tests.support.loopback import run_for_real, until
 
+pytestmark = pytest.mark.extended
+
 
 def fail_outside_the_core(*_):
     raise AssertionError

@@ -59,6 +59,7 @@ async def filled(cluster):
     return redis
 
 
+@pytest.mark.extended
 def test_scan_returns_each_key_once_while_its_results_are_deleted(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:
@@ -71,6 +72,7 @@ def test_scan_returns_each_key_once_while_its_results_are_deleted(tmp_path):
     run(scenario())
 
 
+@pytest.mark.extended
 def test_scan_ends_and_misses_no_key_if_its_calls_alternate_between_coordinators(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:
@@ -106,6 +108,7 @@ def test_expired_key_is_not_listed_or_counted(tmp_path):
     run(scenario())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("at_last_page", [False, True])
 def test_flush_that_fails_halfway_does_not_claim_to_have_had_no_effect(
     tmp_path, monkeypatch, at_last_page
@@ -149,6 +152,7 @@ def test_keys_command_still_lists_a_key_that_one_replica_wrongly_considers_expir
     run(scenario())
 
 
+@pytest.mark.extended
 def test_scan_over_many_deleted_keys_takes_several_calls_and_misses_no_live_key(
     tmp_path, monkeypatch
 ):

@@ -278,6 +278,7 @@ def test_a_slow_reader_gets_every_reply_and_little_is_buffered(tmp_path, monkeyp
     run(scenario())
 
 
+@pytest.mark.extended
 def test_a_client_that_sends_and_never_reads_is_closed(tmp_path, monkeypatch):
     monkeypatch.setattr(connections, "BLOCKED_INPUT_BYTES", MIB)
     monkeypatch.setattr(connections, "STUCK_S", 5.0)
@@ -477,6 +478,7 @@ def test_internal_error_never_pairs_later_replies_with_the_wrong_commands(
     caplog.clear()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
 def test_keepalive_detects_clients_whose_machine_has_disappeared(tmp_path, loop):
     async def scenario():

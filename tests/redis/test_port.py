@@ -88,6 +88,7 @@ def test_a_coordinator_that_leaves_finishes_a_pipeline_that_has_begun(tmp_path):
     run(scenario())
 
 
+@pytest.mark.extended
 def test_a_client_that_does_not_read_delays_shutdown_only_until_the_timeout(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:

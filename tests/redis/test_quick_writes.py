@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from random import Random
 
+import pytest
+
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.process import runtime
 from dynamo_ray.redis.logic.cell import Cell
@@ -44,6 +46,7 @@ def test_fast_path_accepts_fuzzed_input_only_if_the_full_parser_reads_the_same_c
     assert only_command(request("SET", "a", bytes(SHORT_BYTES))) is None
 
 
+@pytest.mark.extended
 def test_write_fast_path_gives_the_same_replies_and_metrics_as_the_normal_path(
     tmp_path, monkeypatch
 ):
@@ -69,6 +72,7 @@ def test_write_fast_path_gives_the_same_replies_and_metrics_as_the_normal_path(
     assert sum(str(reply).startswith("NOPERM") for reply in results[0][0]) == 4
 
 
+@pytest.mark.extended
 def test_timed_out_write_is_not_resent_and_the_command_queued_behind_it_fails(
     tmp_path, monkeypatch
 ):

@@ -138,6 +138,7 @@ def test_next_script_runs_after_the_idle_lua_process_was_killed_or_paused(evalua
     assert evaluate("return 2") == 2
 
 
+@pytest.mark.extended
 def test_unresponsive_lua_process_is_replaced(evaluate, monkeypatch):
     assert evaluate("return 1") == 1
     os.kill(workers._idle[-1].worker_pid, signal.SIGSTOP)

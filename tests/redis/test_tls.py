@@ -18,6 +18,8 @@ from tests.redis.harness import free_port, serving
 from tests.support.loopback import HOST, Loopback, run_for_real, until
 from tests.wire.tls.conftest import _nothing_is_remembered, write  # noqa: F401  # a fixture
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def tls(tmp_path, monkeypatch):
@@ -38,7 +40,6 @@ async def call(cluster, action, **options):
     return await asyncio.to_thread(blocking)
 
 
-@pytest.mark.extended
 def test_redis_py_works_with_certificates(tmp_path, tls):
     value = bytes(range(256)) * 2000
 
@@ -57,7 +58,6 @@ def test_redis_py_works_with_certificates(tmp_path, tls):
     run_for_real(scenario())
 
 
-@pytest.mark.extended
 def test_client_fails_at_once_without_tls_or_without_the_ca_certificate(tmp_path, tls):
     async def scenario():
         async with serving(tmp_path) as cluster:
@@ -83,7 +83,6 @@ def test_a_tls_client_fails_at_once_on_a_port_without_tls(tmp_path):
     run_for_real(scenario())
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("stage", ["silent", "in the handshake", "without a password"])
 def test_unfinished_connections_do_not_lock_clients_out(tmp_path, tls, monkeypatch, stage):
     monkeypatch.setattr(listeners, "MAX_HANDSHAKES", 4)

@@ -35,6 +35,8 @@ from dynamo_ray.rows.reading import TableBuilder
 from tests.cli.bulk.loading import loaded
 from tests.support.loopback import Threaded
 
+pytestmark = pytest.mark.extended
+
 SAMPLE = Path(__file__).parents[1] / "stored" / "rows" / "rows.json"
 DAY, NUMBERS = date(2026, 3, 4), count()
 CUBE = np.arange(12, dtype="float32").reshape(3, 2, 2) / 10
@@ -196,7 +198,6 @@ def test_blocks_of_a_dataset_may_have_different_schemas(
     assert kind in str(found["x"].type)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("one", "other"),
     [
@@ -406,6 +407,7 @@ def test_array_of_integers_is_never_cut_to_fit(store: Store, cell: Any) -> None:
         store.write({"id": [1], "v": [cell]}, codec=make_dataclass("C", [("v", NDArray[np.int8])]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", ["json", "objects"])
 @pytest.mark.parametrize("forms", [["numpy"], ["pandas"], ["numpy", "pandas"]])
 @pytest.mark.parametrize("item", ["red", 7, {"sizes": ["S"], "n": [1]}, ["a"]])

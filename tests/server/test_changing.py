@@ -50,6 +50,7 @@ def test_a_node_joins_under_load_and_gets_its_share(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.extended
 def test_node_is_drained_and_removed_under_load(tmp_path: Path) -> None:
     async def main() -> None:
         async with Loopback(tmp_path, nodes=5, settings=SETTINGS) as cluster:
@@ -76,6 +77,7 @@ def test_node_is_drained_and_removed_under_load(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.extended
 def test_former_owner_deletes_data_of_partitions_it_gave_away(tmp_path: Path) -> None:
     async def main() -> None:
         async with Loopback(tmp_path, nodes=4, settings=SETTINGS) as cluster:
@@ -96,6 +98,7 @@ def test_former_owner_deletes_data_of_partitions_it_gave_away(tmp_path: Path) ->
     run(main())
 
 
+@pytest.mark.extended
 def test_ownership_changes_are_pushed_to_all_members_without_periodic_gossip(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -190,6 +193,7 @@ def test_joining_node_commits_several_partition_transfers_per_disk_write(
     run(main())
 
 
+@pytest.mark.extended
 def test_replacement_node_restarted_before_copying_its_data_still_counts_as_incomplete(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -241,6 +245,7 @@ class Source:
         self.answers.append(answer)
 
 
+@pytest.mark.extended
 def test_late_commit_of_a_partition_transfer_does_not_mark_a_rebuilding_replica_as_complete(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

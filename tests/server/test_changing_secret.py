@@ -29,6 +29,7 @@ def test_steps_are_compatible_and_resume_with_the_same_secret():
         assert steps_to_new(steps[at], b"another") == steps[at:]
 
 
+@pytest.mark.extended
 def test_no_connection_closes_and_no_request_fails(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:
@@ -58,6 +59,7 @@ def test_no_connection_closes_and_no_request_fails(tmp_path):
     run(scenario())
 
 
+@pytest.mark.extended
 def test_old_tokens_work_until_they_are_revoked(tmp_path, caplog):
     async def scenario():
         async with serving(tmp_path) as cluster:
@@ -86,6 +88,7 @@ def test_old_tokens_work_until_they_are_revoked(tmp_path, caplog):
     run(scenario())
 
 
+@pytest.mark.extended
 def test_a_connection_needs_its_own_proof_of_a_new_key_of_its_role(tmp_path):
     async def scenario():
         async with Loopback(tmp_path, 3) as cluster:

@@ -21,6 +21,7 @@ def total(members: Any, family: str, label: str = "") -> int:
     return sum(row[-1] for rows in metrics for row in rows if not label or row[0] == label)
 
 
+@pytest.mark.extended
 def test_hinted_copies_are_counted_when_kept_and_when_delivered(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, coordinators=1) as cluster:

@@ -15,6 +15,7 @@ from tests.client.exact.exact_owner import install, without_quorum_reads
 from tests.support.loopback import Loopback, run, until
 
 
+@pytest.mark.extended
 def test_linearizable_operation_is_retried_at_the_next_replica_if_the_first_hangs(
     tmp_path: Path,
 ) -> None:
@@ -56,6 +57,7 @@ def test_linearizable_increment_is_applied_once_if_its_coordinator_is_killed(
     run(scenario())
 
 
+@pytest.mark.extended
 def test_stopping_coordinator_finishes_linearizable_operations_in_flight(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, coordinators=1) as cluster:
@@ -85,6 +87,7 @@ def test_linearizable_operations_fail_quickly_if_all_replicas_are_down(tmp_path:
     run(scenario())
 
 
+@pytest.mark.extended
 def test_linearizable_get_raises_bad_request_in_a_cluster_of_an_old_release(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

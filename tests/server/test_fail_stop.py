@@ -56,6 +56,7 @@ def exits(monkeypatch: pytest.MonkeyPatch) -> SimpleQueue[str]:
     return reasons
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("caller", ["callback", "tick", "task", "actor method"])
 def test_failed_assertion_ends_the_process(
     exits: SimpleQueue[str], hosted: HostedServer, caller: str
@@ -74,6 +75,7 @@ def test_failed_assertion_ends_the_process(
     assert "assert self.waiting > 0" in exits.get(timeout=10)
 
 
+@pytest.mark.extended
 def test_failed_assertion_outside_the_protocol_state_machines_does_not_end_the_process(
     exits: SimpleQueue[str], hosted: HostedServer
 ) -> None:

@@ -29,6 +29,7 @@ def are_connected(client: Any) -> bool:
     return all(channel.connected for channel in client.session.channels.values())
 
 
+@pytest.mark.extended
 def test_owner_killed_under_load_causes_no_error_or_data_loss(tmp_path: Path) -> None:
 
     async def scenario() -> None:
@@ -53,6 +54,7 @@ def test_owner_killed_under_load_causes_no_error_or_data_loss(tmp_path: Path) ->
     run(scenario())
 
 
+@pytest.mark.extended
 def test_put_and_get_work_with_two_of_three_owners_down_unless_strict(tmp_path: Path) -> None:
     """A sloppy quorum uses stand-ins, whereas a strict request raises UnavailableError."""
 
@@ -101,6 +103,7 @@ def test_put_and_get_work_with_two_of_three_owners_down_unless_strict(tmp_path: 
     run(scenario())
 
 
+@pytest.mark.extended
 def test_get_of_absent_key_is_unavailable_with_two_owners_down(tmp_path: Path) -> None:
     """A stand-in that lacks the key does not count towards R, so absence cannot be confirmed."""
 
@@ -116,6 +119,7 @@ def test_get_of_absent_key_is_unavailable_with_two_owners_down(tmp_path: Path) -
     run(scenario())
 
 
+@pytest.mark.extended
 def test_killed_coordinators_cause_no_failed_or_duplicate_put(tmp_path: Path) -> None:
     """The client retries at another coordinator with the same put ids.
 
@@ -142,6 +146,7 @@ def test_killed_coordinators_cause_no_failed_or_duplicate_put(tmp_path: Path) ->
     run(scenario())
 
 
+@pytest.mark.extended
 def test_client_finds_new_coordinators_after_all_were_replaced(tmp_path: Path) -> None:
 
     async def scenario() -> None:
@@ -169,6 +174,7 @@ def test_client_finds_new_coordinators_after_all_were_replaced(tmp_path: Path) -
     run(scenario())
 
 
+@pytest.mark.extended
 def test_node_gets_a_new_incarnation_at_each_start(tmp_path: Path) -> None:
 
     async def scenario() -> None:
@@ -304,6 +310,7 @@ def test_coordinator_cut_off_from_nodes_causes_no_failed_request(tmp_path: Path)
     run(scenario())
 
 
+@pytest.mark.extended
 def test_resumed_coordinator_does_not_apply_expired_puts(tmp_path: Path) -> None:
     """A put that waited in a hung coordinator's socket must not overwrite newer values.
 

@@ -63,6 +63,7 @@ def test_node_that_restarts_with_an_empty_disk_and_an_earlier_clock_is_reached(
     run(scenario())
 
 
+@pytest.mark.extended
 def test_coordinator_that_still_runs_leaves_its_name_to_its_successor(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
@@ -77,6 +78,7 @@ def test_coordinator_that_still_runs_leaves_its_name_to_its_successor(tmp_path: 
     run(scenario())
 
 
+@pytest.mark.extended
 def test_old_records_are_overridden_although_the_first_node_to_answer_lacks_them(
     tmp_path: Path,
 ) -> None:
@@ -121,6 +123,7 @@ def test_two_coordinators_with_one_name_stop_overriding_each_other_during_an_out
     run(scenario())
 
 
+@pytest.mark.extended
 def test_coordinator_overrides_the_different_old_records_of_several_nodes(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:

@@ -63,6 +63,7 @@ def test_coordinator_pool_resizes_under_load_without_errors(tmp_path: Path) -> N
     run(scenario())
 
 
+@pytest.mark.extended
 def test_stopped_coordinator_is_dropped_by_clients_nodes_and_status(tmp_path: Path) -> None:
     """The client drops both its channel and its seed address for the stopped coordinator."""
 
@@ -86,6 +87,7 @@ def test_stopped_coordinator_is_dropped_by_clients_nodes_and_status(tmp_path: Pa
     run(scenario())
 
 
+@pytest.mark.extended
 def test_removed_coordinator_stays_removed_after_full_restart(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
@@ -154,6 +156,7 @@ def test_stopping_coordinator_waits_no_longer_than_its_timeout(
     run(scenario())
 
 
+@pytest.mark.extended
 def test_clients_avoid_a_coordinator_that_refuses_every_request(tmp_path: Path) -> None:
     """Clients avoid a coordinator that refuses everything, although it always looks idle."""
 
@@ -171,6 +174,7 @@ def test_clients_avoid_a_coordinator_that_refuses_every_request(tmp_path: Path) 
     run(scenario())
 
 
+@pytest.mark.extended
 def test_coordinator_ignores_the_removal_of_a_predecessor_with_the_same_name(
     tmp_path: Path,
 ) -> None:

@@ -113,6 +113,7 @@ def test_ways_that_need_full_access_do_not_take_the_token(option):
         dynamo_ray.connect("carts", token=read_only_token(client_token(bytes(32))), **option)
 
 
+@pytest.mark.extended
 def test_the_redis_port_refuses_a_readers_writes(tmp_path):
     async def scenario():
         async with serving(tmp_path) as cluster:

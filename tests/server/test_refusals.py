@@ -209,6 +209,7 @@ async def send_raw(address: tuple[str, int], data: bytes) -> bytes:
         writer.close()
 
 
+@pytest.mark.extended
 def test_invalid_bytes_close_only_the_connection_that_sent_them(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:

@@ -24,6 +24,8 @@ from dynamo_ray.sim.workloads.clients import Worker
 from dynamo_ray.wire.keys import client_credentials, client_token
 from tests.sim.caches import play
 
+pytestmark = pytest.mark.extended
+
 PLAN = Plan(nodes=3, partitions=2, clients=0, timeout_ms=2000, native=True, inline_serving=True)
 KEYS = [b"k%d" % i for i in range(100)]
 
@@ -275,7 +277,6 @@ def test_slow_rebuild_of_ordinary_keys_does_not_hold_up_the_votes():
         assert len(lost.replica.in_doubt) > 4
 
 
-@pytest.mark.extended
 def test_cutoffs_are_cleared_soon_after_an_owner_was_full_for_long():
     with started(partitions=1, tombstone_ms=8000) as (run, *nodes):
         nodes[2].fill(True)

@@ -18,6 +18,8 @@ from dynamo_ray.core.repair.rounds import RepairSchedule
 from dynamo_ray.server.node.server import NodeServer
 from tests.sim.old_disks import Story, story
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(params=[False, True], ids=["Python", "C"])
 def s(request: pytest.FixtureRequest) -> Iterator[Story]:

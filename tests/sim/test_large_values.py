@@ -74,6 +74,7 @@ def test_gets_go_around_a_hung_owner_and_then_avoid_it(lane):
         assert took_s[-1] < 0.01 < took_s[0] < 0.05
 
 
+@pytest.mark.extended
 @lanes
 def test_get_sees_and_repairs_what_the_nearest_owner_has_missed(lane, monkeypatch):
     monkeypatch.setattr(RepairSchedule, "next", lambda schedule: None)

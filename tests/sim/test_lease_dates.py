@@ -32,6 +32,7 @@ def test_lease_keeps_its_end_across_a_restart_with_one_wrong_clock(wrong, error_
         assert not one.get("live").found
 
 
+@pytest.mark.extended
 def test_nodes_warn_if_no_two_clocks_confirm_the_age_of_a_lease(monkeypatch):
     told = []
     monkeypatch.setattr(

@@ -6,6 +6,8 @@ from dynamo_ray.sim.cluster import SimCluster
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.virtual.world import World
 
+pytestmark = pytest.mark.extended
+
 
 def transfer(cluster, slot, source, target):
     source.learn(source.placement.with_transfer_requests([(slot, target.id)], bytes(8)))

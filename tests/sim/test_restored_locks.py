@@ -66,6 +66,7 @@ def site(seed, after_s=1, **plan):
         assert not run.world.problems
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("native", [False, True])
 @pytest.mark.parametrize("overwrite", [False, True])
 def test_restores_raise_fencing_numbers_and_leave_locks_alone(tmp_path, overwrite, native):
@@ -91,6 +92,7 @@ def test_restores_raise_fencing_numbers_and_leave_locks_alone(tmp_path, overwrit
             highest = max(numbers)
 
 
+@pytest.mark.extended
 def test_fencing_numbers_rise_without_keys_in_the_backup_and_with_clocks_behind(tmp_path):
     with site(1, after_s=5) as old:
         old.restore(old.back_up(tmp_path))
@@ -100,6 +102,7 @@ def test_fencing_numbers_rise_without_keys_in_the_backup_and_with_clocks_behind(
         assert new.use("lock") > highest
 
 
+@pytest.mark.extended
 def test_restored_key_is_not_ahead_of_a_later_restore_of_an_older_backup(tmp_path):
     with site(1) as old:
         first = old.back_up(tmp_path)
@@ -133,6 +136,7 @@ def test_restore_warns_of_a_node_that_did_not_raise_its_numbers(tmp_path):
         assert "fencing numbers may repeat, because n1" in one.restore((folder, foreign)).advice()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("error_s", [-7200, 7200])
 def test_restored_lifetimes_end_on_time_whatever_the_operators_clock(tmp_path, error_s):
     with site(1) as old:
@@ -149,6 +153,7 @@ def test_restored_lifetimes_end_on_time_whatever_the_operators_clock(tmp_path, e
         assert new.get("taken").value == b"mine"
 
 
+@pytest.mark.extended
 def test_merging_restore_warns_of_revived_and_replaced_keys(tmp_path):
     with site(1, tombstone_ms=1000) as old:
         old.call(old.exact.add("k"))
@@ -168,6 +173,7 @@ def test_usual_session_values_are_no_locks(value):
     assert is_lock(b"k", b"host:42:9f86d081884c7d65", 1) and not is_lock(b"k", value, 1)
 
 
+@pytest.mark.extended
 def test_restore_says_which_keys_have_expired_since_the_backup(tmp_path):
     with site(1) as one:
         one.call(one.exact.put("session", b"v", ttl_s=2))

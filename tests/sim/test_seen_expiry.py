@@ -14,6 +14,8 @@ from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run
 from tests.sim.caches import play
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def run():

@@ -71,6 +71,7 @@ def test_a_batch_can_be_read_by_any_arrow_reader() -> None:
     ]
 
 
+@pytest.mark.extended
 @given(RECORDS)
 def test_encoded_batch_equals_that_of_pyarrow(records: list[Record]) -> None:
     assert encode_batch(records) == encode_with_pyarrow(records)

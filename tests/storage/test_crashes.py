@@ -117,6 +117,7 @@ def test_crash_test_scenario_covers_over_70_crash_points() -> None:
     assert len(crashed_runs("written")) > 70
 
 
+@pytest.mark.extended
 def test_kill_at_any_disk_operation_loses_no_appended_record() -> None:
     for stop, scenario in crashed_runs("written"):
         left = scenario.disk.killed()

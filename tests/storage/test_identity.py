@@ -165,6 +165,7 @@ def test_directory_in_newer_format_is_refused() -> None:
         Store.open(newer, opening())
 
 
+@pytest.mark.extended
 def test_identity_with_any_changed_byte_is_refused() -> None:
     disk = MemoryDisk()
     run_once(disk)

@@ -515,6 +515,7 @@ def test_null_key_or_partition_is_refused() -> None:
             read_arrow(arrow_file([pa.RecordBatch.from_arrays(columns, schema=SCHEMA)]))
 
 
+@pytest.mark.extended
 def test_compressed_snapshot_file_is_refused_before_it_is_decompressed() -> None:
     zeros = pa.array([bytes(1 << 20)] * 64, pa.binary())
     batch = pa.RecordBatch.from_arrays(

@@ -9,6 +9,8 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
+import pytest
+
 from dynamo_ray.cluster.preparing import create_or_read
 from dynamo_ray.cluster.start_arguments import StartArguments
 from tests.stored.reading import get_exact_when_available
@@ -16,6 +18,7 @@ from tests.support.loopback import Loopback
 from tests.support.loopback import run_for_real as run
 
 
+@pytest.mark.extended
 def test_deleted_key_in_golden_data_stays_deleted_although_one_replica_has_its_old_value(
     tmp_path: Path,
 ) -> None:

@@ -7,11 +7,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.admin.sites import Site
 from tests.redis.harness import serving
 from tests.support.loopback import run
 
 
+@pytest.mark.extended
 def test_backup_restores_one_database_or_all(tmp_path: Path) -> None:
     lines = "SELECT 0", "GET k", "SELECT 1", "GET k", "SELECT 10", "GET k"
 

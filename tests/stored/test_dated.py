@@ -8,6 +8,8 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
+import pytest
+
 from dynamo_ray.admin.backup import listing
 from dynamo_ray.cluster.preparing import create_or_read
 from dynamo_ray.cluster.start_arguments import StartArguments
@@ -22,6 +24,7 @@ from tests.support.loopback import run_for_real as run
 FOLDER = Path(__file__).parent / "dated"
 
 
+@pytest.mark.extended
 def test_stored_lease_has_its_date_and_new_versions_exceed_the_stored_floor(tmp_path: Path) -> None:
     shutil.copytree(FOLDER / "data", tmp_path / "data")
     stored = create_or_read(tmp_path / "data", "old", StartArguments({}, None, (), ()))

@@ -9,6 +9,8 @@ import json
 import shutil
 from pathlib import Path
 
+import pytest
+
 from dynamo_ray.cluster.preparing import create_or_read
 from dynamo_ray.cluster.start_arguments import StartArguments
 from tests.stored.reading import get_exact_when_available
@@ -20,6 +22,7 @@ ORDINARY = {f"key-{i}": b"value %d" % i for i in range(1, 20)}
 EXACT = {f"key-{i}": b"exact %d" % i for i in range(1, 20)} | {"key-2": b"second", "count": b"42"}
 
 
+@pytest.mark.extended
 def test_data_versions_and_context_tokens_of_release_0_5_remain_valid(tmp_path: Path) -> None:
     shutil.copytree(FIXTURES / "data", tmp_path / "data")
     stored = create_or_read(tmp_path / "data", "old", StartArguments({}, None, (), ()))

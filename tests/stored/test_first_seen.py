@@ -30,6 +30,8 @@ from tests.stored.reading import get_exact_when_available
 from tests.support.loopback import Loopback
 from tests.support.loopback import run_for_real as run
 
+pytestmark = pytest.mark.extended
+
 FIXTURES = Path(__file__).parent / "first_seen"
 KEYS = ["a", "é", b"\xff", 7, -(2**70), "x" * 5000]
 BATCH = ["a", "b", "b", "7"]

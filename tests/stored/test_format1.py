@@ -22,6 +22,8 @@ from tests.cli.conftest import Command, at_home, dr, known_as  # noqa: F401 (fix
 from tests.support.loopback import Loopback, Threaded
 from tests.support.loopback import run_for_real as run
 
+pytestmark = pytest.mark.extended
+
 FIXTURES = Path(__file__).parent / "format1"
 NEW = {f"key-{i}": b"new %d" % i for i in range(1, 10)}
 EXPECTED = {**NEW, **{f"key-{i}": b"value %d" % i for i in range(10, 40)}, "later": b"expires"}

@@ -10,6 +10,8 @@ import asyncio
 import shutil
 from pathlib import Path
 
+import pytest
+
 from dynamo_ray.cluster.preparing import create_or_read
 from dynamo_ray.cluster.start_arguments import StartArguments
 from dynamo_ray.core.exact.owner import ExactOwner
@@ -17,6 +19,7 @@ from tests.redis.harness import Error, RedisCluster
 from tests.support.loopback import run_for_real as run
 
 
+@pytest.mark.extended
 def test_stored_redis_ttls_keep_running_while_the_cluster_is_stopped(
     tmp_path: Path, monkeypatch
 ) -> None:

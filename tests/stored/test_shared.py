@@ -12,6 +12,8 @@ import json
 import shutil
 from pathlib import Path
 
+import pytest
+
 from dynamo_ray import AsyncClient, shared_contents
 from dynamo_ray.cluster.preparing import create_or_read
 from dynamo_ray.cluster.start_arguments import StartArguments
@@ -47,6 +49,7 @@ async def check_changes(client: AsyncClient) -> None:
     assert [await client.shared_flag(key).is_set() for key in FLAGS] == [False, True]
 
 
+@pytest.mark.extended
 def test_crdts_stored_in_their_first_format_can_still_be_read_and_updated(tmp_path: Path) -> None:
     shutil.copytree(FIXTURES / "data", tmp_path / "data")
     stored = create_or_read(tmp_path / "data", "old", StartArguments({}, None, (), ()))

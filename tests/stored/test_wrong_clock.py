@@ -9,6 +9,8 @@ import json
 import shutil
 from pathlib import Path
 
+import pytest
+
 from dynamo_ray.admin.status import status
 from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.cluster.preparing import create_or_read
@@ -21,6 +23,7 @@ from tests.support.loopback import run_for_real as run
 FOLDER = Path(__file__).parent / "wrong_clock"
 
 
+@pytest.mark.extended
 def test_keys_with_future_ids_are_writable_and_apply_no_old_write_again(tmp_path):
     shutil.copytree(FOLDER / "data", tmp_path / "data")
     stored = create_or_read(tmp_path / "data", "old", StartArguments({}, None, (), ()))

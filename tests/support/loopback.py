@@ -176,7 +176,9 @@ def run_for_real(work: Coroutine[Any, Any, Any], timeout_s: float = 280.0) -> An
 
 
 in_both_ways = pytest.mark.parametrize(
-    "run", [run, run_for_real], ids=["in virtual time", "over real sockets"]
+    "run",
+    [run, pytest.param(run_for_real, marks=pytest.mark.extended)],
+    ids=["in virtual time", "over real sockets"],
 )
 
 

@@ -22,7 +22,7 @@ from dynamo_ray.crdt.logic.header import is_shared
 from dynamo_ray.native import module
 from tests.support.manual import PAGES, README, ROOT, RUN, program
 
-pytestmark = pytest.mark.ray
+pytestmark = [pytest.mark.slow, pytest.mark.ray]
 
 
 def blocks(text: str) -> str:

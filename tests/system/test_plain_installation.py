@@ -12,6 +12,7 @@ BIN = ROOT / "build/plain/bin"
 QUIET_S = 35  # Ray's processes report an agent that they cannot reach after 30 s
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.ray,
     pytest.mark.skipif(not BIN.exists(), reason="run .ci/install-plain first"),
 ]

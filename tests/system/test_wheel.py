@@ -82,6 +82,7 @@ def test_package_is_described_by_the_readme() -> None:
     assert project["readme"] == "README.md"
 
 
+@pytest.mark.extended
 def test_no_doc_or_message_suggests_installing_the_package_from_a_package_index() -> None:
     """No index has the package, so its name would fail or install a stranger's code."""
     by_name = re.compile(

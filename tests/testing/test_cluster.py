@@ -14,6 +14,8 @@ from dynamo_ray.storage import disk
 from dynamo_ray.testing import InProcessCluster
 from dynamo_ray.wire.connections import Connection
 
+pytestmark = pytest.mark.extended
+
 KEYS = [f"key:{number}" for number in range(40)]
 
 
@@ -53,7 +55,6 @@ def test_split_gives_every_key_two_siblings_in_the_tests_own_loop(cluster):
     asyncio.run(story())
 
 
-@pytest.mark.extended
 def test_node_that_restarts_in_a_split_stays_on_its_side(cluster):
     client = connect("shop")
     client.put("a", b"old")
@@ -64,7 +65,6 @@ def test_node_that_restarts_in_a_split_stays_on_its_side(cluster):
     assert client.get("a").value == b"old"
 
 
-@pytest.mark.extended
 def test_data_and_lifetimes_survive_the_kill_of_all_nodes(cluster):
     client = connect("shop")
     client.put("a", b"1", ttl_s=600)
@@ -132,7 +132,6 @@ def test_holder_loses_its_lock_to_a_waiter(cluster):
             assert waiter.result(60) > lock.version
 
 
-@pytest.mark.extended
 def test_side_without_an_owner_deletes_only_what_a_context_names(cluster):
     client = connect("shop")
     client.put_many(dict.fromkeys(KEYS, b"old"))
@@ -155,7 +154,6 @@ def test_side_without_an_owner_deletes_only_what_a_context_names(cluster):
     assert client.exact.add("n") == 1
 
 
-@pytest.mark.extended
 def test_heal_reaches_an_owner_that_got_no_hint(cluster, monkeypatch):
     monkeypatch.setattr("dynamo_ray.core.repair.rounds.RepairSchedule.next", lambda _: None)
     client = connect("shop", timeout_s=30)
@@ -183,7 +181,6 @@ def test_mistakes_are_explained(cluster):
         InProcessCluster().split()
 
 
-@pytest.mark.extended
 def test_nothing_is_left_behind():
     def use():
         with InProcessCluster() as cluster:

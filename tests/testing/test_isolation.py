@@ -8,8 +8,9 @@ from dynamo_ray.profiles.files import Profile, load_profile, save_profile
 from dynamo_ray.testing import InProcessCluster
 from tests.support.loopback import Threaded
 
+pytestmark = pytest.mark.extended
 
-@pytest.mark.extended
+
 def test_cluster_of_the_same_name_is_untouched(tmp_path, monkeypatch):
     monkeypatch.setenv("DYNAMO_RAY_HOME", str(tmp_path / "home"))
     monkeypatch.delenv("RAY_ADDRESS", raising=False)

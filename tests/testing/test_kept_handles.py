@@ -11,6 +11,7 @@ from dynamo_ray.wire.keys import client_token
 REDIRECTED = {"connect", "status", "scan", "redis_url"}
 
 
+@pytest.mark.extended
 def test_handle_manages_nothing_and_keeps_its_token(dynamo_ray_cluster, monkeypatch):
     monkeypatch.setitem(vars(actors), "fleet", None)  # so that a broken guard starts no Ray
     config, token = SimpleNamespace(name="real", cluster_id=bytes(16)), client_token(bytes(32))

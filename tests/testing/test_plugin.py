@@ -109,6 +109,7 @@ def test_freezegun_neither_crashes_the_store_nor_stays_in_it(tmp_path):
     assert "1 passed" in run_pytest(tmp_path, {"test_it.py": FROZEN})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("native", ["", "0"], ids=["as built", "pure Python"])
 def test_page_runs_as_printed_without_ray_or_files_in_home(tmp_path, native):
     _, *parts = re.split(r"^# (\w+\.py)\n", code_of("testing.md"), flags=re.MULTILINE)

@@ -21,6 +21,8 @@ from dynamo_ray import (
 )
 from tests.testing.pages import code_of
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def cluster(dynamo_ray_cluster):

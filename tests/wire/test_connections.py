@@ -115,6 +115,7 @@ def test_idle_connection_sends_in_the_next_loop_iteration(on_one_loop: Any, new_
             pair.carry()
 
 
+@pytest.mark.extended
 def test_a_late_reply_is_counted_and_ignored(on_one_loop: Any, new_pair: Any) -> None:
     @on_one_loop
     async def _(net: Any) -> None:
@@ -129,6 +130,7 @@ def test_a_late_reply_is_counted_and_ignored(on_one_loop: Any, new_pair: Any) ->
         assert net.ends.all() == [Failure.TIMED_OUT]
 
 
+@pytest.mark.extended
 def test_calls_time_out_each_at_its_own_time(on_one_loop: Any, new_pair: Any) -> None:
     @on_one_loop
     async def _(net: Any) -> None:
@@ -182,6 +184,7 @@ def test_call_that_was_never_sent_ends_as_unsent(on_one_loop: Any, new_pair: Any
         assert not pair.near.ping()
 
 
+@pytest.mark.extended
 def test_close_sends_pending_messages_first(on_one_loop: Any, new_pair: Any) -> None:
     @on_one_loop
     async def _(net: Any) -> None:
@@ -443,6 +446,7 @@ def test_error_in_a_callback_is_reported_and_other_calls_continue(
         net.faults.clear()
 
 
+@pytest.mark.extended
 def test_callback_may_send_a_request_and_close_the_connection(
     on_one_loop: Any, new_pair: Any
 ) -> None:
@@ -465,6 +469,7 @@ def test_callback_may_send_a_request_and_close_the_connection(
         assert replies == [[0], [1], [2], [3], Failure.LOST]
 
 
+@pytest.mark.extended
 def test_handler_gets_no_more_messages_once_it_calls_close(on_one_loop: Any, new_pair: Any) -> None:
     @on_one_loop
     async def _(net: Any) -> None:
@@ -576,6 +581,7 @@ def test_request_returns_the_reply_or_raises_an_error(in_virtual_time: Any) -> N
             await lost
 
 
+@pytest.mark.extended
 def test_large_values_and_batches_are_transferred(on_net: Any) -> None:
     @on_net
     async def _(net: Any) -> None:
@@ -588,6 +594,7 @@ def test_large_values_and_batches_are_transferred(on_net: Any) -> None:
         assert net.ends.all() == [[n, value] for n in range(8)] + [[[value] * 20]]
 
 
+@pytest.mark.extended
 def test_many_calls_in_flight_each_get_their_own_reply(on_net: Any) -> None:
     @on_net
     async def _(net: Any) -> None:
@@ -598,6 +605,7 @@ def test_many_calls_in_flight_each_get_their_own_reply(on_net: Any) -> None:
         assert net.ends.all() == [[n, b"x" * (n % 300)] for n in range(1000)]
 
 
+@pytest.mark.extended
 def test_server_buffers_little_for_a_client_that_does_not_read(on_net: Any) -> None:
 
     @on_net
@@ -621,6 +629,7 @@ def test_server_buffers_little_for_a_client_that_does_not_read(on_net: Any) -> N
         await net.until(lambda: blocked.in_flight == 0)
 
 
+@pytest.mark.extended
 def test_each_pending_call_fails_exactly_once_when_the_peer_aborts_the_connection(
     on_net: Any,
 ) -> None:
@@ -639,6 +648,7 @@ def test_each_pending_call_fails_exactly_once_when_the_peer_aborts_the_connectio
         assert closed == ["for the test"] and not connection.connected
 
 
+@pytest.mark.extended
 def test_writes_on_real_sockets_are_batched(on_net: Any) -> None:
     @on_net
     async def _(net: Any) -> None:

@@ -310,6 +310,7 @@ anything = st.one_of(
 )
 
 
+@pytest.mark.extended
 @given(st.lists(st.lists(anything, max_size=9), max_size=4))
 def test_handshake_raises_no_exception_for_garbage_messages(bodies: list[list[Any]]) -> None:
     for machine in (near(), far()):

@@ -21,6 +21,8 @@ from dynamo_ray.wire.keys import CLIENT, PEER, client_credentials, client_token,
 from dynamo_ray.wire.options import Options
 from dynamo_ray.wire.tls.encryption import NO_TLS, TLS_BYTE
 
+pytestmark = pytest.mark.extended
+
 ECHO, SILENT = 7, 8
 OTHER = b"o" * 32
 

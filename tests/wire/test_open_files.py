@@ -30,6 +30,7 @@ def test_soft_limit_is_raised_and_never_lowered(monkeypatch, soft, hard, raised)
     assert [call.args[1][0] for call in setrlimit.call_args_list] == raised
 
 
+@pytest.mark.extended
 def test_status_names_the_limit_while_it_is_reached_and_afterwards(tmp_path, monkeypatch):
     async def scenario():
         async with Loopback(tmp_path, 1, 1, Settings(partitions=1, n=1, r=1, w=1)) as cluster:

@@ -54,6 +54,7 @@ def test_backoff_differs_between_peers() -> None:
     assert len(firsts) == 100
 
 
+@pytest.mark.extended
 def test_call_on_an_unstarted_peer_fails_at_once_and_starts_connecting(on_net: Any) -> None:
     @on_net
     async def _(net: Any) -> None:
@@ -69,6 +70,7 @@ def test_call_on_an_unstarted_peer_fails_at_once_and_starts_connecting(on_net: A
         assert peer.remote_expiry(100) > 0
 
 
+@pytest.mark.extended
 def test_peer_reconnects_when_the_server_is_back(on_net: Any) -> None:
     @on_net
     async def _(net: Any) -> None:
@@ -178,6 +180,7 @@ def test_ping_reply_updates_the_last_contact_time_the_remote_clock_and_the_rtt(
         assert served.remote_ms > first, "the same pings must give the server our time"
 
 
+@pytest.mark.extended
 def test_any_received_message_counts_as_a_sign_of_life(on_net: Any) -> None:
 
     @on_net
@@ -234,6 +237,7 @@ def test_longer_ping_interval_lowers_the_number_of_pings_that_a_peer_may_miss(
         assert peer._max_missed == 3
 
 
+@pytest.mark.extended
 def test_pause_of_the_local_process_does_not_make_its_connections_time_out(on_net: Any) -> None:
     """Missed pings are counted, not timed, so a long local pause counts as at most one miss."""
 
@@ -269,6 +273,7 @@ def test_nonconsecutive_missed_pings_do_not_close_the_connection(in_virtual_time
         assert log == ["up"]
 
 
+@pytest.mark.extended
 def test_connection_with_traffic_is_not_dropped_as_unresponsive(on_net: Any) -> None:
     """Replies keep a connection alive even if some ping is unanswered at every liveness check."""
 
@@ -290,6 +295,7 @@ def test_connection_with_traffic_is_not_dropped_as_unresponsive(on_net: Any) -> 
         assert log == ["up", "down: no response for 3 ping intervals"]
 
 
+@pytest.mark.extended
 def test_liveness_check_fails_while_the_server_does_not_read(on_net: Any) -> None:
     @on_net
     async def _(net: Any) -> None:
@@ -309,6 +315,7 @@ def test_liveness_check_fails_while_the_server_does_not_read(on_net: Any) -> Non
         await net.until(is_alive)
 
 
+@pytest.mark.extended
 def test_starting_twice_connects_once(on_net: Any) -> None:
     @on_net
     async def _(net: Any) -> None:
@@ -323,6 +330,7 @@ def test_starting_twice_connects_once(on_net: Any) -> None:
         assert listener.counts["admitted"] == 1
 
 
+@pytest.mark.extended
 def test_peer_rejects_another_member_at_the_same_address(on_net: Any) -> None:
     """Ports are reused, so a different member with different data may now listen at the address."""
 
@@ -337,6 +345,7 @@ def test_peer_rejects_another_member_at_the_same_address(on_net: Any) -> None:
         assert await peer.wait_connected(5.0)
 
 
+@pytest.mark.extended
 def test_peer_retries_a_connection_lost_right_after_the_handshake(on_net: Any) -> None:
     """Garbage follows the WELCOME, so the connection is already closed when the peer gets it."""
 
@@ -374,6 +383,7 @@ def test_peer_reconnects_at_once_to_a_new_address(in_virtual_time: Any) -> None:
         assert peer.connected, "the same address changes nothing"
 
 
+@pytest.mark.extended
 def test_new_address_interrupts_a_connect_attempt_and_a_backoff(on_net: Any) -> None:
     @on_net
     async def _(net: Any) -> None:
@@ -394,6 +404,7 @@ def test_new_address_interrupts_a_connect_attempt_and_a_backoff(on_net: Any) -> 
             assert await peer.wait_connected(5.0)
 
 
+@pytest.mark.extended
 def test_idle_peer_does_not_connect_when_its_address_changes(on_net: Any) -> None:
     @on_net
     async def _(net: Any) -> None:
@@ -405,6 +416,7 @@ def test_idle_peer_does_not_connect_when_its_address_changes(on_net: Any) -> Non
         assert await peer.wait_connected(5.0) and new.counts["admitted"] == 1 and not old.counts
 
 
+@pytest.mark.extended
 def test_a_closed_peer_stays_closed(on_net: Any) -> None:
     @on_net
     async def _(net: Any) -> None:
@@ -424,6 +436,7 @@ def test_a_closed_peer_stays_closed(on_net: Any) -> None:
         assert len(net.ends.all()) == 2 and listener.counts["admitted"] == 1
 
 
+@pytest.mark.extended
 def test_peer_closed_while_connecting_leaves_no_connection(on_net: Any) -> None:
     @on_net
     async def _(net: Any) -> None:
@@ -457,6 +470,7 @@ def test_refused_peer_reports_the_reason_and_keeps_trying(
         assert await peer.wait_connected(5.0) and peer.problem is None
 
 
+@pytest.mark.extended
 def test_calls_made_while_the_connection_is_lost_end_as_unsent(on_net: Any) -> None:
     """The failure callback of a lost call makes a new call at once, as a state machine may do."""
 
@@ -482,6 +496,7 @@ def test_calls_made_while_the_connection_is_lost_end_as_unsent(on_net: Any) -> N
         await net.until(lambda: peer.connected)
 
 
+@pytest.mark.extended
 def test_peer_enforces_the_configured_limit_on_calls_in_flight(on_net: Any) -> None:
     @on_net
     async def _(net: Any) -> None:
@@ -494,6 +509,7 @@ def test_peer_enforces_the_configured_limit_on_calls_in_flight(on_net: Any) -> N
         assert net.ends.all().count(Failure.OVERLOADED) == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("hook", ["on_up", "on_down"])
 def test_peer_reconnects_even_if_a_status_callback_raises(on_net: Any, hook: str) -> None:
     @on_net
@@ -546,6 +562,7 @@ class Pair:
         return bool(self.peer.connection._pings)
 
 
+@pytest.mark.extended
 def test_peer_that_receives_pings_need_not_send_its_own(on_net: Any) -> None:
     @on_net
     async def _(net: Any) -> None:
@@ -560,6 +577,7 @@ def test_peer_that_receives_pings_need_not_send_its_own(on_net: Any) -> None:
         assert pair.sends_ping(), "no ping has arrived since the last check"
 
 
+@pytest.mark.extended
 def test_peer_still_pings_occasionally_despite_incoming_pings(on_net: Any) -> None:
     """The outgoing connection may have stalled while idle, even though the incoming one works."""
 
@@ -575,6 +593,7 @@ def test_peer_still_pings_occasionally_despite_incoming_pings(on_net: Any) -> No
         assert pinged == 2 * [*[False] * MAX_SKIPPED_PINGS, True]
 
 
+@pytest.mark.extended
 def test_peer_that_sends_pings_but_answers_nothing_is_disconnected(on_net: Any) -> None:
     """Otherwise a member that can send to us, but not receive from us, would never be suspected."""
 

@@ -14,6 +14,7 @@ class DerivedLoop(uvloop.Loop):
     """An application's own kind of uvloop."""
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("loop", [uvloop.Loop, DerivedLoop, asyncio.SelectorEventLoop])
 def test_socket_object_keeps_no_stale_file_descriptor_if_the_connection_fails_immediately(loop):
     lost = asyncio.Event()

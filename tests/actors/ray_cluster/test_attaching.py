@@ -164,6 +164,7 @@ def with_token(path: str | Path) -> dict[str, str]:
     return {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN_PATH": str(path)}
 
 
+@pytest.mark.slow
 @SLOWLY
 @pytest.mark.ray
 def test_program_with_the_auth_token_can_join_ray_at_its_advertised_or_loopback_address(
@@ -175,6 +176,7 @@ def test_program_with_the_auth_token_can_join_ray_at_its_advertised_or_loopback_
         assert output == f"joined {launched['address']}"
 
 
+@pytest.mark.slow
 @SLOWLY
 @pytest.mark.ray
 @NEEDS_TOKENS
@@ -213,6 +215,7 @@ def ports_of(ray_info: dict[str, Any]) -> dict[str, str]:
     return listening
 
 
+@pytest.mark.slow
 @SLOWLY
 @pytest.mark.ray
 def test_launched_ray_listens_only_on_loopback(launched: dict[str, Any]) -> None:
@@ -240,6 +243,7 @@ print(ray.get(member.look.remote(), timeout=30)[0] == pid, len(before), after)
 """
 
 
+@pytest.mark.slow
 @SLOWLY
 @pytest.mark.ray
 @NEEDS_TOKENS

@@ -65,6 +65,7 @@ def stubborn(tmp_path: Path) -> Iterator[subprocess.Popen[str]]:
         process.kill()
 
 
+@pytest.mark.extended
 def test_a_process_that_hangs_when_ray_shuts_down_is_killed(
     stubborn: subprocess.Popen[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -100,6 +101,7 @@ def test_auth_token_of_another_ray_cluster_is_removed_from_environment(
     assert os.environ["RAY_AUTH_TOKEN_PATH"] == begun["token_path"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("has_proc", [True, False])
 def test_programs_that_only_name_rays_files_outlive_it(
     has_proc: bool, stubborn: subprocess.Popen[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -12,6 +12,7 @@ import pytest
 from dynamo_ray.actors.ray_cluster.signal_shield import uninterrupted
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("after_s", [0, 0.05], ids=["during the start", "during the wait"])
 def test_call_shielded_from_signals_finishes_before_keyboard_interrupt_is_raised(
     after_s: float,

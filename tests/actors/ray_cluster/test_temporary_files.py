@@ -58,6 +58,7 @@ def test_settings_token_and_certificates_are_protected(
         assert not is_locked(tmp_path / "data"), "nodes wait for this lock"
 
 
+@pytest.mark.slow
 @pytest.mark.ray
 def test_members_lock_rays_session_and_their_data(
     cluster: dynamo_ray.Cluster, ray_here: str

@@ -27,6 +27,8 @@ from tests.cli.conftest import known_as
 from tests.crdt.samples import UNREADABLE, uncompacted_set
 from tests.support.loopback import Threaded
 
+pytestmark = pytest.mark.extended
+
 SMALL = {"nodes": 3, "coordinators": 1, "settings": Settings(partitions=4)}
 
 
@@ -152,7 +154,6 @@ def test_get_reports_a_conflict_if_a_key_has_both_a_plain_value_and_a_crdt(dr, c
     assert dr("get", key).out == b"settled"
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("bad", UNREADABLE)
 def test_get_and_dump_output_an_undecodable_crdt_as_stored(dr, client, key, bad, tmp_path):
     uncompacted_set(client, key + "a")
@@ -185,7 +186,6 @@ def test_get_and_dump_output_an_undecodable_crdt_as_stored(dr, client, key, bad,
 # ---- put and delete
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("name, kind", [("cart", "set"), ("user", "dict"), ("flag", "flag")])
 def test_put_and_delete_of_a_crdt_key_are_refused_with_advice(dr, client, key, name, kind):
     fill(client, key)
@@ -254,7 +254,6 @@ def test_crdts_need_no_force_option_to_be_overwritten_by_load_or_deleted_by_pref
 # ---- dumps and backups
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("name", ["dump.ndjson", "dump.parquet", "-"])
 def test_dump_has_one_row_per_crdt_and_can_be_loaded_again(dr, client, key, other, tmp_path, name):
     fill(client, key)
@@ -296,7 +295,6 @@ def test_dump_of_a_set_that_outgrew_the_value_limit_can_be_loaded(dr, tmp_path, 
             assert client.shared_set("copy/big").read() == items
 
 
-@pytest.mark.extended
 def test_backup_restores_into_an_empty_cluster_and_merges_into_a_live_one(
     dr, carts, client, key, other, tmp_path, monkeypatch
 ):
@@ -324,7 +322,6 @@ def test_backup_restores_into_an_empty_cluster_and_merges_into_a_live_one(
     assert not client.shared_flag(key + "flag").is_set()
 
 
-@pytest.mark.extended
 def test_restore_into_another_cluster_merges_crdt_sets_with_the_same_key(
     dr, carts, client, key, other, tmp_path, monkeypatch
 ):

@@ -223,6 +223,7 @@ def test_loading_a_folder_whose_data_files_are_all_empty_fails(tmp_path: Path, p
         loaded(written(tmp_path, {"_SUCCESS": b"{}", "0.json": part}))
 
 
+@pytest.mark.extended
 def test_load_of_part_files_with_a_composite_key_can_be_resumed(
     dr: Command, carts: Threaded, tmp_path: Path
 ) -> None:

@@ -399,6 +399,7 @@ def test_csv_cell_with_an_unclosed_quote_is_refused_once_it_gets_too_long(tmp_pa
     )
 
 
+@pytest.mark.extended
 @given(
     st.dictionaries(
         st.text(st.characters(codec="utf-8"), min_size=1, max_size=8).filter(
@@ -807,6 +808,7 @@ def test_lines_of_oversized_quoted_value_are_not_read_as_rows(tmp_path: Path) ->
     assert items == {b"b": b"2"} and set(refused) == {"lines 2 to 32"}
 
 
+@pytest.mark.extended
 def test_truncated_gzip_reports_error_after_readable_rows(tmp_path: Path) -> None:
     file = tmp_path / "rows.csv.gz"
     whole = gzip.compress(b"key,v\n" + b"".join(b"%d,%d\n" % (i, i * i) for i in range(50_000)))
@@ -815,6 +817,7 @@ def test_truncated_gzip_reports_error_after_readable_rows(tmp_path: Path) -> Non
     assert 1000 < len(items) < 50_000 and "cannot be read" in next(iter(refused.values()))
 
 
+@pytest.mark.extended
 @given(
     st.lists(st.text('a", ;', max_size=6), min_size=1, max_size=5),
     st.sampled_from([Dialect(","), Dialect(";"), Dialect(",", is_spaced=True)]),

@@ -34,6 +34,7 @@ def carts(request, at_home, tmp_path, far, monkeypatch):
     }
 
 
+@pytest.mark.extended
 def test_commands_name_the_machine_and_change_nothing(dr, carts):
     before = carts()
     for line in (

@@ -105,6 +105,7 @@ def test_a_dry_run_starts_nothing(dr: Command, fake: FakeRay) -> None:
     assert fake.started == [] and list_profiles() == []
 
 
+@pytest.mark.extended
 def test_dry_run_of_start_refuses_a_data_directory_with_another_cluster_name_or_node_count(
     dr: Command, fake: FakeRay, carts: Threaded, tmp_path: Path
 ) -> None:
@@ -151,6 +152,7 @@ def test_start_stops_the_ray_instance_left_behind_by_a_dead_cluster(
     assert fake.ended == [BEGUN["temp_dir"]]
 
 
+@pytest.mark.extended
 def test_start_uses_the_ray_cluster_at_ray_address_and_stop_leaves_ray_running(
     dr: Command, fake: FakeRay, monkeypatch: pytest.MonkeyPatch
 ) -> None:

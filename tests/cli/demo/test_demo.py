@@ -60,6 +60,7 @@ def begin(tmp_path: Path, mark: str, *arguments: str) -> subprocess.Popen[bytes]
     )
 
 
+@pytest.mark.slow
 @pytest.mark.ray
 @pytest.mark.chaos
 def test_demo_kills_node_and_loses_no_write(tmp_path: Path) -> None:

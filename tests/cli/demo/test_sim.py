@@ -10,6 +10,7 @@ from dynamo_ray.sim import soak as soaking
 from tests.cli.conftest import Command
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 def test_simulation_of_same_seed_has_same_digest(dr_in_a_process: Command) -> None:
     first = dr_in_a_process("sim", "run", "--seed", "3", "--json")

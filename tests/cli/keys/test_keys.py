@@ -9,7 +9,7 @@ import pytest
 
 from tests.cli.conftest import Command, soon
 
-pytestmark = pytest.mark.usefixtures("carts")
+pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("carts")]
 
 
 def test_a_value_comes_back_byte_for_byte(dr: Command) -> None:
@@ -57,7 +57,6 @@ def test_delete_of_an_absent_key_succeeds_and_says_that_it_had_no_value(dr: Comm
     assert dr("delete", "there").err == "'there' held nothing\n"
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("number", ["-5", "-5.25", "-.5"])
 def test_negative_number_is_not_parsed_as_option(dr: Command, number: str) -> None:
     assert dr("put", "below", number).code == 0

@@ -7,7 +7,7 @@ import pytest
 from dynamo_ray.admin.scan import Reader
 from tests.cli.conftest import Command
 
-pytestmark = pytest.mark.usefixtures("carts")
+pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("carts")]
 
 
 def fill(dr: Command, prefix: str, *options: str) -> None:
@@ -95,7 +95,6 @@ def test_prefix_with_wildcard_is_explained_as_literal(
     assert "begin with 'pat*'; a prefix is not a pattern: leave out the *" in dr(*arguments).err
 
 
-@pytest.mark.extended
 def test_delete_prefix_deletes_only_matching_keys(dr: Command) -> None:
     fill(dr, "old")
     dr("put", "older", "v")
@@ -114,7 +113,6 @@ def test_delete_prefix_deletes_only_matching_keys(dr: Command) -> None:
     assert "deleted 1 key that begins with 'olde'" in dr("delete", "--prefix", "olde", "--yes").err
 
 
-@pytest.mark.extended
 def test_exact_option_limits_listing_and_deletion_to_linearizable_keys(dr: Command) -> None:
     fill(dr, "space", "--exact")
     dr("put", "space:other", "v")
@@ -125,7 +123,6 @@ def test_exact_option_limits_listing_and_deletion_to_linearizable_keys(dr: Comma
     assert dr("keys", "space:").out == b"space:other\n"
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("options", [(), ("--exact",)])
 def test_dump_with_prefix_contains_only_matching_keys(
     dr: Command, options: tuple[str, ...]
@@ -149,7 +146,6 @@ def test_dump_of_linearizable_keys_by_prefix_avoids_a_full_scan(
     assert len(dr("dump", "-", "--prefix", "nobody:", "--exact").lines) == 1
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "arguments",
     [

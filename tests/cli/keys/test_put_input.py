@@ -51,6 +51,7 @@ def test_value_exactly_at_size_limit_is_accepted(monkeypatch: pytest.MonkeyPatch
     assert asyncio.run(read_value("x" * 100, None, CLIENT)) == b"x" * 100
 
 
+@pytest.mark.extended
 def test_error_for_an_oversized_file_names_the_setting_to_raise(dr, carts, tmp_path) -> None:
     (tmp_path / "photo").write_bytes(bytes(5_000_000))
     assert "limits.value_bytes=5MiB" in dr("put", "photo", "-f", str(tmp_path / "photo")).err

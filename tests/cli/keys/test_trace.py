@@ -7,7 +7,7 @@ import pytest
 from tests.cli.conftest import Command
 from tests.support.loopback import Threaded
 
-pytestmark = pytest.mark.usefixtures("carts")
+pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("carts")]
 
 
 def test_traced_get_shows_owners_and_prints_value(dr: Command, carts: Threaded) -> None:

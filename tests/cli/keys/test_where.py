@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.cli.conftest import Command, soon
 from tests.support.loopback import Threaded
+
+pytestmark = pytest.mark.extended
 
 
 def test_where_shows_partition_and_owners_of_key(dr: Command, carts: Threaded) -> None:

@@ -31,6 +31,7 @@ PROMETHEUS = os.environ.get("PROMETHEUS") or shutil.which("prometheus")
 PATIENCE_S = 120.0
 
 
+@pytest.mark.extended
 def test_metrics_command_prints_prometheus_format(dr: Command, carts: Threaded) -> None:
     done = dr("metrics")
     assert done.code == 0
@@ -110,6 +111,7 @@ def _serving() -> Iterator[tuple[subprocess.Popen[str], str]]:
                 break
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.parametrize("sign", [signal.SIGTERM, signal.SIGINT])
 def test_metrics_server_waits_for_cluster_to_start(
@@ -128,6 +130,7 @@ def test_metrics_server_waits_for_cluster_to_start(
         assert "Traceback" not in process.stderr.read()
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(
     PROMETHEUS is None, reason="prometheus is not on PATH and not named by PROMETHEUS"
 )

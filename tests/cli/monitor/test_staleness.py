@@ -6,7 +6,7 @@ import pytest
 
 from tests.cli.conftest import Command
 
-pytestmark = pytest.mark.usefixtures("carts")
+pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("carts")]
 
 
 def test_staleness_prints_table_and_summary(dr: Command) -> None:

@@ -18,6 +18,8 @@ from dynamo_ray.wire.tls.encryption import ENVIRONMENT
 from tests.cli.conftest import Command, Ran, known_as, soon
 from tests.support.loopback import Threaded
 
+pytestmark = pytest.mark.extended
+
 
 def test_status_of_healthy_cluster_exits_0_with_line_per_node(dr: Command, carts: Threaded) -> None:
     done = dr("status")
@@ -31,7 +33,6 @@ def test_status_of_healthy_cluster_exits_0_with_line_per_node(dr: Command, carts
     assert set(first[5:]) <= {"c1", "c2"} and first[5:]
 
 
-@pytest.mark.extended
 def test_status_shows_encryption_and_certificate_expiry(
     dr: Command, at_home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -73,7 +74,6 @@ def test_status_reports_lost_ray_head(dr: Command, carts: Threaded) -> None:
     assert dr("status", "-c", "carts", "--json").json["ray_head_lost"] == address
 
 
-@pytest.mark.extended
 def test_status_exits_9_and_names_dead_node(dr: Command, fragile: Threaded) -> None:
     fragile.run(fragile.cluster.kill_node("n2"))
     done = dr("status")
@@ -89,7 +89,6 @@ def test_status_exits_9_and_names_dead_node(dr: Command, fragile: Threaded) -> N
     assert dr("status", "--json").json["trouble"] == {"n2": "OSError: the disk takes no writes"}
 
 
-@pytest.mark.extended
 def test_status_exits_9_until_hinted_handoff_completes(dr: Command, fragile: Threaded) -> None:
     fragile.run(fragile.cluster.kill_node("n2"))
     for i in range(20):
@@ -135,7 +134,6 @@ def test_force_color_and_no_color_variables_are_respected(
     assert json.loads(dr("status", "--json").out)
 
 
-@pytest.mark.extended
 def test_status_counts_neither_deleted_nor_expired_keys(dr: Command, fragile: Threaded) -> None:
     with dynamo_ray.connect(address=fragile.address, token=fragile.cluster.token) as client:
         for keys in (client.with_options(w=3), client.exact):

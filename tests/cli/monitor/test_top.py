@@ -74,12 +74,14 @@ def test_top_shows_a_node_with_weight_zero_as_drained() -> None:
     assert states[:3] == ["up", "drained", "draining"]
 
 
+@pytest.mark.extended
 def test_top_in_tiny_terminal_keeps_summary_sentence() -> None:
     shown = lines_of(history_of(30), 40, 6)
     assert len(shown) <= 6 and max(map(len, shown)) <= 40
     assert "n2 is down; reads and writes go on." in shown[1]
 
 
+@pytest.mark.extended
 def test_top_lists_troubled_members_first() -> None:
     shown = lines_of(history_of(30, killed="n29"), 80, 24)
     head = next(place for place, line in enumerate(shown) if line.startswith("MEMBER"))

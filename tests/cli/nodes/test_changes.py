@@ -21,6 +21,8 @@ from dynamo_ray.cluster.start_arguments import StartArguments
 from tests.cli.conftest import Command
 from tests.support.loopback import Threaded, until
 
+pytestmark = pytest.mark.extended
+
 CHANGES = [("add",), ("drain", "n2"), ("remove", "n2"), ("replace", "n2", "--force")]
 
 
@@ -79,7 +81,6 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
     return cluster
 
 
-@pytest.mark.extended
 def test_node_add_warns_that_replication_factor_is_one(
     dr: Command, carts: Threaded, fake: FakeCluster
 ) -> None:
@@ -146,7 +147,6 @@ def test_ring_commit_prints_json(dr: Command, carts: Threaded, fake: FakeCluster
     assert fake.calls == [("commit", False)]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("words", CHANGES, ids=" ".join)
 def test_a_dry_run_shows_the_moves_and_does_nothing(
     dr: Command, carts: Threaded, fake: FakeCluster, words: tuple[str, ...]
@@ -188,7 +188,6 @@ def test_invalid_node_change_exits_2(
     assert fake.calls == []
 
 
-@pytest.mark.extended
 def test_drain_or_remove_exits_2_if_it_would_leave_fewer_nodes_than_replicas(
     dr: Command, tmp_path: Path, fake: FakeCluster
 ) -> None:
@@ -202,7 +201,6 @@ def test_drain_or_remove_exits_2_if_it_would_leave_fewer_nodes_than_replicas(
     assert fake.calls == []
 
 
-@pytest.mark.extended
 def test_membership_change_with_too_few_live_replicas_exits_8_unless_forced(
     dr: Command, fragile: Threaded, fake: FakeCluster
 ) -> None:
@@ -216,7 +214,6 @@ def test_membership_change_with_too_few_live_replicas_exits_8_unless_forced(
         fake.calls.clear()
 
 
-@pytest.mark.extended
 def test_ring_commit_with_too_few_live_replicas_needs_force(
     dr: Command, fragile: Threaded, fake: FakeCluster
 ) -> None:
@@ -238,7 +235,6 @@ def test_ring_commit_with_too_few_live_replicas_needs_force(
     assert fake.calls == [("commit", True)]
 
 
-@pytest.mark.extended
 def test_drain_and_remove_of_down_node_exit_4(
     dr: Command, fragile: Threaded, fake: FakeCluster
 ) -> None:
@@ -275,7 +271,6 @@ def test_ring_transfers_exits_0_when_nothing_moves(dr: Command, carts: Threaded)
     assert dr("ring", "transfers").out == b"no copy of a partition is moving\n"
 
 
-@pytest.mark.extended
 def test_command_that_lists_ring_transfers_exits_with_code_9_while_some_are_pending(
     dr: Command, fragile: Threaded
 ) -> None:
@@ -315,7 +310,6 @@ def test_progress_bar_shows_the_share_of_copies_moved(monkeypatch: pytest.Monkey
     assert [line.split()[1] for line in lines] == ["0%", "75%"]
 
 
-@pytest.mark.extended
 def test_only_a_node_with_weight_zero_is_reported_as_drained(
     dr: Command, carts: Threaded, fake: FakeCluster
 ) -> None:

@@ -9,6 +9,7 @@ from tests.cli.conftest import Command
 from tests.cli.fake_ray import FakeRay
 
 
+@pytest.mark.extended
 def test_coordinator_scale_requires_confirmation(dr: Command, fake: FakeRay) -> None:
     dr("start", "carts")
     done = dr("coordinator", "scale", "4", "--dry-run")

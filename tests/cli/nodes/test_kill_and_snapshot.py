@@ -37,6 +37,7 @@ def test_node_kill_refuses_process_that_is_not_a_node(
     assert killed == [os.getpid()]
 
 
+@pytest.mark.extended
 def test_node_kill_refuses_node_on_other_machine(
     dr: Command, carts: Threaded, killed: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -53,6 +54,7 @@ def test_local_host_names_and_addresses_are_recognized(monkeypatch: pytest.Monke
     assert not running.is_local("no-such-host.invalid")
 
 
+@pytest.mark.extended
 def test_node_kill_of_unknown_node_exits_2(dr: Command, carts: Threaded) -> None:
     done = dr("node", "kill", "n9", "--yes")
     assert done.code == 2 and "n1, n2" in done.err
@@ -97,6 +99,7 @@ def test_node_snapshot_refuses_other_cluster_with_same_name(dr: Command, fake: F
     assert dr("node", "snapshot").code == 8 and fake.asked == []
 
 
+@pytest.mark.extended
 def test_node_kill_spares_a_process_that_got_the_pid_while_the_user_was_asked(
     dr: Command, carts: Threaded, killed: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -7,8 +7,9 @@ import pytest
 from tests.cli.conftest import Command
 from tests.support.loopback import Threaded
 
+pytestmark = pytest.mark.extended
 
-@pytest.mark.extended
+
 def test_ring_plan_gives_new_node_its_share(dr: Command, carts: Threaded) -> None:
     before = dr("ring", "--json").json["epoch"]
     shown = dr("ring", "plan", "--add", "n6:b", "--json").json

@@ -140,6 +140,7 @@ def test_inspect_counts_no_duplicate_of_a_hedged_put_as_a_sibling(dr, cluster, p
     assert (counts["siblings"], counts["shared"]) == ((0, 3) if prefix else (1, 0))
 
 
+@pytest.mark.extended
 def test_inspect_verify_and_dry_run_repair_modify_no_file(dr: Command, cluster: Path) -> None:
     flip(partition_file(cluster / "n1"))
     (cluster / "n2" / LOCK).unlink()
@@ -158,6 +159,7 @@ def test_inspect_and_verify_work_on_read_only_directory(dr: Command, cluster: Pa
     assert dr("data", "inspect", str(cluster)).code == 0
 
 
+@pytest.mark.extended
 def test_verify_exits_0_for_intact_and_9_for_damaged_directory(dr: Command, cluster: Path) -> None:
     assert dr("data", "verify", str(cluster)).code == 0
     damaged = partition_file(cluster / "n2")
@@ -302,6 +304,7 @@ def test_damaged_paxos_state_is_found_and_flagged_as_incomplete_by_repair(
     assert {name: after[name] for name in alike} == {name: before[name] for name in alike}
 
 
+@pytest.mark.extended
 def test_repair_flags_all_partitions_as_incomplete_if_the_paxos_folder_is_lost(
     dr: Command, voter: Path
 ) -> None:

@@ -24,7 +24,10 @@ from dynamo_ray.server.coordinator.embedded import embedded_channel
 from tests.client.blocking.scripted import make_callers_patient, wait
 from tests.support.loopback import Threaded
 
-pytestmark = pytest.mark.skipif(not has_poller(), reason="needs epoll and C code")
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.skipif(not has_poller(), reason="needs epoll and C code"),
+]
 
 
 class Setup:
@@ -123,7 +126,6 @@ def test_read_repair_reaches_the_third_replica_after_the_call_has_returned(setup
     assert setup.server.coordinator.repaired == 3
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("fault", ["hang", "kill_node"])
 def test_operations_continue_if_an_owner_fails(setup, fault):
     first = setup.owners(b"key")[0]
@@ -150,7 +152,6 @@ def test_interrupted_get_does_not_disturb_later_ones(setup):
     assert {setup.client.get("b").value for _ in range(50)} == {b"b"}
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("threads", [1, 3])
 def test_blocking_calls_get_correct_results_while_the_event_loop_wakes_at_random(setup, threads):
     """Another thread wakes the loop at random moments, about once per operation."""

@@ -17,7 +17,10 @@ from tests.client.blocking.scripted import blocked_loop, setup  # noqa: F401
 from tests.client.transport.scripted import PUT_DONE
 
 # ruff: noqa: F811
-pytestmark = pytest.mark.skipif(module() is None, reason="the fast path is not built")
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.skipif(module() is None, reason="the fast path is not built"),
+]
 
 WRITER, EXPIRY_MS = bytes(30), 2**41
 HELD = encode(

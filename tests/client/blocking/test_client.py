@@ -31,6 +31,8 @@ from tests.client.contract import fresh
 from tests.support.loopback import Threaded, until
 from tests.support.loopback import run_for_real as run
 
+pytestmark = pytest.mark.extended
+
 THREAD = "dynamo_ray-client"
 
 
@@ -71,7 +73,6 @@ def test_repeated_updates_do_not_shift_expiry(
     assert found.value == b"40" and abs(found.expiry_ms - ends_ms) < 10_000
 
 
-@pytest.mark.extended
 def test_slow_concurrent_updates_of_one_key_all_succeed(
     client: dynamo_ray.Client,
 ) -> None:
@@ -87,7 +88,6 @@ def test_slow_concurrent_updates_of_one_key_all_succeed(
     assert found.value == b"32" and len(found.siblings) == 1
 
 
-@pytest.mark.extended
 def test_sixteen_threads_share_a_client(client: dynamo_ray.Client) -> None:
     name, hot = fresh(), fresh("hot")
 
@@ -139,7 +139,6 @@ def test_blocking_call_from_the_internal_event_loop_thread_of_the_client_is_refu
     assert "call from another thread" in str(ended[0])
 
 
-@pytest.mark.extended
 def test_client_works_in_forked_child_and_parent(client: dynamo_ray.Client) -> None:
     key = fresh()
     client.put(key, b"parent")
@@ -248,7 +247,6 @@ def test_a_hanging_call_ends_when_its_client_is_closed(client: dynamo_ray.Client
         client._run(never)
 
 
-@pytest.mark.extended
 def test_client_thread_ends_with_last_copy_of_client(cluster: Threaded) -> None:
     gc.collect()
     before = loops()
@@ -280,7 +278,6 @@ assert "ray" not in sys.modules and "pyarrow" not in sys.modules
 """
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("end", ["", "client.close()", "del client"])
 def test_program_using_client_exits_without_warnings(cluster: Threaded, end: str) -> None:
     """A program exits cleanly even if its client is open, and never imports Ray or Arrow."""
@@ -560,7 +557,6 @@ del client
 }
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("end", LATE_PROGRAMS.values(), ids=LATE_PROGRAMS)
 def test_client_use_at_interpreter_exit_prints_no_traceback(cluster: Threaded, end: str) -> None:
     """A put that is made during interpreter shutdown is also applied."""

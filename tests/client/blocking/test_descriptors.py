@@ -23,6 +23,7 @@ def pipes():
     return found
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(module() is None, reason="the fast path is not built")
 @pytest.mark.parametrize("is_waiting", [False, True])
 def test_closed_client_leaves_no_pipe_to_the_garbage_collector(is_waiting, monkeypatch):

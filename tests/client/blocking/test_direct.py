@@ -35,7 +35,10 @@ from tests.client.blocking.scripted import WRITTEN, Setup, answer_with_key, bloc
 from tests.client.blocking.scripted import setup as setup  # a fixture
 from tests.client.transport.scripted import PUT_DONE
 
-pytestmark = pytest.mark.skipif(module() is None, reason="the fast path is not built")
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.skipif(module() is None, reason="the fast path is not built"),
+]
 
 
 def test_single_blocking_operations_bypass_the_event_loop(setup):
@@ -199,7 +202,6 @@ def test_caller_thread_sends_nothing_on_a_connection_that_has_closed(setup, call
     assert isinstance(error, UnavailableError)
 
 
-@pytest.mark.extended
 def test_put_waits_for_a_slow_reply_without_resending_and_times_out_if_none_comes(setup):
     setup.coordinator.answer = lambda message: None
     threading.Timer(3 * MAX_PATIENCE_S, setup.reply).start()
@@ -341,7 +343,6 @@ def test_forked_child_does_not_use_the_connection_of_its_parent(setup):
     assert setup.client.put("parent", b"").context and setup.coordinator.connection is parents
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("setup", [0.002], indirect=True)
 @pytest.mark.parametrize("threads", [1, 4])
 def test_each_thread_gets_its_own_replies_when_threads_compete_for_one_connection(setup, threads):

@@ -77,6 +77,7 @@ def ray(cluster: Threaded, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> C
     return connected
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("options", [{}, {"coordination": "client"}], ids=str)
 def test_client_connected_by_cluster_name_works_after_a_fork(options: dict[str, Any]) -> None:
     key = fresh()

@@ -29,6 +29,8 @@ from tests.client.callers import in_a_fork
 from tests.server.new_secret import NEW, find_new, hand_out, members
 from tests.support.loopback import Loopback, Threaded
 
+pytestmark = pytest.mark.extended
+
 both_coordinations = pytest.mark.parametrize("coordination", ["server", "client"])
 
 
@@ -183,7 +185,6 @@ def test_other_token_gets_no_kept_session(worker):
         task(**worker.at_address(token=read_only_token(worker.cluster.token)))
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("has_followed", [False, True])
 def test_revoked_token_is_refused_even_if_its_session_has_followed_the_change(worker, has_followed):
     old, cluster = worker.at_address(), worker.cluster
@@ -209,7 +210,6 @@ def test_client_by_name_works_after_the_secret_has_changed(worker, coordination)
     task("carts", coordination=coordination)
 
 
-@pytest.mark.extended
 @both_coordinations
 def test_stopped_cluster_is_not_found_until_it_restarts(worker, coordination):
     first = task("carts", coordination=coordination)

@@ -13,6 +13,8 @@ from dynamo_ray import BadRequestError, ClosedError, LockBusyError, LockLostErro
 from dynamo_ray.core.settings import Settings
 from tests.support.loopback import Threaded
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(scope="module")
 def address(tmp_path_factory):
@@ -40,7 +42,6 @@ def test_threads_take_the_lock_one_after_another(client):
     assert exact.get("count").value == b"20" and tokens == sorted(set(tokens))
 
 
-@pytest.mark.extended
 def test_lock_is_renewed_in_the_background_and_its_loss_is_reported(client):
     exact = client.exact
     with pytest.raises(LockLostError), exact.lock("lost", ttl_s=3) as lock:
@@ -115,7 +116,6 @@ with client.exact.lock("fork") as lock:
 """
 
 
-@pytest.mark.extended
 def test_forked_child_does_not_release_parents_lock_and_exit_handlers_can_take_locks(
     client, address
 ):

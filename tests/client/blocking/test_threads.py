@@ -31,7 +31,10 @@ from tests.client.blocking.scripted import (
 )
 from tests.support.loopback import until
 
-pytestmark = pytest.mark.skipif(module() is None, reason="the fast path is not built")
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.skipif(module() is None, reason="the fast path is not built"),
+]
 
 KEYS = [b"a", b"b", b"c"]
 

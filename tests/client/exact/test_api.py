@@ -31,6 +31,8 @@ from dynamo_ray.errors import (
 from tests.client.exact.exact_owner import Registers
 from tests.client.scripted import ScriptedSession
 
+pytestmark = pytest.mark.extended
+
 
 class RegisterSession(ScriptedSession):
     """A fake session backed by in-memory registers. `instead` can override any reply."""

@@ -78,6 +78,7 @@ def test_holder_is_told_of_a_block_just_beyond_half_of_the_lifetime(holder):
         lock.check()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("faults", [[], [lose_reply]], ids=["answered", "timed out"])
 def test_lock_outlasts_a_block_that_begins_during_a_renewal(holder, faults):
     lock = holder.enter(30, renew=[*faults])

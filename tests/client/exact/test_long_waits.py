@@ -21,6 +21,7 @@ def warnings_in(caplog):
     return [one.getMessage() for one in caplog.records if one.name == "dynamo_ray.client"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("call", WAITS)
 def test_waits_in_an_outage_log_its_cause_once_after_the_timeout(tmp_path, caplog, call):
     async def scenario():
@@ -41,6 +42,7 @@ def test_waits_in_an_outage_log_its_cause_once_after_the_timeout(tmp_path, caplo
     run(scenario())
 
 
+@pytest.mark.extended
 def test_waiter_for_a_held_lock_warns_only_once_an_outage_begins(tmp_path, caplog):
     async def scenario():
         async with serving(tmp_path) as (cluster, exact, other):

@@ -28,6 +28,7 @@ ID = (1).to_bytes(8, "big") + b"client.."
 OPERATE_FIELDS = 9  # in level 7
 
 
+@pytest.mark.extended
 def test_renewal_keeps_the_value_and_counts_the_lifetime_from_now(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:

@@ -99,6 +99,7 @@ def test_every_kind_of_write_wakes_a_client_that_waits_on_the_key(tmp_path):
     run(scenario())
 
 
+@pytest.mark.extended
 def test_wait_for_a_key_change_is_not_ended_by_writes_that_change_nothing(tmp_path):
     async def scenario():
         async with serving(tmp_path) as (_, exact, writer):
@@ -114,6 +115,7 @@ def test_wait_for_a_key_change_is_not_ended_by_writes_that_change_nothing(tmp_pa
     run(scenario())
 
 
+@pytest.mark.extended
 def test_expiry_ends_a_wait_on_time_without_polling(tmp_path, monkeypatch):
     monkeypatch.setattr(GarbageCollector, "_step", lambda *_: [])  # it may lag behind
 
@@ -247,6 +249,7 @@ def test_wait_for_a_key_change_recovers_from_a_fault_without_continuous_polling(
     run(scenario())
 
 
+@pytest.mark.extended
 def test_wait_for_an_absent_key_survives_the_transfer_of_its_partition(tmp_path):
     async def scenario():
         async with serving(tmp_path) as (cluster, exact, writer):
@@ -297,6 +300,7 @@ def test_wait_for_a_key_change_returns_even_if_just_one_replica_reports_the_writ
     run(scenario())
 
 
+@pytest.mark.extended
 def test_wait_for_a_key_change_does_not_poll_even_if_a_replica_is_stale(tmp_path):
     async def scenario():
         async with serving(tmp_path) as (cluster, exact, writer):
@@ -408,6 +412,7 @@ def eventually(condition):
         time.sleep(0.01)
 
 
+@pytest.mark.extended
 def test_other_threads_still_use_the_fast_path_during_a_blocking_wait(blocking):
     cluster, client, threads = blocking
     waited = threads.submit(client.exact.wait, "k", after=0, timeout_s=7200)
@@ -425,6 +430,7 @@ def test_other_threads_still_use_the_fast_path_during_a_blocking_wait(blocking):
     assert client.exact.renew("k", 5).version > waited.result().version
 
 
+@pytest.mark.extended
 def test_blocking_wait_is_ended_by_ctrl_c_or_by_closing_the_client(blocking):
     cluster, client, threads = blocking
 

@@ -42,6 +42,7 @@ def named(spans: InMemorySpanExporter) -> dict[str, ReadableSpan]:
     return {span.name: span for span in spans.get_finished_spans()}
 
 
+@pytest.mark.extended
 def test_operations_create_spans_under_span_of_caller(
     tmp_path: Path, spans: InMemorySpanExporter
 ) -> None:
@@ -76,6 +77,7 @@ def test_operations_create_spans_under_span_of_caller(
         assert "db.operation.batch.size" not in (one.attributes or {})
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(module() is None, reason="the fast path is not built")
 def test_blocking_calls_keep_the_fast_path_and_get_one_span_each(
     tmp_path: Path, spans: InMemorySpanExporter, monkeypatch: pytest.MonkeyPatch
@@ -96,6 +98,7 @@ def test_blocking_calls_keep_the_fast_path_and_get_one_span_each(
     assert threading.get_ident() in {thread for _, thread in ended}
 
 
+@pytest.mark.extended
 def test_trace_has_a_span_for_each_replica_write_and_records_the_type_of_an_error(
     tmp_path: Path, spans: InMemorySpanExporter
 ) -> None:

@@ -2,11 +2,14 @@
 
 from dataclasses import replace
 
+import pytest
+
 import dynamo_ray
 from tests.client.kinds import SETTINGS
 from tests.support.loopback import Threaded
 
 
+@pytest.mark.extended
 def test_calls_with_more_keys_than_the_limit_are_split(tmp_path):
     settings = replace(SETTINGS, limits=replace(SETTINGS.limits, batch_keys=3))
     items = {b"k%d" % n: b"%d" % n for n in range(10)}

@@ -21,7 +21,10 @@ from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.keys import CLIENT
 from tests.native.inline_servers import counting
 
-pytestmark = pytest.mark.skipif(module() is None, reason="the model needs the fast path")
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.skipif(module() is None, reason="the model needs the fast path"),
+]
 
 
 @contextmanager
@@ -67,7 +70,6 @@ async def together(calls):
     return await asyncio.gather(*calls, return_exceptions=True)
 
 
-@pytest.mark.extended
 def test_client_connects_to_more_than_four_coordinators_only_while_busy(monkeypatch):
     monkeypatch.setattr(locality, "KEEP_S", 0.5)
     few = {("coordinator", "z0"): 2, ("coordinator", "z1"): 1, ("coordinator", "z2"): 1}
@@ -81,7 +83,6 @@ def test_client_connects_to_more_than_four_coordinators_only_while_busy(monkeypa
         assert call(cluster, lambda client: client.get(cluster.keys[0]))[0].found
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("timeout_s", [None, 0.5], ids=["fast path", "slow path"])
 def test_busy_client_sends_a_key_to_a_coordinator_on_a_machine_that_stores_it(timeout_s):
     with cluster_of(9) as cluster:
@@ -93,14 +94,12 @@ def test_busy_client_sends_a_key_to_a_coordinator_on_a_machine_that_stores_it(ti
             assert ("z0", used.machine) in [ring.places[owner] for owner in owners]
 
 
-@pytest.mark.extended
 def test_clients_outside_the_cluster_find_the_nearest_zone():
     with cluster_of(6, 6, own_hosts=True, between_zones_s=0.04) as cluster:
         cluster.model.wait(0.3)
         assert {one.zone for one in served(cluster, lambda client: client.get("k"))} == {"z0"}
 
 
-@pytest.mark.extended
 def test_client_fails_over_to_another_zone_only_after_all_local_coordinators_died():
     with cluster_of(9) as cluster:
         cores = {server.record: core for core, server in cluster.coordinators.items()}
@@ -113,7 +112,6 @@ def test_client_fails_over_to_another_zone_only_after_all_local_coordinators_die
         assert [zone == "z0" for zone in zones] == [True, True, True, False, False]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("per_s", [20, 300], ids=["lightly used", "busy"])
 def test_latency_stays_below_30_ms_when_one_machine_hangs(per_s):
     with cluster_of(6, 4) as cluster:
@@ -128,7 +126,6 @@ def test_latency_stays_below_30_ms_when_one_machine_hangs(per_s):
         assert 10 <= latencies.percentile_ms(100) < 30
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("fault", ["kill", "pause"])
 def test_client_fails_over_to_another_coordinator_when_all_those_it_uses_go_down(fault):
     with cluster_of(9) as cluster:
@@ -140,7 +137,6 @@ def test_client_fails_over_to_another_coordinator_when_all_those_it_uses_go_down
         assert call(cluster, lambda one: one.get(cluster.keys[0]))[0].found
 
 
-@pytest.mark.extended
 def test_no_request_is_hedged_while_all_coordinators_stall(monkeypatch):
     with cluster_of(3) as cluster:
         make_busy(cluster)
@@ -152,7 +148,6 @@ def test_no_request_is_hedged_while_all_coordinators_stall(monkeypatch):
         assert not resent
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("trip_s", [0.005, 0.04])
 def test_concurrent_calls_use_the_fast_paths_of_clients_and_coordinators(monkeypatch, trip_s):
     with cluster_of(6, 2, between_zones_s=trip_s) as cluster:
@@ -169,7 +164,6 @@ def test_concurrent_calls_use_the_fast_paths_of_clients_and_coordinators(monkeyp
         assert len(at_clients) + len(at_coordinators) < latencies.count / 20
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("fault", ["none", "refusal", "kill", "pause", "cancel"])
 @pytest.mark.parametrize("count", [20, 100], ids=["within the pipeline", "beyond it"])
 def test_pipelined_operations_each_get_their_own_result(fault, count):
@@ -195,7 +189,6 @@ def test_pipelined_operations_each_get_their_own_result(fault, count):
         assert all(gets[at].value == key for at, key in enumerate(keys) if at not in failed)
 
 
-@pytest.mark.extended
 def test_all_clients_choose_the_same_coordinator_for_one_deduplication_set():
     with cluster_of(9, 6) as cluster:
         firsts = call(cluster, lambda client: client.exact.first_seen(["a", "b"], name="set"))
@@ -206,7 +199,6 @@ def test_all_clients_choose_the_same_coordinator_for_one_deduplication_set():
         )
 
 
-@pytest.mark.extended
 def test_membership_is_resent_to_a_client_only_after_it_changed(monkeypatch):
     replies, reply = [], ViewReplies.reply
     with cluster_of(3) as cluster:
@@ -243,7 +235,6 @@ def test_busy_coordinator_answers_pings_with_its_time_and_goes_on_serving_inline
         call(cluster, ping)
 
 
-@pytest.mark.extended
 def test_member_pings_at_most_twelve_nodes_at_once(monkeypatch):
     with new_model() as model:
         cluster, moments, ping = Cluster(model, 15, pool=1), Counter(), Connection.ping

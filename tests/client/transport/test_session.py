@@ -22,6 +22,8 @@ from tests.support.loopback import Loopback
 from tests.support.loopback import run as run_virtually
 from tests.support.loopback import run_for_real as run
 
+pytestmark = pytest.mark.extended
+
 
 def test_unknown_cluster_setting_from_a_newer_release_does_not_break_client_requests(
     tmp_path: Path,

@@ -12,7 +12,10 @@ from dynamo_ray.sim.outside.promises import judge
 from dynamo_ray.sim.workloads.recorded_calls import RecordedCalls
 from tests.client.transport.test_locality import cluster_of, make_busy
 
-pytestmark = pytest.mark.skipif(module() is None, reason="the model needs the fast path")
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.skipif(module() is None, reason="the model needs the fast path"),
+]
 CALLERS, READS = 24, 30
 
 

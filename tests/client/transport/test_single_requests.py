@@ -52,6 +52,8 @@ from tests.server.coordinator.test_embedded_restarts import start_at_new_ports
 from tests.support.loopback import Loopback, until
 from tests.support.loopback import run_for_real as run
 
+pytestmark = pytest.mark.extended
+
 needs_fast_path = pytest.mark.skipif(module() is None, reason="the fast path is not built")
 ways = pytest.mark.parametrize("is_fast", [True, False], ids=["fast path", "slow path"])
 
@@ -201,7 +203,6 @@ def test_put_is_retried_with_same_id_after_connection_loss(
     run_scenario(scenario)
 
 
-@pytest.mark.extended
 @needs_fast_path
 @ways
 def test_put_waits_for_a_slow_reply_but_times_out_if_none_comes(is_fast: bool) -> None:
@@ -219,7 +220,6 @@ def test_put_waits_for_a_slow_reply_but_times_out_if_none_comes(is_fast: bool) -
     run_scenario(scenario)
 
 
-@pytest.mark.extended
 @needs_fast_path
 @ways
 def test_timeout_is_extended_while_replies_are_slow(
@@ -438,7 +438,6 @@ class FakeConnection:
         assert call == 9
 
 
-@pytest.mark.extended
 @needs_fast_path
 def test_fast_path_encodes_and_decodes_exactly_like_python() -> None:
     """Truncated and corrupted replies are either skipped or decoded as Python decodes them."""

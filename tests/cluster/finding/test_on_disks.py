@@ -68,6 +68,7 @@ def disks(tmp_path, monkeypatch, request):
     return Disks(tmp_path, monkeypatch, request.param)
 
 
+@pytest.mark.extended
 def test_start_restores_the_file_with_changes_from_before_and_after_its_loss(disks):
     disks.save(directory.keep_secrets, [NEW, *disks.first.secrets])
     disks.lose_head()
@@ -102,6 +103,7 @@ def secret_on_disks(disks):
     return combine(wanted, {host: int(one, 16) for host, one in shares.items()})
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("token", ["right", "other"])
 @pytest.mark.parametrize("uses_token, mode", [(True, "token"), (True, ""), (None, "")])
 def test_all_disks_give_the_secret_only_with_rays_token(
@@ -125,6 +127,7 @@ def test_emptied_token_file_does_not_expose_the_shares(disks, monkeypatch):
     assert secret_on_disks(disks) is None
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("rewritten", ["", "a"])
 def test_unencrypted_shares_give_the_secret_in_a_ray_with_a_token(disks, monkeypatch, rewritten):
     save_shares(disks, monkeypatch, "abc", False)
@@ -140,6 +143,7 @@ def test_any_two_intact_shares_give_the_secret():
     assert combine(secret_id(NEW), shares | {"c": share_of(NEW, "c")}) == NEW
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("stale", ["a", "ab"])
 def test_stale_disks_do_not_bring_back_a_retired_secret(disks, stale, caplog):
     old = {host: disks.copy(host).read_text() for host in stale}
@@ -152,6 +156,7 @@ def test_stale_disks_do_not_bring_back_a_retired_secret(disks, stale, caplog):
     assert (secret == NEW) == (stale == "a") == ("it has a new one" not in caplog.text)
 
 
+@pytest.mark.extended
 def test_shares_of_a_minority_and_of_a_former_machine_are_not_trusted(disks):
     disks.add_node("d", "n3", disks.first.config.cluster_id, View())
     disks.run_node("d")
@@ -161,6 +166,7 @@ def test_shares_of_a_minority_and_of_a_former_machine_are_not_trusted(disks):
     assert disks.started().secrets != disks.first.secrets
 
 
+@pytest.mark.extended
 def test_old_disk_of_the_head_is_brought_up_to_date(disks, tmp_path):
     old = shutil.copytree(disks.folder, tmp_path / "old")
     disks.save(directory.keep_secrets, [NEW])
@@ -170,6 +176,7 @@ def test_old_disk_of_the_head_is_brought_up_to_date(disks, tmp_path):
     assert disks.started().secrets == [NEW]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_revoked", [False, True])
 @pytest.mark.parametrize("has_new_head", [False, True])
 def test_file_from_a_backup_does_not_undo_a_change_of_the_secret(disks, is_revoked, has_new_head):
@@ -182,6 +189,7 @@ def test_file_from_a_backup_does_not_undo_a_change_of_the_secret(disks, is_revok
     assert disks.started().secrets == secrets
 
 
+@pytest.mark.extended
 def test_start_waits_for_the_machines_that_have_the_missing_shares(disks, monkeypatch):
     disks.lose_head()
     for host in "bc":
@@ -192,6 +200,7 @@ def test_start_waits_for_the_machines_that_have_the_missing_shares(disks, monkey
     assert disks.started().secrets == disks.first.secrets
 
 
+@pytest.mark.extended
 def test_edit_of_the_current_file_wins_over_the_copies(disks):
     directory.write_stored(replace(disks.first, secrets=[NEW]))
     assert disks.started().secrets == [NEW]

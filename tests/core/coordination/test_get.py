@@ -358,6 +358,7 @@ _suspected = st.frozensets(st.sampled_from([A, B, C, D, E]), max_size=4)
 _holds = st.lists(st.sampled_from(HOLDINGS), min_size=6, max_size=6)
 
 
+@pytest.mark.extended
 @given(_steps, _suspected, _holds, st.integers(1, 3), st.booleans())
 def test_get_is_answered_once_and_correctly_in_any_event_order(
     steps: list[tuple[str, int]],

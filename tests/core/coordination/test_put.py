@@ -706,6 +706,7 @@ def test_put_gets_exactly_one_correct_reply_in_any_event_order(
     assert driver.machine.closed and driver.machine.answered
 
 
+@pytest.mark.extended
 @given(_steps, st.integers(1, 3))
 def test_put_without_failures_succeeds_in_any_event_order(
     steps: list[tuple[str, int]], w: int

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import deque
 from itertools import islice
 
+import pytest
+
 from dynamo_ray.core.client.exact import ExactClient, ExactWrite
 from dynamo_ray.core.client.ids import COUNTER_RANGE
 from dynamo_ray.core.exact.content import ENTRY, Content, decode_content
@@ -34,6 +36,7 @@ class Writer:
         return decode_content(self.stage.nodes[0].owner.acceptor.register(0, key).content)
 
 
+@pytest.mark.extended
 def test_write_is_not_taken_for_a_retry_if_the_counter_wraps_after_the_clock_stepped_back():
     writer = Writer()
     assert writer.put(b"other", b"", HOUR_MS) and writer.put(b"k", b"old")

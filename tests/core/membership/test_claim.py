@@ -79,6 +79,7 @@ def grouped(paths: list[Path], level: int, among: list[int] | None = None) -> li
     return [list(group) for _, group in groupby(these, key=lambda m: paths[m][:level])]
 
 
+@pytest.mark.extended
 @given(members())
 @costly
 def test_replica_counts_are_proportional_to_weight_unless_placement_rules_prevent_it(
@@ -123,6 +124,7 @@ def test_layout_is_balanced_and_spread_over_zones_and_machines(
         assert [len({paths[m][:depth] for m in row}) for depth in (1, 2, 3)] == most
 
 
+@pytest.mark.extended
 @given(members())
 @costly
 def test_initial_layout_has_no_more_distinct_replica_sets_than_nodes(

@@ -125,6 +125,7 @@ STALLED = [("heard", A)] * 2 + [("tick", A)] + [("heard", A)] * 2 + [("tick", A)
 STALLED += [("heard", A)] * 3 + [("tick", A)]
 
 
+@pytest.mark.extended
 @example(STALLED)
 @given(st.lists(st.tuples(st.sampled_from(["heard", "down", "tick"]), st.sampled_from([A, B]))))
 def test_new_suspects_are_reported_once(events: list[tuple[str, bytes]]) -> None:

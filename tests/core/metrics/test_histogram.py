@@ -1,5 +1,6 @@
 """Tests of latency histograms: quantiles, and the difference between two readings."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -15,6 +16,7 @@ def _of(durations):
     return histogram
 
 
+@pytest.mark.extended
 @given(DURATIONS, DURATIONS)
 def test_difference_of_two_histograms_has_the_samples_between_them(first, then):
     earlier, later = histogram_from(_of(first).to_row()), _of(first + then)

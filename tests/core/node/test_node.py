@@ -348,6 +348,7 @@ _events = st.lists(
 )
 
 
+@pytest.mark.extended
 @given(_events, st.sampled_from(["written", "synced"]))
 def test_every_request_is_answered_once_and_no_reply_contains_unpersisted_data(
     events: list[str], durability: str

@@ -84,6 +84,7 @@ def test_both_owners_end_with_the_merged_states(seed, monkeypatch):
     assert world.disks[A][0] == world.disks[B][0] == wanted
 
 
+@pytest.mark.extended
 @either_way
 def test_cost_follows_the_missed_keys(receiver, monkeypatch):
     world, hashed, original = pair(keys(3000), keys(3000)), [], fingerprints.fingerprint
@@ -105,6 +106,7 @@ def test_fingerprint_covers_the_value_but_not_its_purge():
     assert of(b"k", expiring) == of(b"k", hide_expired(expiring, 9)) != of(b"k", state(one))
 
 
+@pytest.mark.extended
 @either_way
 def test_blocks_are_bounded_and_carry_each_key_once(receiver):
     large = state(version(dot("a", 1), bytes(BLOCK_BYTES // 2)))
@@ -234,6 +236,7 @@ def test_repeated_or_late_block_changes_nothing():
     assert world.held(B) == {b"k": DELETED, b"l": OLD} and world.nodes[B].replica.queue.last == 1
 
 
+@pytest.mark.extended
 @either_way
 def test_full_node_gives_keys_and_takes_tombstones_but_is_offered_only_one_block(receiver):
     deleted = dict.fromkeys(keys(20, "deleted"), DELETED)

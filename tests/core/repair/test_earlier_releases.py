@@ -380,6 +380,7 @@ def test_comparisons_continue_after_a_pulled_page_with_a_tombstone_could_not_be_
     assert world.held(A) == held
 
 
+@pytest.mark.extended
 def test_repair_on_demand_waits_longer_for_a_hashing_peer_but_not_for_ever() -> None:
     world = pair({b"k": OLD}, {b"other": OLD})
     world.nodes[B].replica.forest._effort = 0

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from dynamo_ray.core.messages.messages import Merge
 from dynamo_ray.core.replica.hints import KEYS_PER_DELIVERY
 from tests.core.transfers import ALONE, A, B, World, keys
@@ -30,6 +32,7 @@ def test_node_with_clients_sends_smaller_blocks_and_leaves_the_last_ones_to_late
     assert 0 < max(sizes) < KEYS_PER_DELIVERY < len(world.held(B)) < len(HINTED) / 2
 
 
+@pytest.mark.extended
 def test_backlog_obeys_the_rate_limit_but_never_stops():
     world = with_backlog()
     world.nodes[B].on_rate_limits(1, 1)

@@ -349,6 +349,7 @@ def test_tombstones_scattered_among_live_keys_are_batched_into_one_removal_reque
     assert request and len(batch.keys) == 8
 
 
+@pytest.mark.extended
 def test_scan_continues_between_ticks_only_while_it_finds_garbage() -> None:
     times_ms = iter(range(2, 10**6, 2))
     value = version(dot("a", 1), b"v")._replace(expiry_ms=5_000)
@@ -404,6 +405,7 @@ def test_node_does_not_reuse_a_vector_clock_id_that_was_pruned_from_the_key() ->
     assert at.replica.dots.next_dot(b"k", left).writer not in (writer("a"), writers)
 
 
+@pytest.mark.extended
 def test_many_tombstones_are_all_removed() -> None:
     count = 3 * reaping.BATCH_KEYS[0] + 7
     at = node(**{f"k{i}": state(GONE._replace(dot=dot("a", i + 1))) for i in range(count)})

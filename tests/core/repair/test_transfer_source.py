@@ -110,6 +110,7 @@ def test_transfer_of_an_empty_partition_changes_its_owner() -> None:
     assert at.published == [(A, {0: Slot(1, B)})]
 
 
+@pytest.mark.extended
 def test_transfer_of_a_large_partition_blocks_writes_only_for_its_last_merkle_comparison() -> None:
     """Writes are refused only during the last comparison, not during the bulk of the copy."""
     at = World(ALONE, {A: [dict(MANY)]}, transfer_requests=TO_B)
@@ -311,6 +312,7 @@ def test_transfer_is_not_throttled_if_writes_arrive_faster_than_keys_are_sent(
     assert received.keys() == keys(1000).keys() and received.items() >= left.items()
 
 
+@pytest.mark.extended
 def test_write_acknowledged_during_a_transfer_reaches_the_target() -> None:
     at = World(ALONE, {A: [dict(MANY)]}, transfer_requests=TO_B)
     at.nodes[A].on_rate_limits(1, 100_000)  # so that it takes many ticks
@@ -895,6 +897,7 @@ def test_transfer_retries_back_off_while_the_ring_versions_differ(
     assert 10 <= at.steps.count("Offer") <= 16
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("count", "offers"), [(3, 3), (BLOCK_KEYS + 1, 1)])
 def test_transfers_of_small_partitions_open_in_parallel_but_send_data_one_at_a_time(
     count: int, offers: int

@@ -135,6 +135,7 @@ def test_node_reuses_no_version_id_even_if_it_repeatedly_drops_a_key_and_gets_it
     assert len(history.past) == len(history.mints)
 
 
+@pytest.mark.extended
 @given(histories)
 def test_counters_of_one_writer_id_have_no_gap(history: History) -> None:
     counters: dict[bytes, list[int]] = {}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -60,6 +61,7 @@ _steps = st.lists(
 )
 
 
+@pytest.mark.extended
 @given(_steps)
 def test_hints_behave_like_a_set_of_owner_and_key_pairs(
     steps: list[tuple[bool, bytes, bytes, int]],

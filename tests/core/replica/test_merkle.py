@@ -53,6 +53,7 @@ def from_scratch(held: Mapping[bytes, bytes]) -> bytes:
     return over(b"".join(branches))
 
 
+@pytest.mark.extended
 @given(CONTENTS, CONTENTS)
 def test_roots_are_equal_exactly_for_equal_contents(
     one: dict[bytes, bytes], other: dict[bytes, bytes]

@@ -27,6 +27,7 @@ def of(*keys: bytes, partitions: int = 1) -> Replica:
 _keys = st.sets(st.binary(min_size=1, max_size=3), max_size=40)
 
 
+@pytest.mark.extended
 @given(_keys, _keys, _keys, st.integers(1, 7), st.booleans())
 def test_keys_present_throughout_a_paged_read_are_read_once(
     held: set[bytes], come: set[bytes], go: set[bytes], size: int, is_scan: bool

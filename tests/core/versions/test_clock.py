@@ -66,6 +66,7 @@ def test_join_is_commutative_associative_and_idempotent(
     assert join(a, EMPTY) == a
 
 
+@pytest.mark.extended
 @given(dot_sets, dot_sets)
 def test_clock_behaves_like_a_set_of_events(x: frozenset[Dot], y: frozenset[Dot]) -> None:
     a, b = clock_from(x), clock_from(y)
@@ -76,6 +77,7 @@ def test_clock_behaves_like_a_set_of_events(x: frozenset[Dot], y: frozenset[Dot]
     assert (a == b) == (x == y)
 
 
+@pytest.mark.extended
 @given(dot_sets, st.lists(dots))
 def test_clock_does_not_depend_on_the_order_of_events(x: frozenset[Dot], more: list[Dot]) -> None:
     one_by_one = clock_from(x)

@@ -215,12 +215,14 @@ def test_lookup_of_a_nodes_latest_write_in_a_vector_clock_ranks_epoch_above_coun
 # Algebraic laws.
 
 
+@pytest.mark.extended
 @given(histories)
 def test_versions_match_the_reference_model_in_random_histories(history: History) -> None:
     for held, twin in history.states:
         history.check(held, twin)
 
 
+@pytest.mark.extended
 @given(histories)
 def test_optimized_put_creates_the_same_version_as_a_put_by_full_merge(history: History) -> None:
     for held, at, context, content in history.mints:

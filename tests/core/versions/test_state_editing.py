@@ -24,6 +24,7 @@ from dynamo_ray.core.versions.version import MalformedStateError, decode, hide_e
 from tests.core.histories import History, body, dot, histories, state, version
 
 
+@pytest.mark.extended
 @given(histories)
 def test_state_cut_into_pieces_is_reassembled_unchanged(history: History) -> None:
     for held, _ in history.states:

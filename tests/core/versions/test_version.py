@@ -262,6 +262,7 @@ def test_decoding_random_bytes_succeeds_or_raises_malformed_state_error(data: by
             continue
 
 
+@pytest.mark.extended
 @given(histories)
 def test_hiding_expired_values_changes_neither_the_clock_nor_the_digest_of_a_key(
     history: History,
@@ -284,6 +285,7 @@ def test_clock_built_from_dots_covers_exactly_those_dots(pairs: list[tuple[str, 
     assert {one for one in universe if found.covers(one)} == dots
 
 
+@pytest.mark.extended
 @given(histories)
 def test_digest_is_the_hash_of_the_state_without_its_payloads(history: History) -> None:
     for held, _ in history.states[-4:]:

@@ -21,6 +21,8 @@ from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import run_seed
 from tests.support.guards import MS, Guard
 
+pytestmark = pytest.mark.extended
+
 # Nodes stop just as they mint (faults.draw_slow_mints), so that many puts are minted twice.
 HOT = Plan(
     clients=0,
@@ -155,7 +157,6 @@ GUARDS = (
 )
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("guard", GUARDS, ids=str)
 def test_simulation_fails_if_any_crdt_safeguard_is_disabled(guard, first_seed):
     guard.check(first_seed)

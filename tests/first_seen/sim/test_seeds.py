@@ -20,6 +20,7 @@ def test_each_key_is_reported_as_new_once_under_random_faults(seeds):
     assert [result.report() for result in results if not result.ok] == []
 
 
+@pytest.mark.extended
 def test_simulator_detects_a_coordinator_that_ignores_a_conflicting_log_append(monkeypatch):
     on_appended = log.SeenLog.on_appended
     monkeypatch.setattr(log.SeenLog, "on_appended", lambda self, _: on_appended(self, True))
@@ -51,6 +52,7 @@ def test_history_checker_allows_a_failed_deduplication_call_only_if_data_was_dam
     assert not all(one.ok for one in check_first_seen(batches, [], False))
 
 
+@pytest.mark.extended
 def test_simulator_fails_a_run_in_which_deduplication_reports_intact_data_as_corrupt(monkeypatch):
     async def refuse(*_, **__):
         raise BadRequestError(DAMAGED.text)

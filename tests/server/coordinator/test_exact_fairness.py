@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import pytest
+
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind
 from dynamo_ray.core.settings import Limits, Settings
 from tests.client.exact.exact_owner import install
@@ -14,6 +16,7 @@ from tests.support.loopback import Loopback, run, until
 MANY = 250
 
 
+@pytest.mark.extended
 def test_client_with_many_linearizable_requests_does_not_get_other_clients_refused(
     tmp_path: Path,
 ) -> None:

@@ -92,6 +92,7 @@ def test_coordinator_limits_concurrent_prefix_queries(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.extended
 def test_prefix_query_misses_no_key_while_partitions_move(tmp_path: Path) -> None:
     async def main() -> None:
         async with Loopback(tmp_path, nodes=4, settings=SETTINGS) as cluster:

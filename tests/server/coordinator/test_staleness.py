@@ -13,6 +13,8 @@ from dynamo_ray import AsyncClient, BadRequestError, UnavailableError
 from dynamo_ray.client.tracing.staleness import KEY, KEYS, Staleness
 from tests.support.loopback import Loopback, Threaded, run_for_real
 
+pytestmark = pytest.mark.extended
+
 
 async def some_left_out(client: AsyncClient) -> Staleness:
     """Repeat the measurement until it has both probed and skipped keys, and return it."""
@@ -23,7 +25,6 @@ async def some_left_out(client: AsyncClient) -> Staleness:
                 return found
 
 
-@pytest.mark.extended
 def test_staleness_measurement_leaves_no_keys_behind(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
@@ -44,7 +45,6 @@ def test_staleness_measurement_leaves_no_keys_behind(tmp_path: Path) -> None:
     run_for_real(scenario())
 
 
-@pytest.mark.extended
 def test_staleness_measurement_skips_keys_with_a_replica_that_is_down(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:

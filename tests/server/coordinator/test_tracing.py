@@ -59,6 +59,7 @@ def test_trace_shows_a_hung_node_and_the_fallback_replica_used_instead(tmp_path:
     run(scenario())
 
 
+@pytest.mark.extended
 def test_trace_shows_retry_at_another_coordinator_if_one_hangs(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path) as cluster:
@@ -114,6 +115,7 @@ def test_tracing_omits_server_side_details_if_the_coordinator_is_too_old(tmp_pat
     run(scenario())
 
 
+@pytest.mark.extended
 def test_tracing_works_for_linearizable_keys_and_with_an_embedded_coordinator(
     tmp_path: Path,
 ) -> None:
@@ -140,6 +142,7 @@ def test_tracing_works_for_linearizable_keys_and_with_an_embedded_coordinator(
     run(scenario())
 
 
+@pytest.mark.extended
 def test_synchronous_client_reports_traces(tmp_path: Path) -> None:
     with Threaded(tmp_path) as threaded:
         traces = list[Trace]()
@@ -151,6 +154,7 @@ def test_synchronous_client_reports_traces(tmp_path: Path) -> None:
         assert [one.operation for one in traces] == ["get", "put"]
 
 
+@pytest.mark.extended
 def test_concurrent_operations_have_a_trace_each(tmp_path: Path) -> None:
     """Traced operations are not batched, so that each trace shows one operation's latency."""
 
@@ -198,6 +202,7 @@ def test_tracing_does_not_change_the_error_for_an_unsupported_request(tmp_path: 
     run(scenario())
 
 
+@pytest.mark.extended
 def test_traced_requests_are_counted_in_the_metrics(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Loopback(tmp_path, coordinators=1) as cluster:

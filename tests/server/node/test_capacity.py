@@ -93,6 +93,7 @@ def test_full_cluster_refuses_new_data_but_serves_other_requests(
     run_for_real(scenario())
 
 
+@pytest.mark.extended
 def test_node_over_its_memory_bound_after_restart_serves_reads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -114,6 +115,7 @@ def test_node_over_its_memory_bound_after_restart_serves_reads(
     run(scenario())
 
 
+@pytest.mark.extended
 def test_other_nodes_take_writes_that_a_full_node_refuses(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -212,6 +214,7 @@ def test_overwrites_never_fill_a_small_disk_that_holds_both_ordinary_and_lineari
     run(scenario())
 
 
+@pytest.mark.extended
 def test_node_restarted_on_a_full_disk_frees_space_by_deleting_its_obsolete_paxos_log(
     tmp_path, monkeypatch
 ):

@@ -22,6 +22,8 @@ from dynamo_ray.storage.errors import (
 )
 from tests.support.loopback import HOST, Loopback, run, run_for_real, until
 
+pytestmark = pytest.mark.extended
+
 
 async def refused(cluster: Loopback, name: str, kind: type[StorageError], match: str) -> None:
     member = cluster.config.member(name)

@@ -175,6 +175,7 @@ def test_exception_in_the_fsync_callback_is_logged_and_does_not_stop_later_fsync
     run(scenario())
 
 
+@pytest.mark.extended
 def test_hint_is_kept_until_the_owner_has_fsynced_the_copy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -293,6 +294,7 @@ def test_node_that_started_on_a_full_disk_acknowledges_no_copy(
     run(scenario())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("durability", ["written", "synced"])
 def test_a_cluster_starts_on_full_disks_and_serves_what_it_has(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, durability: str
@@ -445,6 +447,7 @@ def test_a_failed_fsync_ends_the_node(
     run(scenario())
 
 
+@pytest.mark.extended
 def test_snapshot_under_load_loses_no_write_after_restart(tmp_path: Path) -> None:
 
     async def scenario() -> None:

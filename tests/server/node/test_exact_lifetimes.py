@@ -16,6 +16,8 @@ from tests.admin.exact_backups import back_up, restored
 from tests.server.joining import balanced, join
 from tests.support.loopback import Loopback, run
 
+pytestmark = pytest.mark.extended
+
 SETTINGS = Settings(partitions=2)
 TTL_S = 20
 
@@ -61,7 +63,6 @@ async def found_at(cluster: Loopback, at_s: float) -> set[bytes]:
     return listed
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("event", [nothing, restart, move])
 def test_redis_key_expires_on_time_and_a_lease_never_early_across_node_restarts(
     tmp_path: Path, event
@@ -82,7 +83,6 @@ def test_redis_key_expires_on_time_and_a_lease_never_early_across_node_restarts(
     run(scenario())
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("event", [nothing, restart, move])
 def test_system_clock_that_jumps_ahead_does_not_shorten_a_lease(tmp_path: Path, event) -> None:
     async def scenario() -> None:

@@ -91,6 +91,7 @@ def driver_of(registers, confirmed) -> ExactKeyDriver:
     return ExactKeyDriver(server, server, registers)
 
 
+@pytest.mark.extended
 def test_paxos_vote_is_logged_only_after_a_file_records_that_the_node_has_begun_voting() -> None:
     """If the VOTED file cannot be written, the vote is refused and must not be in the log."""
     founded, vote, learned = (
@@ -113,6 +114,7 @@ def test_paxos_vote_is_logged_only_after_a_file_records_that_the_node_has_begun_
     asyncio.run(scenario())
 
 
+@pytest.mark.extended
 def test_node_records_on_disk_that_it_is_an_acceptor_before_logging_transferred_paxos_state() -> (
     None
 ):

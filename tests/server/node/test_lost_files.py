@@ -76,6 +76,7 @@ LOSSES = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("lose", LOSSES.values(), ids=LOSSES)
 def test_idle_cluster_shows_the_loss_and_a_backup_saves_all_keys(tmp_path, lose):
     async def scenario():
@@ -132,6 +133,7 @@ def test_loss_of_the_only_file_with_the_secret_is_shown(tmp_path):
     run(scenario())
 
 
+@pytest.mark.extended
 def test_others_serve_until_a_moved_directory_is_back(tmp_path):
     async def scenario():
         async with cluster_in(tmp_path, nodes=3) as cluster:
@@ -171,6 +173,7 @@ def test_node_makes_up_for_a_lost_older_file(tmp_path, pattern):
     run(scenario())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("method", "part", "said", "metric"),
     [

@@ -103,6 +103,7 @@ def test_refused_requests_are_counted_but_not_timed() -> None:
     assert (refused["overloaded"], refused["read_only"], refused["no_memory"]) == (1, 2, 0)
 
 
+@pytest.mark.extended
 def test_servers_export_only_declared_metrics_and_their_size_is_bounded(tmp_path: Path) -> None:
     async def scenario() -> list[dict[str, Any]]:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:

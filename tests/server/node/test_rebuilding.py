@@ -46,6 +46,7 @@ def test_nodes_rebuild_and_count_for_quorums_again_after_a_power_loss(
     run(scenario())
 
 
+@pytest.mark.extended
 def test_rebuild_of_many_partitions_does_not_overflow_the_stack_if_all_peers_are_down(
     tmp_path: Path,
 ) -> None:
@@ -65,6 +66,7 @@ def test_rebuild_of_many_partitions_does_not_overflow_the_stack_if_all_peers_are
     run(scenario())
 
 
+@pytest.mark.extended
 def test_node_with_a_lost_disk_copies_its_data_back_before_it_counts_for_quorums(
     tmp_path: Path,
 ) -> None:

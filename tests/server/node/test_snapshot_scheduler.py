@@ -69,6 +69,7 @@ def assert_paused_with_jitter(times: list[float]) -> None:
     assert RETRY_S / 2 <= min(pauses) < 0.9 * RETRY_S < 1.1 * RETRY_S < max(pauses) < 2 * RETRY_S
 
 
+@pytest.mark.extended
 @both_logs
 @pytest.mark.parametrize("error", [StorageError, ValueError])
 def test_failed_snapshot_is_retried_after_a_random_pause(tmp_path, monkeypatch, kind, error):
@@ -81,6 +82,7 @@ def test_failed_snapshot_is_retried_after_a_random_pause(tmp_path, monkeypatch, 
     run(scenario())
 
 
+@pytest.mark.extended
 @both_logs
 def test_failed_periodic_snapshot_is_retried_with_growing_pauses(tmp_path, monkeypatch, kind):
     async def scenario() -> None:
@@ -100,6 +102,7 @@ def test_failed_periodic_snapshot_is_retried_with_growing_pauses(tmp_path, monke
     run(scenario())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("event", ["low disk space", "a successful snapshot"])
 def test_long_pause_after_many_failed_snapshots_ends_early(tmp_path, monkeypatch, event):
     monkeypatch.setattr(snapshots, "LONGEST_RETRY_S", 8 * RETRY_S)
@@ -122,6 +125,7 @@ def test_long_pause_after_many_failed_snapshots_ends_early(tmp_path, monkeypatch
     run(scenario())
 
 
+@pytest.mark.extended
 @both_logs
 def test_failed_deletion_is_retried_after_a_random_pause(tmp_path, monkeypatch, kind):
     async def scenario() -> None:

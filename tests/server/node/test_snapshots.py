@@ -140,6 +140,7 @@ def test_snapshot_pauses_for_the_time_that_clients_need() -> None:
     assert pause_after(60.0, 0.5) == MAX_PAUSE_S
 
 
+@pytest.mark.extended
 def test_snapshot_sleeps_between_batches(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     shares: list[float] = []
 

@@ -7,6 +7,7 @@ import pytest
 from tests.support.loopback import Loopback, run
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("cause", ["", "BOOKMARKS was damaged", "not reached all other nodes"])
 def test_restarted_node_warns_only_if_its_disk_could_not_be_checked(tmp_path, caplog, cause):
     async def scenario():

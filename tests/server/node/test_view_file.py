@@ -71,6 +71,7 @@ def test_invalid_view_is_ignored_even_if_its_checksum_matches(
     storage.close()
 
 
+@pytest.mark.extended
 def test_oversized_view_file_is_not_read(storage: NodeStorage, tmp_path: Path) -> None:
     os.truncate(tmp_path / "VIEW", 1 << 40)
     assert storage.recover_view(View()) == View()

@@ -190,6 +190,7 @@ def test_each_corruption_of_a_valid_history_is_reported_by_the_expected_checker(
     assert checker in complaints(damaged)
 
 
+@pytest.mark.extended
 def test_checker_reports_an_element_that_is_missing_from_the_final_value_of_a_set(
     set_of_elements: History,
 ) -> None:

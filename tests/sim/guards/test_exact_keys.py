@@ -27,6 +27,8 @@ from dynamo_ray.sim.run import run_seed
 from tests.core.exact.breaks import BULK_BREAKS
 from tests.support.guards import MS, Guard, Patch, Roles
 
+pytestmark = pytest.mark.extended
+
 HOT = Plan(
     clients=1,
     operations=15,
@@ -163,7 +165,6 @@ GUARDS = (
 )
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("guard", GUARDS, ids=str)
 def test_history_is_not_linearizable_if_a_safeguard_is_removed(guard: Guard, first_seed) -> None:
     guard.check(first_seed)
@@ -206,13 +207,11 @@ HEALING_GUARDS = (
 )
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("guard", HEALING_GUARDS, ids=str)
 def test_owners_disagree_if_a_reason_to_heal_is_ignored(guard: Guard, first_seed) -> None:
     guard.check(first_seed)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(5))
 def test_writes_proceed_while_all_owners_race_to_remove_the_same_tombstone(seed: int) -> None:
     """With skewed clocks, all owners consider a tombstone old enough to remove at once."""

@@ -1,7 +1,6 @@
 """Chaos drills that add, remove and replace nodes on real actors, under load and with kills.
 
-Each change runs as a `dynamo-ray` command in its own process. `make chaos` runs all drills, and
-`make test-all` those not marked slow.
+Each change runs as a `dynamo-ray` command in its own process. `make chaos` runs all drills.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from tests.system.chaos.clusters import DrillCluster, _ran, wait
 from tests.system.chaos.drills import DrillResult, drill
 from tests.system.chaos.expectations import assert_nothing_failed, assert_sound
 
-pytestmark = [pytest.mark.ray, pytest.mark.chaos, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.ray, pytest.mark.chaos, pytest.mark.timeout(300)]
 slow = pytest.mark.slow
 
 Keep = Callable[[DrillResult], DrillResult]

@@ -14,6 +14,8 @@ import pytest
 
 from tests.system.chaos.sockets import cut, hindrance, reset_all
 
+pytestmark = pytest.mark.extended
+
 ECHO = """
 import socket, threading
 door = socket.create_server(("127.0.0.1", 0))
@@ -60,7 +62,6 @@ def echoed(one: socket.socket, text: bytes) -> bytes:
     return one.recv(100)
 
 
-@pytest.mark.extended
 def test_cut_connection_passes_nothing_until_healed(echoes: list[Echo]) -> None:
     far, near = echoes
     with far.connect() as apart, near.connect() as within:

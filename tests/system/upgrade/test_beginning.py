@@ -117,6 +117,7 @@ def test_data_directory_keeps_the_old_format_until_all_nodes_upgrade(tmp_path: P
     run(scenario())
 
 
+@pytest.mark.extended
 def test_features_enabled_by_an_upgrade_stay_enabled_after_a_node_restart(tmp_path: Path) -> None:
     folder = tmp_path / "data"
 
@@ -161,6 +162,7 @@ def test_linearizable_keys_are_refused_until_every_node_is_known_to_be_upgraded(
     run(scenario())
 
 
+@pytest.mark.extended
 def test_node_with_a_new_disk_votes_in_paxos_only_after_all_nodes_are_upgraded(
     tmp_path: Path,
 ) -> None:
@@ -235,6 +237,7 @@ def test_data_directory_that_needs_features_of_a_newer_release_is_refused(tmp_pa
         identities.load(disk)
 
 
+@pytest.mark.extended
 def test_linearizable_keys_work_once_the_last_node_supports_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -17,6 +17,8 @@ from tests.wire.conftest import SECRET as KEY
 from tests.wire.tls.conftest import write
 from tests.wire.tls.ways import CLIENT_S, speaking
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def named(tmp_path: Path, authority: trustme.CA, monkeypatch: pytest.MonkeyPatch) -> Path:

@@ -132,6 +132,7 @@ class Recorder(asyncio.Protocol):
         self.lost.append(error)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_server", [False, True])
 @pytest.mark.parametrize("closes_first", [False, True])
 def test_transport_exchanges_data_and_close_notify_with_a_strict_peer(
@@ -169,6 +170,7 @@ def test_transport_exchanges_data_and_close_notify_with_a_strict_peer(
         assert recorder.lost == [None]
 
 
+@pytest.mark.extended
 def test_starting_a_tls_transport_propagates_an_exception_from_connection_made(on_net, folder):
     loaded = load_certificates(str(folder)).now()
 

@@ -22,6 +22,8 @@ from dynamo_ray.wire.tls.encryption import ENVIRONMENT, HAS_TLS_PSK, SECRET
 from tests.support.loopback import Loopback, run_for_real, until
 from tests.wire.tls.conftest import ENDED, NOW
 
+pytestmark = pytest.mark.extended
+
 
 async def poll(client: Any, cluster: Loopback, condition: Callable[[Status], Any]) -> Status:
     """Poll the cluster's status until it satisfies `condition`, and return that status."""
@@ -30,7 +32,6 @@ async def poll(client: Any, cluster: Loopback, condition: Callable[[Status], Any
     return info
 
 
-@pytest.mark.extended
 def test_status_reports_encryption_and_certificate_expiry(
     tmp_path: Path, renew: Callable[..., Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:

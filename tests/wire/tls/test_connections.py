@@ -23,6 +23,8 @@ from tests.wire.tls.conftest import EARLY, ENDED, HERE, write
 from tests.wire.tls.ways import CLIENT_S, speaking
 from tests.wire.tls.ways import how as how  # a fixture
 
+pytestmark = pytest.mark.extended
+
 OTHER = b"o" * 32
 
 
@@ -392,7 +394,6 @@ class SlowProxy(Proxy):
         writer.close()
 
 
-@pytest.mark.extended
 def test_slow_connection_is_not_closed_as_stalled(on_net: Any, how: str) -> None:
     """The TLS write buffer does not shrink while an earlier large message is still being sent."""
 

@@ -28,7 +28,10 @@ from tests.support.loopback import Loopback, Threaded, until
 from tests.support.loopback import run_for_real as run
 from tests.wire.tls.test_ciphers import damaged, needs_native
 
-pytestmark = pytest.mark.skipif(not has_poller(), reason="needs epoll and C code")
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.skipif(not has_poller(), reason="needs epoll and C code"),
+]
 
 
 @pytest.fixture
@@ -45,7 +48,6 @@ def records_of(connection, plain):
     return connection._transport.cipher.encrypt(plain)
 
 
-@pytest.mark.extended
 @pytest.mark.usefixtures("encrypted")
 class TestInlineServing:
     @pytest.fixture(autouse=True, params=[pytest.param("native", marks=needs_native), "Python"])
@@ -140,7 +142,6 @@ class TestInlineServing:
             assert "TLS failed" in there.closed_by and connection.late_replies == 0
 
 
-@pytest.mark.extended
 @needs_native
 class TestBlockingClient:
     @pytest.fixture
@@ -229,7 +230,6 @@ class TestSeveralThreads:
     )
 
 
-@pytest.mark.extended
 @needs_native
 class TestCallerThreads:
     @pytest.fixture
@@ -253,7 +253,6 @@ class TestCallerThreads:
             assert setup.client.get("key").context == written.context
 
 
-@pytest.mark.extended
 @pytest.mark.usefixtures("python_cipher")
 class TestPythonCipher:
     """PythonCipher releases the GIL, so the loop could reclaim the connection during a call."""

@@ -53,6 +53,7 @@ def test_client_begins_one_tls_handshake_per_loop_iteration(
         assert len(set(begun)) == len(begun) >= CROWD
 
 
+@pytest.mark.extended
 def test_server_begins_one_tls_handshake_per_loop_iteration(on_net: Any, folder: Path) -> None:
     """This lets the server handle other members' messages between the handshakes of a burst."""
 
@@ -81,6 +82,7 @@ def test_server_begins_one_tls_handshake_per_loop_iteration(on_net: Any, folder:
         assert len(set(greeted)) == 20
 
 
+@pytest.mark.extended
 def test_closed_connection_gets_no_tls_handshake(on_net: Any, folder: Path) -> None:
     @on_net
     async def _(net: Any) -> None:
@@ -93,6 +95,7 @@ def test_closed_connection_gets_no_tls_handshake(on_net: Any, folder: Path) -> N
         assert not listener.strangers
 
 
+@pytest.mark.extended
 def test_connection_is_released_if_its_tls_handshake_cannot_start(
     on_net: Any, folder: Path
 ) -> None:
@@ -132,6 +135,7 @@ def test_handshake_timeout_raises_busy_whereas_connect_timeout_raises_unreachabl
         await asyncio.sleep(0.01)  # until the server has seen the connection close
 
 
+@pytest.mark.extended
 def test_handshake_timeout_doubles_up_to_a_limit_while_the_server_is_too_slow(
     on_net: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -18,6 +18,7 @@ from tests.wire.tls.ways import speaking
 PEER_S = peer_credentials(KEY)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("trusts_both", [False, True])
 def test_members_can_connect_while_the_certificate_authority_is_being_replaced(
     on_net: Any, tmp_path: Path, trusts_both: bool
