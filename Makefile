@@ -7,9 +7,12 @@ export PYTHON
 unexport PYTHONDONTWRITEBYTECODE
 
 run := .venv/bin/python -m
+cores := $(shell getconf _NPROCESSORS_ONLN)
 # Use at most four workers, because each spends several seconds on imports. With `worksteal`, the
 # tests of a file mostly run in the same worker and share their fixtures.
-spread := -n auto --maxprocesses 4 --dist worksteal
+spread := -n $(cores) --maxprocesses 4 --dist worksteal --in-memory
+# One worker more, for tests that wait in real time.
+spread_wider := $(spread) -n $(shell expr $(cores) + 1)
 extended := -m 'extended and not (ray or slow)'
 simulations := tests/sim tests/core/exact $(wildcard tests/*/sim) tests/native/test_serving_mutants.py
 # Tests with Ray run one at a time, because their time-outs are sensitive to load.
@@ -18,18 +21,19 @@ first_on_ray := tests/test_docs.py::test_readme_snippets_run_as_printed_and_star
 c_files := dynamo_ray/native/*.[ch] dynamo_ray/native/*/*.[ch]
 seeds ?= 20000
 cut ?= 12
-only ?= not soak
+only ?= slow
 ray ?= 2.49.0
 python ?= python3.13
 
-.PHONY: help docs demo test test-all test-extended test-simulations test-ray fault-test slow-test check format ray-test sanitize lint bench chaos cluster-test redis-test soak clean setup python-test wheel packages
+.PHONY: help docs demo test release-check test-all test-extended test-simulations test-ray fault-test slow-test check format ray-test sanitize lint bench chaos cluster-test redis-test soak clean setup python-test wheel packages
 
 help:
 	@echo 'make demo          start a small cluster, break it, and show that no data is lost'
-	@echo 'make test          run the linters and most tests, some on Ray'
+	@echo 'make test          run the linters, the quick tests, and the README on Ray'
 	@echo 'make test-all      run the remaining tests, except the slow ones'
+	@echo 'make release-check run every check on the last commit, or only stages="NAME ..."'
 	@echo 'make fault-test    run only the drills and the upgrade of make test-all'
-	@echo 'make slow-test     run the slow tests whose markers match only="$(only)"'
+	@echo 'make slow-test     run the slow tests, or those whose markers match only="..."'
 	@echo 'make check         run the linters and the quick tests of the core'
 	@echo 'make format        format the Python and C code'
 	@echo 'make ray-test      run the tests with Ray actors on another Ray release, ray=$(ray)'
@@ -55,7 +59,7 @@ test: lint
 test-all: test-extended test-simulations test-ray
 
 test-extended: setup
-	@$(run) pytest $(spread) $(extended) $(addprefix --ignore ,$(simulations)) $(options)
+	@$(run) pytest $(spread_wider) $(extended) $(addprefix --ignore ,$(simulations)) $(options)
 
 # .ci/run gives these only idle time, so a test may stand still for minutes.
 test-simulations: setup
@@ -63,6 +67,9 @@ test-simulations: setup
 
 test-ray: setup
 	@$(on_ray) $(addprefix --deselect ,$(first_on_ray)) $(options)
+
+release-check:
+	@accept='$(accept)' .ci/release-check $(stages)
 
 fault-test: setup
 	@$(on_ray) tests/system/chaos tests/system/upgrade/test_upgrading.py
@@ -77,7 +84,7 @@ ray-test: setup
 	@.ci/with-ray $(ray)
 
 python-test: setup
-	@.ci/with-python $(python) $(spread)
+	@.ci/with-python $(python) $(spread_wider)
 
 sanitize: setup
 	@.ci/sanitize

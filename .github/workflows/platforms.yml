@@ -30,3 +30,8 @@ jobs:
       - run: make test PYTHON=python${{ matrix.python }}
         env:
           DYNAMO_RAY_NATIVE: "1" # fail if the C extension does not compile
+      # These include the tests of real sockets and threads, and need Linux.
+      - if: runner.os == 'Linux'
+        run: sudo apt-get update && sudo apt-get install --yes spin && make test-extended PYTHON=python${{ matrix.python }}
+        env:
+          DYNAMO_RAY_NATIVE: "1"

@@ -1,77 +1,194 @@
-"""Checks that every test runs in .ci/run or on schedule, and that a failed stage fails the run."""
+"""Tests of .ci/run and `make release-check`, in a checkout whose programs only note their calls."""
 
 from __future__ import annotations
 
+import argparse
+import os
 import re
+import shlex
+import shutil
+import signal
 import subprocess
+import sys
+import time
 import tomllib
 from itertools import product
+from pathlib import Path
 
 import pytest
-import yaml
 
 from tests.architecture.modules import ROOT
 
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.skipif(sys.platform != "linux", reason="the scripts need GNU tools"),
+]
 
-def selections(*arguments: str) -> list[str]:
-    """Return the marker expression of each pytest command that `make` would run."""
-    commands = subprocess.check_output(
-        ["make", "--dry-run", *arguments], cwd=ROOT, text=True, timeout=60
-    )
-    return re.findall(r" -m '([^']+)'", commands)
+REAL = ("Makefile", ".ci/run", ".ci/release-check", ".ci/stages", ".ci/when-idle")
+FAKE = (
+    ".ci/setup .ci/sanitize .ci/install-plain .ci/with-python .ci/with-ray .ci/conda-tool"
+    " .ci/debian-tool .venv/bin/python .venv/bin/dynamo-ray .venv/bin/clang-format bin/spin"
+    " bin/apt-get"
+).split()
+PROGRAM = """#!/usr/bin/env bash
+call="${0##*/} ${*@Q}"
+echo "$call" >>"$CALLS"
+[[ $call != *${SKIPS:-no call}* ]] || echo "SKIPPED [2] tests/test_one.py:7: needs root"
+[[ $call != *${HANGS:-no call}* ]] || { echo $$ >"$CALLS.hung"; exec sleep 600; }
+[[ $call != *${FAILS:-no call}* ]]
+"""
 
 
-def test_every_combination_of_markers_runs_either_in_ci_or_on_schedule() -> None:
-    stages = re.findall(r'"\$\{make\[@\]\}" ([^"\n]*)', (ROOT / ".ci/run").read_text())
-    workflow = yaml.safe_load((ROOT / ".github/workflows/slow.yml").read_text())
-    jobs = workflow["jobs"]["slow"]["strategy"]["matrix"]["include"]
-    always = [one for arguments in stages for one in selections(*arguments.split())]
-    scheduled = [one for job in jobs for one in selections("slow-test", f"only={job['only']}")]
+class Checkout:
+    """A repository with the real scripts. `calls` has what their last run has called."""
+
+    def __init__(self, folder: Path) -> None:
+        self.root, self.log = folder / "checkout", folder / "calls"
+        for name in (*REAL, *FAKE):
+            (self.root / name).parent.mkdir(parents=True, exist_ok=True)
+            text = (ROOT / name).read_text() if name in REAL else PROGRAM
+            # One batch of seeds instead of half an hour.
+            (self.root / name).write_text(text.replace("SECONDS < until", "next == first"))
+            (self.root / name).chmod(0o755)
+        shutil.copy(ROOT / ".gitignore", self.root)
+        self.git("init")
+        self.git("add", "--force", ".")
+        self.commit()
+
+    def git(self, *words: str) -> str:
+        command = ["git", "-c", "user.name=test", "-c", "user.email=test@example.com", *words]
+        return subprocess.check_output(command, cwd=self.root, text=True, timeout=200).strip()
+
+    def commit(self) -> str:
+        self.git("commit", "--allow-empty", "--message", "Change")
+        return self.git("rev-parse", "--short=8", "HEAD")
+
+    def start(self, *command: str, **faults: str) -> subprocess.Popen[str]:
+        self.log.write_text("")
+        path = f"{self.root}/bin:{os.environ['PATH']}"
+        env = {"PATH": path, "HOME": str(self.root), "CALLS": str(self.log), **faults}
+        how = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+        return subprocess.Popen(command, cwd=self.root, env=env, **how)
+
+    def run(self, *command: str, **faults: str) -> tuple[bool, dict[str, str]]:
+        """Return whether the command succeeds, and its table: each stage's row with its notes."""
+        process = self.start(*command, **faults)
+        self.output = process.communicate(timeout=200)[0]
+        table = re.split(r"(?m)^stage +commit .*\n", self.output)[-1].partition("this run")[0]
+        return not process.returncode, dict(re.findall(r"(?m)^(\S+) +(.*(?:\n    .*)*)", table))
+
+    @property
+    def calls(self) -> str:
+        return self.log.read_text()
+
+
+@pytest.fixture
+def checkout(tmp_path: Path) -> Checkout:
+    return Checkout(tmp_path)
+
+
+def failed(table: dict[str, str]) -> list[str]:
+    return [name for name, row in table.items() if " passed" not in row]
+
+
+def selections(calls: str) -> list[argparse.Namespace]:
+    """Return the markers and paths of each call of pytest."""
+    parser, found = argparse.ArgumentParser(allow_abbrev=False), []
+    parser.add_argument("paths", nargs="*")
+    parser.add_argument("--ignore", action="append", default=[])
+    for option in ("-m", "-n", "--maxprocesses", "--dist", "--timeout", "--deselect"):
+        parser.add_argument(option)
+    for words in map(shlex.split, calls.splitlines()):
+        if words[:3] == ["python", "-m", "pytest"]:
+            found.append(parser.parse_known_intermixed_args(words[3:])[0])
+    return found
+
+
+@pytest.mark.parametrize("command", [".ci/run", "make release-check"])
+def test_ci_runs_each_test_that_is_not_slow_and_the_release_check_each_test(checkout, command):
+    assert checkout.run(*command.split())[0], checkout.output
+    runs = selections(checkout.calls)
+    files = [str(file.relative_to(ROOT)) for file in (ROOT / "tests").rglob("test_*.py")]
     options = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["pytest"]["ini_options"]
     names = [line.partition(":")[0] for line in options["markers"]]
     for values in product((False, True), repeat=len(names)):
         marks = dict(zip(names, values, strict=True))
         # pytest's marker expressions are valid Python.
-        runs = [any(eval(one, {}, marks) for one in place) for place in (always, scheduled)]
-        assert sum(runs) == 1, marks
-
-
-def test_ci_runs_all_parts_of_test_all() -> None:
-    """Two parts have the same markers, so the test above would not miss one of them."""
-    [parts] = re.findall(r"^test-all: (.*)", (ROOT / "Makefile").read_text(), re.MULTILINE)
-    assert {*parts.split()} <= {*(ROOT / ".ci/run").read_text().split()}
+        marked = [run for run in runs if eval(run.m, {}, marks)]
+        for file in files:
+            count = sum(
+                file.startswith(tuple(run.paths or ["tests"]))
+                and not file.startswith(tuple(run.ignore))
+                for run in marked
+            )
+            assert count == (command != ".ci/run" or not marks["slow"]), (file, marks)
 
 
 @pytest.mark.parametrize(
-    ("behind", "first", "failed"),
-    [
-        ("true", "true", []),
-        ("true", "false", ["first"]),
-        ("false", "true", ["behind"]),
-        (f"'{ROOT}/.ci/when-idle' false", "true", ["behind"]),
-        ("exit 0", "true", ["behind"]),  # as if it was killed
-    ],
-    ids=["none", "foreground", "background", "when idle", "without a result"],
+    ("call", "stage"),
+    [("mypy", "test"), ("sanitize", "sanitizers"), ("'--timeout' '3000'", "simulations")],
 )
-def test_failed_stage_is_named_and_fails_the_run_after_the_other_stages(
-    tmp_path, behind, first, failed
-) -> None:
-    script = f"""
-        set -euo pipefail
-        source '{ROOT}/.ci/stages'
-        begin behind {behind}
-        stage first {first}
-        stage last true
-        await behind
-        finish
-    """
-    done = subprocess.run(
-        ["bash", "-c", script], cwd=tmp_path, capture_output=True, text=True, timeout=200
-    )
-    rows = done.stdout.splitlines()[-4:]
-    assert [row.split()[0] for row in rows] == ["behind", "first", "last", "total"]
-    assert [row.split()[0] for row in rows if "FAILED" in row] == failed
-    assert done.returncode == len(failed)
+def test_failed_stage_is_named_and_fails_ci_after_the_other_stages(checkout, call, stage):
+    has_passed, table = checkout.run(".ci/run", FAILS=call)
+    assert not has_passed and failed(table) == [stage] and "ray" in table
+
+
+def test_release_check_repeats_only_what_has_not_passed_on_this_commit(checkout):
+    first = checkout.commit()
+    has_passed, table = checkout.run("make", "release-check", FAILS="redis_clients", SKIPS="pods")
+    assert not has_passed and failed(table) == ["redis"] and "beside_release" in checkout.calls
+    assert all(row.startswith(first) for row in table.values())
+
+    has_passed, table = checkout.run("make", "release-check")
+    assert has_passed and "redis_clients" in checkout.calls and "pytest" not in checkout.calls
+    assert table["pods"].endswith("passed\n    SKIPPED [2] tests/test_one.py:7: needs root")
+
+    second = checkout.commit()
+    has_passed, table = checkout.run("make", "release-check", "stages=pods")
+    assert has_passed and len(selections(checkout.calls)) == 1
+    assert table["pods"].startswith(second) and table["redis"].startswith(first)
+
+    assert checkout.run("make", "release-check")[0]
+    assert "redis_clients" in checkout.calls and "'tests/system/pods'" not in checkout.calls
+
+
+def test_stage_can_run_alone_and_a_wrong_name_is_refused(checkout):
+    has_passed, table = checkout.run("make", "release-check", "stages=comparison", "accept=kill")
+    assert has_passed and table["ci"].endswith("not run") and "'--accept' 'kill'" in checkout.calls
+    assert not checkout.run("make", "release-check", "stages=comparison", FAILS="beside_rel")[0]
+    assert not checkout.run("make", "release-check", "stages=pod")[0] and not checkout.calls
+    assert re.search(r"no stage pod; choose from: .* pods ", checkout.output)
+
+
+def test_failed_seeds_are_tried_again(checkout):
+    assert not checkout.run("make", "release-check", "stages=seeds", FAILS="soak")[0]
+    (checkout.root / "build/release-check/next-seed").write_text("77\n")
+    assert not checkout.run("make", "release-check", "stages=seeds", FAILS="'--first' '77'")[0]
+    assert checkout.run("make", "release-check", "stages=seeds")[0] and "'77'" in checkout.calls
+    assert checkout.run("make", "release-check", "stages=seeds")[0] and "'77'" not in checkout.calls
+
+
+def test_release_check_sees_only_what_is_committed(checkout):
+    (checkout.root / ".ci/setup").write_text("#!/bin/sh\nexit 1\n")
+    assert checkout.run("make", "release-check", "stages=setup")[0]
+    assert "not committed" in checkout.output
+    checkout.git("commit", "--all", "--message", "Break the setup")
+    has_passed, table = checkout.run("make", "release-check")
+    assert not has_passed and failed(table) == ["setup"]
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+def test_interrupted_release_check_ends_its_stage_and_resumes_there(checkout, number):
+    process = checkout.start(".ci/release-check", HANGS="redis_clients")
+    hung, deadline = checkout.log.with_suffix(".hung"), time.monotonic() + 200
+    while not (hung.exists() and hung.read_text()) and time.monotonic() < deadline:
+        time.sleep(0.02)
+    assert not checkout.run(".ci/release-check")[0] and "is running" in checkout.output
+    process.send_signal(number)
+    process.communicate(timeout=200)
+    assert process.returncode and not Path("/proc", hung.read_text().strip()).exists()
+    assert checkout.run(".ci/release-check")[0]
+    assert "redis_clients" in checkout.calls and "pytest" not in checkout.calls
 
 
 def test_wheels_are_built_for_each_supported_python() -> None:

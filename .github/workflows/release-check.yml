@@ -1,0 +1,27 @@
+# Runs every test that exists, fresh seeds, and the comparison with the last release.
+name: Release check
+
+on:
+  schedule:
+    - cron: "17 2 * * 1,4"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  check:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 360
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # the upgrade tests run earlier commits
+      - uses: actions/setup-python@v5
+        with:
+          python-version: |
+            3.13
+            3.11
+      - uses: mamba-org/setup-micromamba@v2
+      # Root may create namespaces and cut the connections of other processes.
+      - run: sudo chown -R root . && sudo --set-home env PATH="$PATH" make release-check PYTHON=python3.11
