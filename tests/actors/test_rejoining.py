@@ -23,7 +23,6 @@ from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.views import save_view
 
 
-@pytest.mark.slow
 @pytest.mark.ray
 @pytest.mark.parametrize("nodes", [3, 1])
 def test_node_with_a_lost_disk_rejoins_without_a_command(
@@ -115,7 +114,6 @@ def test_restarted_coordinator_does_not_offer_its_first_view_as_current(monkeypa
         actor.hosted.close()
 
 
-@pytest.mark.slow
 @pytest.mark.ray
 def test_drained_node_with_a_lost_disk_stays_drained(ray_here: str, tmp_path: Path) -> None:
     with dynamo_ray.start(

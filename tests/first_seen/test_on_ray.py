@@ -16,7 +16,7 @@ import ray
 
 import dynamo_ray
 
-pytestmark = [pytest.mark.slow, pytest.mark.ray]
+pytestmark = pytest.mark.ray
 
 
 @pytest.fixture
@@ -56,6 +56,7 @@ def test_deduplication_warns_of_a_missing_idempotency_key_in_a_ray_tasks_backgro
         assert not ray.get(work.remote(client, "named"), timeout=120)
 
 
+@pytest.mark.slow
 def test_dataset_deduplication_loses_no_row_if_a_worker_dies_after_marking_it_as_seen(
     cluster, tmp_path
 ):
@@ -181,6 +182,7 @@ def test_deduplicated_dataset_has_the_same_keys_each_time_it_is_executed(cluster
         assert client.exact.first_seen([69, 70], name="passes") == [False, True]
 
 
+@pytest.mark.slow
 def test_deduplication_drops_rows_seen_by_an_earlier_call_unless_it_has_the_same_call_id(
     cluster, data
 ):
@@ -193,6 +195,7 @@ def test_deduplication_drops_rows_seen_by_an_earlier_call_unless_it_has_the_same
     assert urls_of(job("monday", 200, blocks=3)) == list(range(200))
 
 
+@pytest.mark.slow
 def test_dataset_deduplication_refuses_null_or_missing_keys_and_marks_none_as_seen(cluster, data):
     pages = data.from_items([{"url": "/a"}, {"url": None}])
     with pytest.raises(dynamo_ray.BadRequestError, match="no column 'link'; it has url"):
@@ -204,6 +207,7 @@ def test_dataset_deduplication_refuses_null_or_missing_keys_and_marks_none_as_se
         assert client.exact.first_seen(["/a"], name="nulls") == [True]
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(330)
 def test_dataset_deduplication_loses_no_rows_when_ray_recomputes_a_lost_block(data, tmp_path):
     # Without this file, Ray's head asks for a cloud's metadata.

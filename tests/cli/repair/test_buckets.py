@@ -157,7 +157,6 @@ def test_upload_in_several_parts_is_repeated_whole(proxy: Proxy, place: str) -> 
     assert proxy.struck == 2 and hash(folder.read("large")) == hash(b"".join(parts))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "fault, requests",
     [

@@ -257,7 +257,6 @@ def price_within(client, limit_s):
     return None
 
 
-@pytest.mark.slow
 @pytest.mark.ray
 def test_copy_and_original_take_turns_in_one_ray(ray_here, tmp_path):
     async def deployment_at(address, token):

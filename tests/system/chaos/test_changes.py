@@ -1,6 +1,7 @@
 """Chaos drills that add, remove and replace nodes on real actors, under load and with kills.
 
-Each change runs as a `dynamo-ray` command in its own process. `make chaos` runs all drills.
+Each change runs as a `dynamo-ray` command in its own process. `make chaos` runs all drills, and
+`make test-all` those not marked slow.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from tests.system.chaos.clusters import DrillCluster, _ran, wait
 from tests.system.chaos.drills import DrillResult, drill
 from tests.system.chaos.expectations import assert_nothing_failed, assert_sound
 
-pytestmark = [pytest.mark.slow, pytest.mark.ray, pytest.mark.chaos, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.ray, pytest.mark.chaos, pytest.mark.timeout(300)]
 slow = pytest.mark.slow
 
 Keep = Callable[[DrillResult], DrillResult]
