@@ -31,7 +31,7 @@ def test_usual_seeds_reach_every_listed_way_and_no_other(rewrite: bool) -> None:
         assert reached[seed] <= set(WAYS), f"seed {seed}"
         if not (missing := missing - reached[seed]):
             break
-    assert not missing, "the recorded seeds miss these ways; run `pytest --lf --rewrite`"
+    assert not missing, "the recorded seeds miss these ways; run this test with --rewrite"
     if rewrite:
         RECORDED.write_text(json.dumps(few_that_reach_all(reached)) + "\n")
 

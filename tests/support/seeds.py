@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import json
+import shlex
 from collections.abc import Callable
 from pathlib import Path
 
@@ -27,9 +28,8 @@ def first_seed(
 
     def search(fails: Callable[[int], bool]) -> int:
         if not rewrite:
-            assert fails(first), (
-                f"seed {first} passes without the guard; run `pytest --lf --rewrite`"
-            )
+            command = f"pytest --rewrite {shlex.quote(request.node.nodeid)}"
+            assert fails(first), f"seed {first} passes without the guard; run: {command}"
             return first
         seed = next(filter(fails, range(first, first + MAX_SEEDS)), None)
         assert seed is not None, f"{MAX_SEEDS} seeds from {first} on all passed without the guard"
