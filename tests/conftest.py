@@ -27,13 +27,16 @@ from tests.support.seeds import first_seed  # noqa: F401 (a fixture)
 if TYPE_CHECKING:
     from dynamo_ray import Cluster
 
-# Make failed assertions in the client contract show their values, as in test files.
-pytest.register_assert_rewrite("tests.client.contract")
+# Make failed assertions in shared code show their values, as in test files.
+pytest.register_assert_rewrite(
+    "tests.admin", "tests.client", "tests.core", "tests.native", "tests.system.chaos.expectations"
+)
 # The same examples in every run, and no limits on time, so that no test fails by chance.
 _patient = hypothesis.settings(
     deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
 )
 hypothesis.settings.register_profile("seeded", _patient, derandomize=True, print_blob=True)
+hypothesis.settings.register_profile("fresh", _patient, derandomize=False, max_examples=1000)
 hypothesis.settings.register_profile("soak", _patient, derandomize=False, max_examples=5000)
 hypothesis.settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "seeded"))
 
@@ -79,19 +82,6 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         action="store_true",
         help=f"keep temporary folders in {MEMORY} if it has room, which is faster than a disk",
     )
-    group.addoption(
-        "--no-skips",
-        action="store_true",
-        help="fail a test that is skipped, for example because a program or a privilege is missing",
-    )
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, Any]:
-    report = yield
-    if report.skipped and not hasattr(report, "wasxfail") and item.config.getoption("no_skips"):
-        report.outcome, report.longrepr = "failed", f"{report.longrepr[-1]} (--no-skips)"
-    return report
 
 
 @pytest.fixture

@@ -107,7 +107,8 @@ def selections(calls: str) -> list[argparse.Namespace]:
 @pytest.mark.parametrize("command", [".ci/run", "make release-check"])
 def test_ci_runs_each_test_that_is_not_slow_and_the_release_check_each_test(checkout, command):
     assert checkout.run(*command.split())[0], checkout.output
-    runs = selections(checkout.calls)
+    # The stage `examples` repeats some tests.
+    runs = selections(re.sub(r".*'(hypothesis and|--seeds).*", "", checkout.calls))
     files = [str(file.relative_to(ROOT)) for file in (ROOT / "tests").rglob("test_*.py")]
     options = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["pytest"]["ini_options"]
     names = [line.partition(":")[0] for line in options["markers"]]
@@ -135,13 +136,13 @@ def test_failed_stage_is_named_and_fails_ci_after_the_other_stages(checkout, cal
 
 def test_release_check_repeats_only_what_has_not_passed_on_this_commit(checkout):
     first = checkout.commit()
-    has_passed, table = checkout.run("make", "release-check", FAILS="redis_clients", SKIPS="pods")
+    has_passed, table = checkout.run("make", "release-check", FAILS="redis_clients", SKIPS="mypy")
     assert not has_passed and failed(table) == ["redis"] and "beside_release" in checkout.calls
     assert all(row.startswith(first) for row in table.values())
 
     has_passed, table = checkout.run("make", "release-check")
     assert has_passed and "redis_clients" in checkout.calls and "pytest" not in checkout.calls
-    assert table["pods"].endswith("passed\n    SKIPPED [2] tests/test_one.py:7: needs root")
+    assert table["ci"].endswith("passed\n    2 skipped in tests/test_one.py: needs root")
 
     second = checkout.commit()
     has_passed, table = checkout.run("make", "release-check", "stages=pods")
@@ -158,6 +159,11 @@ def test_stage_can_run_alone_and_a_wrong_name_is_refused(checkout):
     assert not checkout.run("make", "release-check", "stages=comparison", FAILS="beside_rel")[0]
     assert not checkout.run("make", "release-check", "stages=pod")[0] and not checkout.calls
     assert re.search(r"no stage pod; choose from: .* pods ", checkout.output)
+
+
+def test_stage_of_slow_tests_does_not_pass_with_a_skip(checkout):
+    has_passed, table = checkout.run("make", "release-check", "stages=pods", SKIPS="pods")
+    assert not has_passed and re.search(r"FAILED.*\n    2 skipped .* needs root", table["pods"])
 
 
 def test_failed_seeds_are_tried_again(checkout):
@@ -177,9 +183,12 @@ def test_release_check_sees_only_what_is_committed(checkout):
     assert not has_passed and failed(table) == ["setup"]
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
-def test_interrupted_release_check_ends_its_stage_and_resumes_there(checkout, number):
-    process = checkout.start(".ci/release-check", HANGS="redis_clients")
+@pytest.mark.parametrize(
+    ("number", "call"),
+    [(signal.SIGINT, "redis_clients"), (signal.SIGTERM, "mypy"), (signal.SIGHUP, "'3000'")],
+)
+def test_interrupted_release_check_ends_its_stage_and_resumes_there(checkout, number, call):
+    process = checkout.start("env", "--ignore-signal=INT", ".ci/release-check", HANGS=call)
     hung, deadline = checkout.log.with_suffix(".hung"), time.monotonic() + 200
     while not (hung.exists() and hung.read_text()) and time.monotonic() < deadline:
         time.sleep(0.02)
@@ -188,7 +197,7 @@ def test_interrupted_release_check_ends_its_stage_and_resumes_there(checkout, nu
     process.communicate(timeout=200)
     assert process.returncode and not Path("/proc", hung.read_text().strip()).exists()
     assert checkout.run(".ci/release-check")[0]
-    assert "redis_clients" in checkout.calls and "pytest" not in checkout.calls
+    assert call in checkout.calls and ("mypy" in checkout.calls) == (call != "redis_clients")
 
 
 def test_wheels_are_built_for_each_supported_python() -> None:

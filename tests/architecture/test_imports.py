@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
@@ -87,3 +88,10 @@ def test_cycle_detector_finds_an_example_import_cycle(back: str) -> None:
     chain = [Module("cli/a.py", "from . import b"), Module("cli/b.py", "from .c import C")]
     assert set(import_cycle([*chain, Module("cli/c.py", back)])) == {"cli.a", "cli.b", "cli.c"}
     assert not import_cycle([*chain, Module("cli/c.py", "")])
+
+
+def test_no_further_test_file_serves_as_a_library() -> None:
+    """Move shared code into a module of its own, and then lower this number."""
+    names = {name for module in all_modules() for _, name in module.imports}
+    found = (re.match(r"tests\.(\w+\.)*?test_\w+", name) for name in names)
+    assert len({one[0] for one in found if one}) <= 74

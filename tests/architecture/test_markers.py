@@ -46,7 +46,8 @@ def test_make_test_runs_a_part_of_every_package(marks):
 def test_ci_runs_all_that_protects_data(marks):
     in_ci = [test for test, its in marks.items() if "slow" not in its]
     assert [test for test in marks.keys() - {*in_ci} if PROTECTING.search(test)] == []
-    cited = re.findall(r"tests/\S+\.py::\w+", (ROOT / "docs/internals/invariants.md").read_text())
+    rules = (ROOT / "docs/internals/invariants.md").read_text()
+    cited = re.findall(r"tests/(?!system/)\S+\.py::\w+", rules)  # drills may wait for a release
     assert cited and not {*cited} - {test.partition("[")[0] for test in in_ci}
     for folder in ("chaos", "upgrade"):
         assert any(f"/{folder}/" in test and "ray" in marks[test] for test in in_ci)

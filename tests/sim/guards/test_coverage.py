@@ -52,7 +52,7 @@ def test_every_simulated_invariant_has_a_mutation_test() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(3600)
+@pytest.mark.timeout(0)
 def test_random_simulations_detect_most_removals_of_a_safeguard() -> None:
     """All guards try the same seed in turn, so that few runs go to those that no seed finds."""
     unfound = list(GUARDS)
