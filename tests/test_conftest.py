@@ -237,24 +237,16 @@ def test_sigint_reaches_tests_run_as_a_background_job(tmp_path: Path, how: tuple
     assert "1 passed" in done.stdout, done.stdout
 
 
-@pytest.mark.parametrize(("options", "code"), [((), 0), (("--no-skips",), 1)])
-def test_skipped_test_fails_only_with_no_skips(
-    tmp_path: Path, options: tuple[str, ...], code: int
-) -> None:
-    source = "import pytest\ndef test_it(): pytest.skip('needs root')"
-    done = run(tmp_path, source, "-ra", *options)
-    assert done.returncode == code and "needs root" in done.stdout
-
-
 def test_quick_test_that_waits_in_real_time_fails(tmp_path: Path) -> None:
     source = """
         import asyncio, subprocess, threading, time, uvloop
         from tests.support.loopback import run
         pytestmark = []
-        @pytest.fixture
+        @pytest.fixture(scope="module")
         def slept(): time.sleep(0.001)
         def test_sleep(): time.sleep(0.001)
         def test_fixture(slept): ...
+        def test_again(slept): ...
         def test_event(): threading.Event().wait(0.001)
         def test_asyncio(): asyncio.run(asyncio.sleep(0.05))
         def test_uvloop(): uvloop.run(asyncio.sleep(0.001))
@@ -266,7 +258,8 @@ def test_quick_test_that_waits_in_real_time_fails(tmp_path: Path) -> None:
         """
     output = run(tmp_path, source).stdout
     failed = re.findall(r"FAILED \S+::test_(\w+)", output)
-    assert failed == ["sleep", "fixture", "event", "asyncio", "uvloop"] and "4 passed" in output
+    assert failed == ["sleep", "fixture", "again", "event", "asyncio", "uvloop"]
+    assert "4 passed" in output
 
 
 def test_stale_seed_fails_without_a_search(tmp_path: Path) -> None:

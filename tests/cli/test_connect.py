@@ -68,6 +68,7 @@ def test_token_may_be_omitted_if_a_saved_profile_has_the_address(
     assert dr("get", "k", "--address", carts.address[0]).code == 3
 
 
+@pytest.mark.extended
 def test_wrong_token_exits_7_and_is_not_printed(dr: Command, served: Threaded) -> None:
     good = served.cluster.token
     for wrong in ("nonsense", good[:-4] + ("aaaa" if not good.endswith("aaaa") else "bbbb")):

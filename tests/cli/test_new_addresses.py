@@ -60,6 +60,7 @@ def test_program_finds_the_cluster_by_name(answer):
         assert client.get("none").value is None
 
 
+@pytest.mark.extended
 def test_commands_that_need_ray_join_the_new_head(answer):
     assert connect_ray(load_profile("carts")) == NEW_HEAD
 

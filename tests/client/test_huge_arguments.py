@@ -76,6 +76,7 @@ def test_huge_numbers_are_refused_in_a_short_message(client, call):
         assert len(str(refusal.value)) < 300
 
 
+@pytest.mark.extended
 def test_huge_numbers_are_accepted_where_they_mean_no_limit(where):
     for wait_s in (HUGE, -HUGE, float("inf"), float("nan")):
         client, key = dynamo_ray.connect(**where), fresh()
@@ -141,6 +142,7 @@ def test_endless_iterators_are_refused_at_the_memory_limit(client, where, low_li
             run()
 
 
+@pytest.mark.extended
 def test_endless_iterators_are_refused_as_set_operands_and_as_addresses(client, low_limit):
     for method in ("union", "symmetric_difference", "difference", "intersection", "isdisjoint"):
         with pytest.raises(BadRequestError, match="do not fit in"):

@@ -87,6 +87,7 @@ def test_tasks_of_a_dataset_get_the_given_token(carts):
     assert len(arguments.__getstate__()) == 8, "release 0.7 cannot unpickle more"
 
 
+@pytest.mark.extended
 def test_client_with_a_given_token_never_looks_up_another(carts):
     async def renews(**options):
         async with await dynamo_ray.connect_async("carts", **options) as client:

@@ -228,6 +228,7 @@ def test_token_of_other_cluster_is_refused(cluster: Threaded) -> None:
     assert isinstance(caught.value, ConnectionError)
 
 
+@pytest.mark.extended
 def test_malformed_or_missing_token_is_refused(cluster: Threaded, token: str) -> None:
     for wrong in ("secret", "", token[:-3], token[:-1] + "é", token.replace("drc1.", "")):
         with pytest.raises(dynamo_ray.AuthenticationError, match="token"):

@@ -117,6 +117,7 @@ def test_run_does_not_bring_back_a_thread_that_was_deleted(saver):
     assert asyncio.run(stored_keys(saver)) == []
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("as_node", [None, "__copy__"])
 def test_update_state_is_refused_if_another_run_wrote_after_its_read(saver, as_node):
     graph = chain(saver, "a")
@@ -127,6 +128,7 @@ def test_update_state_is_refused_if_another_run_wrote_after_its_read(saver, as_n
     assert graph.get_state(on()).values == {"log": ["a", "a"]}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("durability", DURABILITIES)
 @pytest.mark.parametrize("thread_id", ["t", uuid.UUID(int=7)], ids=["str", "UUID"])
 def test_run_that_loses_a_conflict_stores_nothing_in_the_checkpoints_of_its_subgraph(

@@ -91,6 +91,7 @@ def test_sample_of_format_2_can_be_read(client):
     assert {item.key: item.value for item in store.search(("a",))} == ITEMS_2
 
 
+@pytest.mark.extended
 def test_sample_of_format_3_can_be_read_and_continued(client):
     sample = read_sample(SAMPLE.with_name("format3.json"))
     assert records.unpack(sample[b"three/head/t"])[0] == 3

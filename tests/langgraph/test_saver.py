@@ -67,6 +67,7 @@ def test_savers_with_different_prefixes_neither_see_nor_delete_each_others_threa
     assert states == [{}, {"log": ["1"]}, {"log": ["2"]}]
 
 
+@pytest.mark.extended
 def test_any_string_is_a_valid_thread_id(saver):
     names = [
         "a",

@@ -28,7 +28,7 @@ expect.set_options(timeout=60_000)
 CHROMIUM = next(
     filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), ""
 )
-pytestmark = pytest.mark.skipif(not CHROMIUM, reason="no Chromium is installed")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not CHROMIUM, reason="no Chromium is installed")]
 # If set, a screenshot of each test is saved in this folder.
 PICTURES = os.environ.get("DYNAMO_RAY_TEST_PICTURES")
 

@@ -44,6 +44,7 @@ def test_metrics_command_prints_dashboard_and_alert_rules(dr: Command) -> None:
     assert len(yaml.safe_load(dr("metrics", "--alerts").out)["groups"]) == 2
 
 
+@pytest.mark.extended
 def test_metrics_token_is_derived_from_the_cluster_token_unless_set_in_the_environment(
     dr: Command, carts: Threaded, monkeypatch: pytest.MonkeyPatch
 ) -> None:

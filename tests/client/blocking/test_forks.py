@@ -88,6 +88,7 @@ def test_client_connected_by_cluster_name_works_after_a_fork(options: dict[str, 
         assert client.get(key).value == b"parent"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("profile", [False, True])
 @pytest.mark.parametrize("options", [{}, {"coordination": "client"}], ids=str)
 def test_a_forked_process_connects_by_name(
