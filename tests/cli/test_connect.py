@@ -77,6 +77,7 @@ def test_wrong_token_exits_7_and_is_not_printed(dr: Command, served: Threaded) -
         assert wrong not in done.err
 
 
+@pytest.mark.extended
 def test_malformed_address_exits_2(dr: Command, carts: Threaded) -> None:
     assert dr("get", "k", "--address", "nonsense", "-c", "carts").code == 2
 
@@ -91,6 +92,7 @@ def test_unreachable_address_exits_7(
     assert done.code == 7 and done.err.count("\n") == 1
 
 
+@pytest.mark.extended
 def test_broken_profile_is_reported_with_its_path(
     dr: Command, carts: Threaded, at_home: Path
 ) -> None:

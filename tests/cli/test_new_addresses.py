@@ -14,6 +14,8 @@ from dynamo_ray.cluster.finding import in_ray
 from dynamo_ray.profiles.files import Profile, load_profile, save_profile
 from tests.cli.fake_ray import kept
 
+pytestmark = pytest.mark.extended
+
 OLD_HEAD, NEW_HEAD, GONE = "localhost:1", "localhost:2", ["127.0.0.1:1"]
 
 
@@ -41,7 +43,6 @@ def answer(served, at_home, monkeypatch):
     return known
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("has_variable", [False, True])
 @pytest.mark.parametrize(
     "line", ["put k v -c carts", "metrics -c carts", "clusters", "start carts --exist-ok"]
@@ -54,13 +55,11 @@ def test_command_asks_ray_and_saves_the_answer(dr, answer, line, has_variable, m
     assert (saved.addresses, saved.ray_address) == (answer["addresses"], NEW_HEAD)
 
 
-@pytest.mark.extended
 def test_program_finds_the_cluster_by_name(answer):
     with dynamo_ray.connect("carts") as client:
         assert client.get("none").value is None
 
 
-@pytest.mark.extended
 def test_commands_that_need_ray_join_the_new_head(answer):
     assert connect_ray(load_profile("carts")) == NEW_HEAD
 
@@ -75,7 +74,6 @@ def test_other_cluster_of_the_same_name_is_not_used(dr, answer):
     assert load_profile("carts").addresses == GONE
 
 
-@pytest.mark.extended
 def test_head_with_a_new_address_is_not_called_lost(dr, answer, served):
     name = answer["charter"]["name"] = served.cluster.config.name
     save_profile(replace(load_profile("carts"), name=name, addresses=served.address))
@@ -89,7 +87,6 @@ def test_start_uses_the_ray_that_replaced_the_old_one(dr, answer, fake):
     assert fake.started[0][1]["ray_address"] == NEW_HEAD
 
 
-@pytest.mark.extended
 def test_start_is_refused_while_members_outlive_their_ray(dr, answer, fake):
     del answer["charter"]
     save_profile(replace(load_profile("carts"), addresses=answer["addresses"]))

@@ -18,6 +18,8 @@ from dynamo_ray.crdt import contents
 from tests.client.contract import fresh
 from tests.support.loopback import Threaded
 
+pytestmark = pytest.mark.extended
+
 HUGE = 10**5000
 MEMORY = 4000
 
@@ -65,7 +67,6 @@ NUMBER_CALLS = {
 }
 
 
-@pytest.mark.extended
 @pytest.mark.timeout(30)
 @pytest.mark.parametrize("call", NUMBER_CALLS.values(), ids=NUMBER_CALLS)
 def test_huge_numbers_are_refused_in_a_short_message(client, call):
@@ -76,7 +77,6 @@ def test_huge_numbers_are_refused_in_a_short_message(client, call):
         assert len(str(refusal.value)) < 300
 
 
-@pytest.mark.extended
 def test_huge_numbers_are_accepted_where_they_mean_no_limit(where):
     for wait_s in (HUGE, -HUGE, float("inf"), float("nan")):
         client, key = dynamo_ray.connect(**where), fresh()
@@ -130,7 +130,6 @@ def low_limit(monkeypatch):
     monkeypatch.setattr(bounds, "memory_limit", lambda: MEMORY)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("call", COLLECTION_CALLS.values(), ids=COLLECTION_CALLS)
 def test_endless_iterators_are_refused_at_the_memory_limit(client, where, low_limit, call):
     async def call_async():
@@ -142,7 +141,6 @@ def test_endless_iterators_are_refused_at_the_memory_limit(client, where, low_li
             run()
 
 
-@pytest.mark.extended
 def test_endless_iterators_are_refused_as_set_operands_and_as_addresses(client, low_limit):
     for method in ("union", "symmetric_difference", "difference", "intersection", "isdisjoint"):
         with pytest.raises(BadRequestError, match="do not fit in"):
@@ -181,7 +179,6 @@ def test_crdt_map_updated_from_a_mapping_with_repeated_keys_matches_the_builtin_
     assert fields.read() == dict(headers) == {"a": "first"}
 
 
-@pytest.mark.extended
 def test_long_iterator_is_accepted_if_it_fits_in_memory(client):
     many, items = 5_100_000, client.shared_set(fresh())
     assert list(client.get_many(repeat("k", many))) == ["k"]

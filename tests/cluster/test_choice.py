@@ -111,6 +111,7 @@ def test_handle_needs_the_client_token_if_one_is_set(carts, monkeypatch):
             assert client.get("handle").value == b"v"
 
 
+@pytest.mark.extended
 def test_stop_keeps_the_profile_of_another_cluster_with_that_name(carts, monkeypatch):
     monkeypatch.setattr(fleet, "end_all", lambda _: None)
     monkeypatch.setattr(fleet, "clusters", lambda: ["others"])
@@ -213,6 +214,7 @@ def test_tilde_means_the_home_folder_unless_data_lies_under_that_name(run, home,
             run(data_dir=given)
 
 
+@pytest.mark.extended
 def test_running_cluster_must_have_the_given_directory_and_host(carts, run, home, monkeypatch):
     monkeypatch.setattr(fleet, "member_names", lambda *_: ["n1"])
     monkeypatch.setattr("dynamo_ray.cluster.running.data_dirs_in_ray", lambda _: [home / "used"])

@@ -237,6 +237,7 @@ def test_malformed_or_missing_token_is_refused(cluster: Threaded, token: str) ->
         connect(address=cluster.address)
 
 
+@pytest.mark.extended
 def test_errors_do_not_reveal_token(cluster: Threaded, token: str) -> None:
     with pytest.raises(dynamo_ray.AuthenticationError) as caught:
         connect(address=cluster.address, token=token[:-3])
@@ -244,6 +245,7 @@ def test_errors_do_not_reveal_token(cluster: Threaded, token: str) -> None:
     assert token not in repr(connecting.ConnectArguments(address="a:1", token=token))
 
 
+@pytest.mark.extended
 def test_invalid_options_are_refused_before_connecting(token: str) -> None:
     address = closed_port()
     for wrong in ({"timeout": 1}, {"N": 3}, {"resolvr": None}):
@@ -271,6 +273,7 @@ def test_option_of_wrong_type_is_refused_with_clear_message(cluster: Threaded, t
             assert client.get(fresh()).value is None
 
 
+@pytest.mark.extended
 def test_conflicting_name_and_address_options_are_refused(token: str) -> None:
     with pytest.raises(dynamo_ray.BadRequestError, match="not both"):
         connect("carts", address="a:1", token=token)
@@ -412,6 +415,7 @@ def test_connect_uses_the_saved_profile_if_the_current_ray_does_not_know_the_clu
         assert client.get(fresh()).value is None
 
 
+@pytest.mark.extended
 def test_saved_profile_is_ignored_if_ray_address_points_to_a_different_ray_cluster(
     cluster: Threaded, token: str, ray_elsewhere: RayElsewhere
 ) -> None:
@@ -561,6 +565,7 @@ def test_address_lookup_ignores_other_cluster_with_same_name() -> None:
         assert asyncio.run(finder()) == expected
 
 
+@pytest.mark.extended
 def test_address_lookup_uses_ray_if_there_is_no_profile(
     cluster: Threaded, token: str, ray_elsewhere: RayElsewhere
 ) -> None:

@@ -29,6 +29,8 @@ from tests.langgraph.harness import (
     twin,
 )
 
+pytestmark = pytest.mark.extended
+
 PATIENCE_S = 30
 
 
@@ -55,7 +57,6 @@ def ask(state):
     return {"log": [interrupt("pay?")]}
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("durability", DURABILITIES)
 @pytest.mark.parametrize("earlier", [[], ["earlier"]], ids=["new thread", "old thread"])
 def test_second_concurrent_run_on_a_thread_is_refused_and_stores_nothing(
@@ -72,7 +73,6 @@ def test_second_concurrent_run_on_a_thread_is_refused_and_stores_nothing(
     assert pickle.loads(pickle.dumps(refused.value)).thread_id == "t"
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["Client", "AsyncClient"])
 def test_exactly_one_of_several_concurrent_async_runs_on_a_thread_succeeds(kind, client, address):
     async def scenario():
@@ -94,7 +94,6 @@ def test_exactly_one_of_several_concurrent_async_runs_on_a_thread_succeeds(kind,
     asyncio.run(scenario())
 
 
-@pytest.mark.extended
 def test_run_fails_and_stores_no_more_once_another_run_has_written_to_its_thread(saver):
     def stall(state):
         chain(twin(saver), "b", "c").invoke({"log": []}, on())
@@ -106,7 +105,6 @@ def test_run_fails_and_stores_no_more_once_another_run_has_written_to_its_thread
     assert b"loser" not in all_stored_bytes(saver)
 
 
-@pytest.mark.extended
 def test_run_does_not_bring_back_a_thread_that_was_deleted(saver):
     def delete(state):
         twin(saver).delete_thread("t")
@@ -117,7 +115,6 @@ def test_run_does_not_bring_back_a_thread_that_was_deleted(saver):
     assert asyncio.run(stored_keys(saver)) == []
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("as_node", [None, "__copy__"])
 def test_update_state_is_refused_if_another_run_wrote_after_its_read(saver, as_node):
     graph = chain(saver, "a")
@@ -128,7 +125,6 @@ def test_update_state_is_refused_if_another_run_wrote_after_its_read(saver, as_n
     assert graph.get_state(on()).values == {"log": ["a", "a"]}
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("durability", DURABILITIES)
 @pytest.mark.parametrize("thread_id", ["t", uuid.UUID(int=7)], ids=["str", "UUID"])
 def test_run_that_loses_a_conflict_stores_nothing_in_the_checkpoints_of_its_subgraph(
@@ -146,7 +142,6 @@ def test_run_that_loses_a_conflict_stores_nothing_in_the_checkpoints_of_its_subg
     assert memory.checkpoint["channel_values"]["log"] == ["winner"]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("durability", DURABILITIES)
 @pytest.mark.parametrize("by_id", [False, True], ids=["plain answer", "answer by id"])
 @pytest.mark.parametrize("kind", ["node", "subgraph", "delta channel"])
@@ -171,7 +166,6 @@ def test_only_one_of_two_concurrent_answers_to_an_interrupt_is_stored(
     assert b"loser" not in all_stored_bytes(saver)
 
 
-@pytest.mark.extended
 def test_run_resuming_an_interrupt_is_refused_once_another_run_has_taken_over(saver):
     stored, overtaken = threading.Event(), threading.Event()
 
@@ -257,7 +251,6 @@ def test_graph_node_can_call_put_writes_on_a_checkpoint_returned_by_list(saver):
     assert saver.get_tuple(on(checkpoint_ns="sub")).pending_writes == [("task", "x", 1)]
 
 
-@pytest.mark.extended
 def test_task_results_are_never_stored_before_their_checkpoint(saver):
     """With the default durability, nodes finish while earlier checkpoints are still being put."""
     ran = threading.Event()
@@ -286,7 +279,6 @@ def test_langgraph_thread_lock_works_in_a_generator_resumed_in_another_contextva
     assert len(list(iter(lambda: Context().run(next, generator, None), None))) == 3
 
 
-@pytest.mark.extended
 def test_blocking_client_renews_its_conversation_lock_and_can_run_subgraphs_under_it(
     saver, monkeypatch
 ):

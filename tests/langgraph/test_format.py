@@ -104,6 +104,7 @@ def test_sample_of_format_3_can_be_read_and_continued(client):
     assert graph.get_state(on()).values["log"] == [*MESSAGES_3, "more"]
 
 
+@pytest.mark.extended
 def test_sample_of_format_4_can_be_read_and_continued(client):
     sample = read_sample(SAMPLE.with_name("format4.json"))
     value = sample[b"four/head/t"]
@@ -116,6 +117,7 @@ def test_sample_of_format_4_can_be_read_and_continued(client):
     assert graph.get_state(on()).values["log"] == [*"abcdabcd", "more"]
 
 
+@pytest.mark.extended
 def test_data_without_new_features_stays_readable_for_earlier_releases(client, monkeypatch):
     monkeypatch.setattr(heads, "PLAIN_BYTES", 1 << 20)
     client.exact.delete_many(list(client.exact.keys("sample/")))
@@ -129,6 +131,7 @@ def test_data_without_new_features_stays_readable_for_earlier_releases(client, m
     client.exact.delete_many(list(client.exact.keys("sample/")))
 
 
+@pytest.mark.extended
 def test_thread_stored_by_an_earlier_release_can_be_read_and_continued(client, sample):
     client.exact.put_many(sample)
     saver = DynamoRaySaver(client, prefix="sample")
@@ -151,6 +154,7 @@ def test_thread_records_are_encoded_as_in_the_stored_sample(name):
     assert pages and [records.encode_page(records.decode_page(one)) for one in pages] == pages
 
 
+@pytest.mark.extended
 def test_unknown_format_is_neither_read_nor_overwritten(client):
     prefix, future = new_prefix(), records.pack((5, {}))
     client.exact.put_many({f"{prefix}/head/t": future, f"{prefix}/item/a/!k": b'{"format": 3}'})

@@ -39,6 +39,8 @@ from tests.langgraph.harness import (
     written_keys,
 )
 
+pytestmark = pytest.mark.extended
+
 
 def counting(saver, steps):
     """Compile a graph whose one node runs `steps` times."""
@@ -55,7 +57,6 @@ def kinds(requests):
 # ---- names
 
 
-@pytest.mark.extended
 def test_savers_with_different_prefixes_neither_see_nor_delete_each_others_threads(client):
     prefix = new_prefix()
     savers = [DynamoRaySaver(client, prefix=prefix + end) for end in ("", "/head", "x")]
@@ -67,7 +68,6 @@ def test_savers_with_different_prefixes_neither_see_nor_delete_each_others_threa
     assert states == [{}, {"log": ["1"]}, {"log": ["2"]}]
 
 
-@pytest.mark.extended
 def test_any_string_is_a_valid_thread_id(saver):
     names = [
         "a",
@@ -105,7 +105,6 @@ def test_thread_interrupted_in_a_subgraph_can_be_resumed_and_then_deleted_comple
 # ---- sizes
 
 
-@pytest.mark.extended
 def test_graph_steps_do_not_rewrite_a_large_unchanged_value(saver):
     class State(TypedDict):
         file: bytes
@@ -133,7 +132,6 @@ def test_checkpoint_with_many_channels_and_large_metadata_exceeds_no_limit(saver
     assert found.pending_writes == [("task", *write) for write in values.items()]
 
 
-@pytest.mark.extended
 def test_step_with_many_parallel_tasks_stores_all_writes_in_few_requests(saver):
     builder = StateGraph(Log).add_node("work", lambda number: {"log": [f"{number:300}"]})
     builder.add_conditional_edges(START, lambda _: [Send("work", n) for n in range(200)])
@@ -148,7 +146,6 @@ def test_step_with_many_parallel_tasks_stores_all_writes_in_few_requests(saver):
 # ---- cost
 
 
-@pytest.mark.extended
 def test_latest_checkpoint_costs_one_get_and_listing_reads_the_history_only_once(saver):
     graph = counting(saver, 150)
     graph.invoke({"count": 0}, on())
@@ -175,7 +172,6 @@ def test_latest_checkpoint_costs_one_get_and_listing_reads_the_history_only_once
 # ---- delta channels
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("durability", DURABILITIES)
 @pytest.mark.parametrize("snapshot_frequency", [4, 1000])
 def test_graph_state_stored_as_deltas_survives_prune_copy_and_run_deletion(
@@ -288,7 +284,6 @@ def test_thread_from_another_checkpointer_can_be_imported_and_continued(saver, c
     assert len(list(old.list(on()))) == 3
 
 
-@pytest.mark.extended
 def test_async_client_serves_synchronous_calls_only_from_other_threads(address):
     async def scenario():
         async with await dynamo_ray.connect_async(**address) as client:

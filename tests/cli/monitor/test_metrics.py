@@ -55,12 +55,14 @@ def test_metrics_token_is_derived_from_the_cluster_token_unless_set_in_the_envir
     assert dr("metrics", "--show-token").code == 2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("place", ["localhost", "localhost:x", "localhost:70000", "a b:1"])
 def test_invalid_listen_address_exits_2(dr: Command, carts: Threaded, place: str) -> None:
     done = dr("metrics", "--listen", place)
     assert done.code == 2 and "HOST:PORT" in done.err
 
 
+@pytest.mark.extended
 def test_listen_port_in_use_is_reported(dr: Command, carts: Threaded) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]

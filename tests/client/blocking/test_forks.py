@@ -24,6 +24,8 @@ from tests.client.callers import in_a_fork
 from tests.client.contract import fresh
 from tests.support.loopback import Threaded
 
+pytestmark = pytest.mark.extended
+
 RAY = "192.0.2.1:6379"
 
 
@@ -77,7 +79,6 @@ def ray(cluster: Threaded, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> C
     return connected
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("options", [{}, {"coordination": "client"}], ids=str)
 def test_client_connected_by_cluster_name_works_after_a_fork(options: dict[str, Any]) -> None:
     key = fresh()
@@ -88,7 +89,6 @@ def test_client_connected_by_cluster_name_works_after_a_fork(options: dict[str, 
         assert client.get(key).value == b"parent"
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("profile", [False, True])
 @pytest.mark.parametrize("options", [{}, {"coordination": "client"}], ids=str)
 def test_a_forked_process_connects_by_name(
