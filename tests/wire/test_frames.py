@@ -229,6 +229,7 @@ def test_unauthenticated_sender_cannot_cause_high_memory_use(stream: bytes) -> N
 WORK_S = 4  # limit in CPU seconds, so other load does not count; correct code needs a tenth of it
 
 
+@pytest.mark.extended
 def test_large_frame_in_small_chunks_is_read_in_linear_time() -> None:
     """Read 16 MiB in 1 KiB chunks. Copying the buffer for each chunk would move 128 GiB."""
     frame = pack([1, 1, b"x" * (16 << 20)])

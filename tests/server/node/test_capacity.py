@@ -316,6 +316,7 @@ def test_default_memory_bound_is_divided_among_nodes_on_a_machine(
 ) -> None:
     monkeypatch.delenv(ENVIRONMENT, raising=False)
     monkeypatch.setattr(host, "memory", lambda: 10**10)
+    monkeypatch.setattr(host, "resident", lambda: 10**8)  # the real one depends on earlier tests
     assert [MemoryBudget().bound(nodes) for nodes in (1, 5)] == [5 * 10**9, 10**9]
     assert MemoryBudget("80%").bound(4) == 2 * 10**9
     assert (
@@ -324,7 +325,6 @@ def test_default_memory_bound_is_divided_among_nodes_on_a_machine(
     monkeypatch.setenv(ENVIRONMENT, "300 MB")
     assert MemoryBudget().bound(9) == 300 * 10**6
     monkeypatch.delenv(ENVIRONMENT)
-    monkeypatch.setattr(host, "resident", lambda: 10**8)  # macOS does not report it
     assert MemoryBudget().bound(10**6) > MIN_DATA_BYTES, "the limit should fit an empty node"
     monkeypatch.setattr(host, "memory", lambda: 0)
     assert MemoryBudget().bound(3) == 0
