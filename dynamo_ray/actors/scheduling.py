@@ -103,6 +103,8 @@ def create_actor(
     Returns None if its name is taken.
     """
     variables = {"env_vars": {**environment.get("env_vars", {}), **VARIABLES}}
+    if not environment.get("worker_process_setup_hook"):  # Ray also keeps it among the variables
+        variables["env_vars"].update(ray_internals.no_setup_hook())
     own, wanted = own_environment() | variables, {**environment, **variables}
     try:
         if wanted != own:

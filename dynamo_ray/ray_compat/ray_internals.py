@@ -373,6 +373,12 @@ def actor_record(actor: str) -> ActorRecord:
     )
 
 
+@_falls_back({}, "keep a job's setup hook from the members")
+def no_setup_hook() -> Mapping[str, str]:
+    """Return the variables that keep a worker from running a job's `worker_process_setup_hook`."""
+    return {_ray("_private.ray_constants").WORKER_PROCESS_SETUP_HOOK_ENV_VAR: ""}
+
+
 @_falls_back(None, "keep a job's runtime_env from the members")
 def create_in(
     fields: Mapping[str, Any], kind: type, options: Mapping[str, Any], args: Sequence[Any]
@@ -382,14 +388,11 @@ def create_in(
     Returns the actor's handle, or None if the installed version of Ray does not support this.
     """
     # A null overrides the job's value, but `.options` would drop it.
-    variables = dict(fields["env_vars"])
-    if not fields.get("worker_process_setup_hook"):
-        variables[_ray("_private.ray_constants").WORKER_PROCESS_SETUP_HOOK_ENV_VAR] = ""
     environment = _ray("runtime_env").RuntimeEnv()
     dict.update(
         environment, {name: one for name, one in fields.items() if name in PACKAGES and one}
     )
-    environment.serialize = lambda: json.dumps({**fields, "env_vars": variables})
+    environment.serialize = lambda: json.dumps(dict(fields))
     return _ray().remote(kind)._remote(args=args, runtime_env=environment, **options)
 
 

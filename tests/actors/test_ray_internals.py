@@ -29,6 +29,7 @@ FALLBACKS = {
     "pids_in_log_names": set(),
     "drain_deadlines": {},
     "shutdowns": {},
+    "no_setup_hook": {},
     "started_ray": True,
     "is_client": False,
     "implicit_resource": "",
@@ -56,6 +57,7 @@ def test_missing_private_ray_api_leads_to_a_fallback_or_a_clear_error(name, monk
                 USES[name](*arguments)
     warns = name in (
         "create_in",
+        "no_setup_hook",
         "pass_to_workers",
         "drain_deadlines",
         "shutdowns",
