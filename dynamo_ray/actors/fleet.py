@@ -256,13 +256,13 @@ def create_keeper_actor(cluster: str, cluster_id: bytes) -> None:
 
 def _end_keeper_actor(cluster: str) -> None:
     with contextlib.suppress(ValueError):
-        ray.kill(ray.get_actor(keeper_name(cluster), namespace=NAMESPACE))
+        ray.kill(scheduling.named_actor(keeper_name(cluster)))
 
 
 def find(cluster: str, role: str, name: str) -> Any:
     """Return the handle of a member's actor. Raises ClusterNotFoundError if there is none."""
     try:
-        return ray.get_actor(f"{cluster}/{role}/{name}", namespace=NAMESPACE)
+        return scheduling.named_actor(f"{cluster}/{role}/{name}")
     except ValueError as error:
         raise ClusterNotFoundError(
             f"cluster {cluster!r} has no {role} {name!r} in Ray; `dynamo-ray status` lists its"

@@ -251,7 +251,7 @@ def restart(observed: ObservedCluster, member: MemberState, encrypt: str) -> Non
 def restart_keeper_actor(cluster: str) -> None:
     """Have Ray restart the keeper actor, with the installed code."""
     with suppress(ValueError):  # a member is about to create it
-        ray.kill(ray.get_actor(fleet.keeper_name(cluster), NAMESPACE), no_restart=False)
+        ray.kill(scheduling.named_actor(fleet.keeper_name(cluster)), no_restart=False)
 
 
 def folder_of(observed: ObservedCluster) -> Path:

@@ -95,6 +95,15 @@ def own_environment() -> dict[str, Any]:
     return {name: one for name, one in ray.get_runtime_context().runtime_env.items() if one}
 
 
+def named_actor(name: str) -> Any:
+    """Return the handle of one of our actors. Raises ValueError if no live actor has that name."""
+    try:
+        return ray.get_actor(name, namespace=NAMESPACE)
+    except AssertionError as error:
+        # Ray deletes an ended job's classes with its last actor, even while it looks that one up.
+        raise ValueError(f"the actor {name} has just died; look it up again") from error
+
+
 def create_actor(
     kind: type, options: Mapping[str, Any], args: Sequence[Any], environment: Environment
 ) -> Any:

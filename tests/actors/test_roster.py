@@ -176,3 +176,13 @@ def test_member_that_was_killed_for_memory_loads_when_there_is_room_or_after_a_l
     machine.used, kills._began_at = lambda: 700 * MB, kills._began_at - 120
     kills.check()
     assert "out of memory" in kills.advice()[0]
+
+
+def test_member_that_dies_while_it_is_looked_up_is_left_out(monkeypatch):
+    def get_actor(name, namespace):
+        assert not name.endswith("n2"), "Expected str or bytes, got <class 'NoneType'>"  # as Ray
+        return name
+
+    monkeypatch.setattr(scheduling.ray, "get_actor", get_actor)
+    monkeypatch.setattr(fleet, "member_names", lambda cluster, role: ["n1", "n2"])
+    assert fleet.members("carts", "node") == {"n1": "carts/node/n1"}

@@ -13,7 +13,8 @@ from dynamo_ray.actors.keeper import watch
 @pytest.mark.parametrize(("members", "together"), [(8, 1), (320, 20)])
 def test_held_calls_end_apart_but_at_few_moments(monkeypatch, members, together):
     remote, ray = Mock(), Mock()
-    ray.get_actor.return_value = SimpleNamespace(__ray_call__=Mock(remote=remote))
+    actor = SimpleNamespace(__ray_call__=Mock(remote=remote))
+    monkeypatch.setattr(watch, "named_actor", lambda name: actor)
     ray.get.return_value, ray.wait.return_value = ("ray node", ""), (["answered"], [])
     monkeypatch.setattr(watch, "ray", ray)
     monkeypatch.setattr(watch, "ray_internals", Mock())

@@ -14,7 +14,7 @@ from typing import Any
 import ray
 
 from dynamo_ray.actors import briefing, placement
-from dynamo_ray.actors.scheduling import NAMESPACE
+from dynamo_ray.actors.scheduling import named_actor
 from dynamo_ray.core.keeper.observation import Actor
 from dynamo_ray.ray_compat import ray_internals
 
@@ -61,7 +61,7 @@ class Watch:
         actors = {member: one for member, one in self._actors.items() if member in names}
         for member in names.keys() - actors.keys():
             with suppress(ValueError):  # it has just died
-                handle = ray.get_actor(names[member], namespace=NAMESPACE)
+                handle = named_actor(names[member])
                 actors[member] = _Watched(handle, next(self._phases_s))
         self._actors = actors
         for one in actors.values():
