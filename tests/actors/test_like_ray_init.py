@@ -141,7 +141,7 @@ from dynamo_ray.actors import fleet
 
 cluster = dynamo_ray.attach("shop")
 old, deadline = cluster.kill_node("n2"), time.monotonic() + 60
-while fleet.describe(fleet.members("shop"), 5)["n2"].get("pid", old) == old:
+while fleet.describe(fleet.members("shop"), 5).get("n2", {}).get("pid", old) == old:
     assert time.monotonic() < deadline
     time.sleep(0.1)
 print(ray.get(fleet.find("shop", "node", "n2").__ray_call__.remote(lambda _: os.getcwd())))
@@ -155,6 +155,31 @@ def test_node_added_by_a_ray_job_restarts_without_the_runtime_env_of_that_job(ru
     assert "Cluster('shop', 1 node)" in output and "Cluster('shop', 2 nodes)" in output
     assert "members will need" not in output
     assert "runtime_resources" not in run(LATER)
+
+
+HOOKED = """
+import pathlib, time, dynamo_ray
+
+needed = pathlib.Path("hooked/needed").absolute()
+needed.parent.mkdir()
+needed.touch()
+environment = {"working_dir": "hooked", "worker_process_setup_hook": lambda: needed.stat()}
+dynamo_ray.attach("shop", runtime_env=environment)
+with dynamo_ray.start("hooked", nodes=1, coordinators=1) as cluster:
+    needed.unlink()
+    old, deadline = cluster.kill_node("n1"), time.monotonic() + 60
+    while cluster.status().nodes[0].pid in (0, old):
+        assert time.monotonic() < deadline, "the node stays down"
+        time.sleep(0.1)
+"""
+
+
+@pytest.mark.ray
+@pytest.mark.slow
+def test_cluster_started_by_a_ray_job_restarts_a_node_without_that_jobs_setup_hook(
+    run: Run,
+) -> None:
+    assert "members will need" not in run(HOOKED)
 
 
 OTHER_RELEASE = """
