@@ -6,6 +6,7 @@ pickled by value, so that they also run in members of older releases.
 
 from __future__ import annotations
 
+import inspect
 import sys
 import time
 from hashlib import blake2b
@@ -49,13 +50,15 @@ def brief(actor: Any, known: list[bytes], is_detailed: bool = False) -> dict[str
     return answer
 
 
-def hold(actor: Any, seconds: float) -> tuple[str, str]:
-    """Wait, then return the id of the actor's Ray node, and why its member does not serve."""
-    time.sleep(seconds)
+def hold(actor: Any, seconds: float) -> tuple[str, str, bool]:
+    """Wait, then return the actor's Ray node, why it does not serve, and whether it could wait."""
+    # Ray runs an actor with an `async def`, as before 0.7.0, in one thread: no call would pass.
+    may_wait = not inspect.getmembers(type(actor), inspect.iscoroutinefunction)
+    time.sleep(seconds if may_wait else 0)
     problem = getattr(actor, "problem", "")
     if hosted := getattr(getattr(actor, "member", None), "hosted", None):
         problem = hosted.problem or (hosted.server is None and hosted.describe(0.2).get("problem"))
-    return ray.get_runtime_context().get_node_id(), problem or ""
+    return ray.get_runtime_context().get_node_id(), problem or "", may_wait
 
 
 def reread_settings(actor: Any) -> None:

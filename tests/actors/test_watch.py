@@ -7,6 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from dynamo_ray.actors import briefing
 from dynamo_ray.actors.keeper import watch
 
 
@@ -15,7 +16,7 @@ def test_held_calls_end_apart_but_at_few_moments(monkeypatch, members, together)
     remote, ray = Mock(), Mock()
     actor = SimpleNamespace(__ray_call__=Mock(remote=remote))
     monkeypatch.setattr(watch, "named_actor", lambda name: actor)
-    ray.get.return_value, ray.wait.return_value = ("ray node", ""), (["answered"], [])
+    ray.get.return_value, ray.wait.return_value = ("ray node", "", True), (["answered"], [])
     monkeypatch.setattr(watch, "ray", ray)
     monkeypatch.setattr(watch, "ray_internals", Mock())
     monkeypatch.setattr(watch, "time", Mock(monotonic=lambda: 100.0))
@@ -26,3 +27,29 @@ def test_held_calls_end_apart_but_at_few_moments(monkeypatch, members, together)
     holds_s = Counter(call.args[1] for call in remote.call_args_list)
     assert set(holds_s.values()) == {together} and max(holds_s) <= 15
     assert all(b - a > 0.5 for a, b in pairwise(sorted(holds_s)))
+
+
+class Threaded:
+    def describe(self): ...
+
+
+class Asynchronous(Threaded):
+    async def _open(self): ...
+
+
+@pytest.mark.parametrize(("kind", "slept_s", "calls"), [(Threaded, 15, 2), (Asynchronous, 0, 1)])
+def test_no_call_is_held_at_an_actor_that_it_would_block(monkeypatch, kind, slept_s, calls):
+    remote, ray, sleep = Mock(), Mock(), Mock()
+    monkeypatch.setattr(briefing, "ray", ray)
+    monkeypatch.setattr(briefing, "time", Mock(sleep=sleep))
+    ray.get.return_value, ray.wait.return_value = briefing.hold(kind(), 15), (["answered"], [])
+    sleep.assert_called_once_with(slept_s)
+    actor = SimpleNamespace(__ray_call__=Mock(remote=remote))
+    monkeypatch.setattr(watch, "named_actor", lambda name: actor)
+    monkeypatch.setattr(watch, "ray", ray)
+    monkeypatch.setattr(watch, "ray_internals", Mock())
+    watcher = watch.Watch()
+    watcher.watch({"n1": "its actor"})
+    assert watcher.actors()["n1"].answers and remote.call_count == calls
+    watcher.watch({"n1": "its actor"})
+    assert remote.call_count == 2
