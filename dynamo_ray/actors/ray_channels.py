@@ -25,6 +25,8 @@ from dynamo_ray.wire.errors import Failure
 CALL_S = 10.0
 READ_S = 2.0
 FIND_S = 0.1
+# Clocks drift apart, which would prolong the windows of puts. A slow reading would shorten them.
+REREAD_S, QUICK_S = 5.0, 0.02
 
 
 class RayChannel(Channel):
@@ -32,7 +34,7 @@ class RayChannel(Channel):
         self._handle = handle
         self._find = find
         self._last = FIRST_RAY_CALL
-        self._reading_ms, self._reading_at = 0, 0.0
+        self._reading_ms, self._reading_at, self._rereads_at = 0, 0.0, 0.0
         self._waiting: set[asyncio.Task[None]] = set()
 
     @property
@@ -51,6 +53,9 @@ class RayChannel(Channel):
         if self._handle is None:
             on_failure(Failure.UNSENT)
             return 0
+        if self._reading_ms and time.monotonic() >= self._rereads_at:
+            self._rereads_at = time.monotonic() + REREAD_S
+            self._spawn(self._reread_clock(self._handle))
         self._last += 1
         request = msgpack.packb((self._last, kind, *fields))
         work = self._call(self._handle, request, on_reply, on_failure, timeout_s or CALL_S)
@@ -72,8 +77,15 @@ class RayChannel(Channel):
                 await asyncio.sleep(backoff.next_s())
 
     async def _read_clock(self, handle: Any) -> None:
-        reading = handle.reading.remote().future()
-        self.take_reading(await asyncio.wait_for(asyncio.wrap_future(reading), READ_S))
+        self.take_reading(await _reading_of(handle))
+
+    async def _reread_clock(self, handle: Any) -> None:
+        began = time.monotonic()
+        with contextlib.suppress(ray.exceptions.RayError, TimeoutError):
+            reading_ms = await _reading_of(handle)
+            is_better = reading_ms >= self.remote_expiry(0) or time.monotonic() < began + QUICK_S
+            if is_better and self._handle is handle:
+                self.take_reading(reading_ms)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.get_running_loop().create_task(work)
@@ -89,6 +101,7 @@ class RayChannel(Channel):
 
     def take_reading(self, reading_ms: int) -> None:
         self._reading_ms, self._reading_at = reading_ms, time.monotonic()
+        self._rereads_at = self._reading_at + REREAD_S
 
     async def _call(
         self,
@@ -125,6 +138,11 @@ class RayChannel(Channel):
         self._handle = None
         for task in tuple(self._waiting):
             task.cancel()
+
+
+async def _reading_of(handle: Any) -> int:
+    reading = handle.reading.remote().future()
+    return int(await asyncio.wait_for(asyncio.wrap_future(reading), READ_S))
 
 
 def _fail_if_cancelled(on_failure: OnFailure, task: asyncio.Task[None]) -> None:

@@ -13,7 +13,7 @@ from struct import Struct, calcsize
 
 from dynamo_ray.core import frame_layouts as frames
 from dynamo_ray.core import lateness
-from dynamo_ray.core.client import attempts, call, coordinators
+from dynamo_ray.core.client import attempts, call, coordinators, mint_windows
 from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
 from dynamo_ray.core.exact import ballots, bulk_rules, content, due_index, gc_rules, version_floors
 from dynamo_ray.core.membership.cluster_time import TOLERANCE_S
@@ -96,6 +96,8 @@ def formats_header() -> str:
         "MIN_PATIENCE_S": attempts.MIN_PATIENCE_S,
         "MAX_PATIENCE_S": attempts.MAX_PATIENCE_S,
         "MIN_TIMEOUT_S": call.MIN_TIMEOUT_S,
+        "LARGE_REQUEST_BYTES": mint_windows.LARGE_BYTES,
+        "ROUNDING_S": lateness.ROUNDING_S,
         "PING_SHARE": coordinators.SHARE,
         "MAX_HEDGED_KEYS": lateness.MAX_KEYS,
         "OVERDUE_S": lateness.OVERDUE_S,

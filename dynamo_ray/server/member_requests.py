@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from math import floor, inf
 from typing import Any
 
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
 from dynamo_ray.core.messages.kinds import COPY
 from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.process import runtime
 from dynamo_ray.wire.errors import Failure
 from dynamo_ray.wire.peers import Peer
 
@@ -24,11 +26,13 @@ def ask(
     timeout_s: float,
     on_end: Callable[[Any], None],
     straggler_s: float = 0.0,
+    start_by: float = inf,
 ) -> int:
     """Send a request to `peer`, and call `on_end` once with the reply or a Failure.
 
-    The peer ignores the request after `timeout_s`. This side waits an extra `straggler_s`, in case
-    a reply is still in transit. Returns the call's id, or 0 if the request was not sent.
+    The peer ignores the request after `timeout_s`, or after the monotonic time `start_by`. This
+    side waits for `timeout_s` and an extra `straggler_s`, in case a reply is still in transit.
+    Returns the call's id, or 0 if the request was not sent.
     """
     if peer is None or peer.connection is None:
         if peer is not None:
@@ -36,8 +40,10 @@ def ask(
         on_end(Failure.UNSENT)
         return 0
     connection = peer.connection
-    fields: tuple[Any, ...]
-    fields = (connection.remote_expiry(int(timeout_s * 1000)), epoch, *to_fields(message))
+    # The clocks are read in this order so that a pause of the process cannot prolong the time.
+    remote_ms = connection.remote_expiry(0)
+    left_s = timeout_s if start_by == inf else min(timeout_s, start_by - runtime.monotonic())
+    fields: tuple[Any, ...] = (remote_ms + floor(left_s * 1000), epoch, *to_fields(message))
     if message.KIND == COPY:  # it has no deadline, and its epoch comes last
         fields = (*fields[2:], epoch)
     return connection.call(message.KIND, fields, decoding(on_end), on_end, timeout_s + straggler_s)

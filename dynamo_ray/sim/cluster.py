@@ -18,6 +18,7 @@ from dynamo_ray.server.coordinator.embedded import EmbeddedChannel
 from dynamo_ray.server.coordinator.server import CoordinatorServer
 from dynamo_ray.sim.checkers.history import Write
 from dynamo_ray.sim.checkers.instruments import install
+from dynamo_ray.sim.checkers.state_machines import check_state_machines
 from dynamo_ray.sim.checkers.witness import CHECKED_AT_SENDER, DURABLE_KINDS, Witness, witness_of
 from dynamo_ray.sim.faults.operator import Operator
 from dynamo_ray.sim.faults.periods import FaultPeriods
@@ -67,6 +68,7 @@ class SimCluster(Hosts):
         with simulated(self.world, self.computers), Patches() as patches, closing(self.world):
             install(patches, self)
             count_resends(patches, self.resends)
+            check_state_machines(patches)
             log = logging.getLogger("dynamo_ray")
             patches.set(log, propagate=False, handlers=[_ErrorHandler(self)])
             yield

@@ -10,7 +10,7 @@ from dynamo_ray.core.client.call import Call, Ping
 from dynamo_ray.core.client.coordinators import Coordinators
 from dynamo_ray.core.client.replies import codes_of
 from dynamo_ray.core.client.timeouts import DefaultTimeout, Timeouts
-from dynamo_ray.core.messages.messages import ClientPut, Code, Failure, PutDone, Refused
+from dynamo_ray.core.messages.messages import LAPSED, ClientPut, Code, Failure, PutDone, Refused
 from dynamo_ray.core.settings import Settings
 from tests.core.client.calls import Named
 
@@ -69,6 +69,9 @@ class ClientStage:
     def refuse(self, name, code):
         self._reply(name, Refused(Code[code.upper()]))
 
+    def lapse(self, name):
+        self._reply(name, Refused(Code.EXPIRED, LAPSED))
+
     def crash(self, name):
         attempt = self.pending.pop(name)
         attempt.coordinator.connected = False
@@ -83,7 +86,8 @@ class ClientStage:
             if isinstance(one, Attempt):
                 self.pending[one.coordinator], put = one, one.message
                 text = f"client -> {one.coordinator}  put {b' '.join(put.keys).decode()}"
-                self._say(text + " (context)" * any(put.contexts) + " (again)" * put.options.again)
+                text += " (context)" * any(put.contexts) + " (again)" * put.options.again
+                self._say(text + f", until {one.mint_by:.3f} s" * bool(one.window_s))
             elif isinstance(one, Ping):
                 self.heard = [name for name in one.coordinators if name not in self.hung]
                 heard = " ".join(self.heard) or "none"

@@ -263,7 +263,8 @@ class Stage:
         self.dies_at = named.get("dies", "")
         keys = key.encode().split(b",")
         columns = keys, *([one] * len(keys) for one in (value, context, put_id, 0))
-        options = RequestOptions(int(named.get("w", 0)), "strict" in words)
+        mint_by_ms = int(1000 * (self.now_s + float(named["window"]))) if "window" in named else 0
+        options = RequestOptions(int(named.get("w", 0)), "strict" in words, mint_by_ms=mint_by_ms)
         message = ClientPut(*columns, options)
         self._ask(message, named.get("keep", key))
 
@@ -442,7 +443,9 @@ class Stage:
         for effect in out:
             if isinstance(effect, ToNode):
                 (target,) = self._names(effect.node)
-                expires_ms = self._ms() + int(effect.timeout_s * 1000)
+                expires_ms = self._ms() + int(
+                    min(effect.timeout_s, effect.mint_by - self.now_s) * 1000
+                )
                 call = Call(self._machine_for(effect.message), effect, expires_ms)
                 self.queue.append((COORDINATOR, target, call, effect.message))
             elif isinstance(effect, ExchangeViews):

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from hashlib import blake2b
+from math import floor
 from typing import Any
 
 from dynamo_ray.client.transport.batching import OnAnswer
@@ -60,10 +61,10 @@ class Request:
         else:
             self._perform(call.start(ordered[0] if ordered else None, now))
 
-    def resume(self, channel: Channel) -> tuple[*Callbacks, float]:
+    def resume(self, channel: Channel, window_s: float) -> tuple[*Callbacks, float]:
         """Take over an attempt that the fast path has sent. Return how to await its reply."""
         self.traffic.session.begun()
-        (attempt,) = self.call.start(channel, self.call.since)
+        (attempt,) = self.call.start(channel, self.call.since, window_s)
         assert isinstance(attempt, Attempt)
         self._count(attempt)
         self._perform([])
@@ -97,7 +98,7 @@ class Request:
 
     def _send(self, attempt: Attempt[Channel]) -> None:
         if (here := self.traffic.channels.here) is not None:
-            here.ask(attempt.message, attempt.timeout_s, partial(self._on_reply, attempt))
+            here.ask(_with_window(attempt), attempt.timeout_s, partial(self._on_reply, attempt))
         else:
             kind, fields = encoded(attempt)
             attempt.coordinator.call(kind, fields, *self._awaiting(attempt))
@@ -142,7 +143,20 @@ class Request:
 def encoded(attempt: Attempt[Channel]) -> tuple[int, tuple[Any, ...]]:
     """Return the kind and the fields of an attempt's request."""
     expiry = attempt.coordinator.remote_expiry(round(attempt.timeout_s * 1000))
-    return attempt.message.KIND, (expiry, *to_fields(attempt.message))
+    return attempt.message.KIND, (expiry, *to_fields(_with_window(attempt)))
+
+
+def _with_window(attempt: Attempt[Channel]) -> Any:
+    """Return an attempt's request, with the end of its window on the coordinator's clock."""
+    message = attempt.message
+    if not attempt.window_s:
+        return message
+    # The clocks are read in this order so that a pause of the process cannot prolong the window.
+    remote_ms = attempt.coordinator.remote_expiry(0)
+    left_ms = floor((attempt.mint_by - asyncio.get_running_loop().time()) * 1000)
+    return replace(
+        message, options=message.options._replace(mint_by_ms=max(1, remote_ms + left_ms))
+    )
 
 
 def _decoded(kind: int, fields: list[Any]) -> Any:

@@ -18,6 +18,7 @@ from dynamo_ray.client.transport.flow_control import FlowControl
 from dynamo_ray.client.transport.keyed_senders import KeyedSenders
 from dynamo_ray.client.transport.operations import OperationKind
 from dynamo_ray.core.client.attempts import MAX_PATIENCE_S, MIN_PATIENCE_S
+from dynamo_ray.core.client.mint_windows import LARGE_BYTES
 from dynamo_ray.core.messages.exact import ClientExact, Operate
 from dynamo_ray.core.messages.messages import ClientGet, ClientPut
 from dynamo_ray.native import module
@@ -151,6 +152,8 @@ class SingleRequests:
     def _set_timeouts(self, sender: Any, channel: Channel) -> None:
         coordinators, now = self._coordinators, self._traffic.loop.time()
         sender.late_s = coordinators.ping_after_s(channel)
+        sender.window_s = coordinators.window_s(channel, 0, now)
+        sender.large_window_s = coordinators.window_s(channel, LARGE_BYTES + 1, now)
         sender.takes_degraded_gets = now < coordinators.settled_until
         sender.takes_degraded_puts = now < coordinators.stays_until
         sender.default_s = self._traffic.timeouts.default_s(now)
@@ -226,6 +229,7 @@ class SingleRequests:
             self._traffic.on_latencies(quickest_s, slowest_s)
             self._coordinators.budget.requests += count
             self._coordinators.on_answers(channel, count, quickest_s, slowest_s, now)
+            self._coordinators.on_round_trip(channel, slowest_s, now)
             session.channels.on_operations(count)
         sender.is_used = bool(count or sender.waiting or sender.has_socket)
         if not sender.is_used:
@@ -254,11 +258,12 @@ class SingleRequests:
             self._resume_one(connection, channel, pending)
 
     def _resume_one(self, connection: Connection, channel: Channel, pending: Any) -> None:
-        kind, row, options, waiter, call, sent_at = pending
-        sent_at += self._traffic.loop.time() - runtime.monotonic()  # the two clocks may differ
+        kind, row, options, waiter, call, sent_at, window_s = pending
+        age_s = runtime.monotonic() - sent_at  # first, so that a pause cannot shorten the window
+        sent_at = self._traffic.loop.time() - age_s  # the two clocks may differ
         future = waiter if isinstance(waiter, asyncio.Future) else waiter()
         request = self._kinds[kind].request_for(row, options, future, sent_at)
-        connection.await_call(call, *request.resume(channel))
+        connection.await_call(call, *request.resume(channel, window_s))
 
 
 def _is_free(sender: Any) -> bool:

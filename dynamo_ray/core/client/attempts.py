@@ -35,6 +35,7 @@ class Reason(Enum):
 
     FLAG = "flag"
     FEWER_OPTIONS = "earlier coordinator"
+    LAPSED = "lapsed attempt"
     LATE = "late coordinator"
     OVERDUE = "overdue coordinator"
     SILENT = "silent coordinator"
@@ -79,6 +80,8 @@ class Attempt(Generic[C]):
     reason: Reason | None = None
     is_first: bool = False  # it is the only one since the call began anew, and was not given up
     is_traced: bool = False  # its reply waits for all nodes, so its duration means nothing
+    purpose: Reason | None = None  # its `reason`, or that of the lapsed attempt that it repeats
+    window_s: float = 0.0  # see mint_windows.py; 0 if it has no window
     is_given_up: bool = False  # it was found LATE, OVERDUE or SILENT, but a reply still counts
     wake_at: float = 0.0
     pinged: Sequence[C] = ()  # those to ping after `on_wake`, and whose answers the next one needs
@@ -88,6 +91,10 @@ class Attempt(Generic[C]):
         # This is a lower bound, because most attempts end before their size matters.
         wait_s = 0.0 if self._pings_at_once else self.coordinators.ping_after_s(self.coordinator)
         self.wake_at = self.sent_at + min(wait_s, MIN_PATIENCE_S)
+
+    @property
+    def mint_by(self) -> float:
+        return self.sent_at + self.window_s
 
     @property
     def _pings_at_once(self) -> bool:
@@ -152,6 +159,12 @@ class Attempt(Generic[C]):
         explained_s = OVERDUE_FACTOR * all_.lateness.late_s(one, size) + all_.load_s
         is_overdue = waited_s >= max(explained_s, min(MAX_LATE_S, OVERDUE_SHARE * self.timeout_s))
         return size > 0 and is_overdue and all_.try_hedge(one, len(self.rows), now)
+
+    def on_minted_or_lapsed(self, is_lapsed: bool, now: float) -> None:
+        """Let the next windows allow for this attempt's round trip, unless a fault explains it."""
+        if not self.is_given_up and (is_lapsed or not self.is_traced):
+            took_s = max(now - self.sent_at, self.window_s if is_lapsed else 0.0)
+            self.coordinators.on_round_trip(self.coordinator, took_s, now, size_of(self.message))
 
     def on_reply(self, now: float) -> None:
         """Report this attempt's duration to the record of the coordinators."""

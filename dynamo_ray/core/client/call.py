@@ -7,6 +7,7 @@ none. `_next` then acts on the most urgent reason:
     reason          after                                  goes to            how often
     FLAG            a hedged put's first attempt succeeds  the same one       once
     FEWER_OPTIONS   an earlier release refuses an option   the same one       once per option
+    LAPSED          a put has missed its window            the same one       until the deadline
     LATE, OVERDUE,  no reply yet (attempts.py); the        the least tried    ROUNDS times to each
       SILENT          attempt stays pending: a *hedge*
     FAILOVER        a lost connection or a refusal         the least tried    ROUNDS times to each
@@ -16,7 +17,8 @@ none. `_next` then acts on the most urgent reason:
     SECOND_PUT      a survivor (second_puts.py)            any                once
 
 The last three begin anew: no coordinator counts as tried, and a default time-out starts again.
-OVERLOAD does not while a write that may have been applied is still to be resent.
+OVERLOAD does not while a write that may have been applied is still to be resent. On the same
+condition, the first two lapses start a default time-out again.
 
 A success closes its row, unless it is itself a reason. Replies to closed rows only inform the
 record of the coordinators. A cancelled row is not resent, but nothing is recalled.
@@ -29,6 +31,8 @@ These rules of docs/internals/invariants.md protect writes:
   attempt lacks the flag, so if it succeeds, its hedge could bring back an overwritten value. The
   call therefore repeats it before it answers: FLAG. If that fails, the first success stands, with
   the limits of resent puts in docs/internals/rare-limits.md.
+- no-late-mints: a put without a context is answered only when no attempt can be minted any more,
+  because each has a reply or its window is over (mint_windows.py).
 - known-outcomes: if any attempt may have written a row, its failure is an unknown outcome.
 
 The fast path sends a first attempt without this class, and hands it over when a ping is due or the
@@ -39,21 +43,26 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
+from enum import Enum
 from typing import Any, Generic
 
-from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.client import replies
 from dynamo_ray.core.client.attempts import Attempt, Reason
 from dynamo_ray.core.client.coordinators import C, Coordinators
 from dynamo_ray.core.client.exact import OUTCOME_UNKNOWN
+from dynamo_ray.core.client.mint_windows import GROWTH, OpenWindows, needs_window, transfer_s
 from dynamo_ray.core.client.misdated_puts import without_misdated
+from dynamo_ray.core.client.resends import ANEW, PAUSE_S, Resends
+from dynamo_ray.core.client.resends import ROUNDS as ROUNDS
 from dynamo_ray.core.client.second_puts import UNFINISHED, finished, second_put
 from dynamo_ray.core.client.timeouts import GRACE_S, Deadline, Timeouts
+from dynamo_ray.core.lateness import ROUNDING_S
 from dynamo_ray.core.messages.encoding import too_old_for
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone
 from dynamo_ray.core.messages.messages import (
     ALWAYS_REFUSED,
     BUSY,
+    LAPSED,
     TRANSIENT,
     ClientPut,
     Code,
@@ -61,13 +70,12 @@ from dynamo_ray.core.messages.messages import (
     Refused,
     is_too_new,
 )
-from dynamo_ray.core.messages.options import RequestOptions
+from dynamo_ray.core.messages.sizes import size_of
 from dynamo_ray.core.messages.unions import ClientReply, ClientRequest
 from dynamo_ray.core.values import value
 
-ROUNDS = 3
 UPDATE_TRIES = 5
-PAUSE_S = 0.05
+EXTENDED_LAPSES = 2
 MIN_TIMEOUT_S = 0.01
 # Refusals after which another coordinator may still accept the request.
 NOT_STARTED = TRANSIENT | {Code.TOO_OLD}
@@ -75,7 +83,6 @@ NOT_STARTED = TRANSIENT | {Code.TOO_OLD}
 REFUSED_EVERYWHERE = ALWAYS_REFUSED - {Code.BAD_REQUEST, Code.FORBIDDEN}
 UNREACHED = Refused(Code.UNAVAILABLE, "no coordinator could be reached")
 TIMED_OUT = Refused(Code.UNKNOWN, "no coordinator answered before the time-out")
-ANEW = Reason.OVERLOAD, Reason.UPDATE, Reason.SECOND_PUT
 HAS_RESULT = Reason.FLAG, Reason.TOO_FEW_OWNERS  # such an attempt only tries to do better
 
 
@@ -88,7 +95,10 @@ class Ping(Generic[C]):
 
 @value
 class Answer:
-    """Effect: give the callers `reply`, except for `open_rows`, which begin anew for `reason`."""
+    """Effect: give the callers `reply`, except for `open_rows`, which begin anew for `reason`.
+
+    Without a reason, those rows only wait for a window's end.
+    """
 
     reply: ClientReply
     open_rows: Collection[int] = ()
@@ -96,6 +106,20 @@ class Answer:
 
 
 Effects = list[Attempt[C] | Ping[C] | Answer]
+
+
+class State(Enum):
+    """What a call waits for.
+
+    NEW ──► WAITING ◄──► PAUSED
+               └──no row is open──► HOLDING ──no window is open──► ANSWERED
+    """
+
+    NEW = "its start"
+    WAITING = "a reply, or a reason to send open rows again"
+    PAUSED = "the time to send open rows again"
+    HOLDING = "the end of the windows of its abandoned attempts"
+    ANSWERED = "nothing"
 
 
 @dataclass(slots=True, eq=False)
@@ -110,70 +134,107 @@ class Call(Generic[C]):
     awaits: Callable[[int], bool]  # whether a row's caller still waits
     is_update: bool = False
     is_traced: bool = False
-    is_answered: bool = False
+    state: State = State.NEW
     # Each open row, with the reason to send it again, or None while it only waits for a reply.
     _open: dict[int, Reason | None] = field(default_factory=dict)
     _reply: Any = UNREACHED  # each row's best result so far, at first a failure
     _maybe_applied: frozenset[int] = frozenset()  # rows that an ended attempt may have written
     _pending: list[Attempt[C]] = field(default_factory=list)  # attempts that have not ended
     _watched: Attempt[C] | None = None  # the latest attempt, while it is pending
-    _tried: list[C] = field(default_factory=list)  # since the call last began anew
-    _ended: Attempt[C] = field(init=False)  # the attempt that has ended last
+    _resends: Resends[C] = field(default_factory=Resends)
+    _windows: OpenWindows = field(default_factory=OpenWindows)
     _deadline: Deadline = field(init=False)
-    _paused_until: float | None = None
-    _again: bool = False  # writes are flagged as retries
-    _known_options: int = len(RequestOptions._fields)  # how many options are safe to send
-    _overloads: int = 0  # resends for OVERLOAD
-    _updates: int = 0  # resends for UPDATE
+    _until: float = 0.0  # the end of PAUSED or HOLDING
     _first_put: PutDone | None = None  # its reply, during the second put
 
     @property
+    def is_answered(self) -> bool:
+        return self.state is State.ANSWERED
+
+    @property
     def wake_at(self) -> float:
-        if self._paused_until is not None:
-            return self._paused_until
+        if self.state is State.PAUSED or self.state is State.HOLDING:
+            return self._until
         return min(self._deadline.at, self._watched.wake_at) if self._watched else self._deadline.at
+
+    def check_invariants(self, now: float) -> None:
+        """Assert what holds after every event. Only tests and the simulator pay for this."""
+        state, rows, pending = self.state, set(range(len(self.message.keys))), self._pending
+        is_decided = state in (State.HOLDING, State.ANSWERED)
+        assert state is not State.NEW, "the first event starts the call"
+        assert self._watched is None or self._watched in pending, "only a pending one is watched"
+        assert self._open.keys() | self._maybe_applied <= rows, "all rows are the message's"
+        assert is_decided == (not self._open), "the result is final once no row is open"
+        assert not (is_decided and pending), "no reply changes a final result"
+        assert state is not State.WAITING or pending, "it waits for some reply"
+        assert state is not State.PAUSED or any(self._open.values()), "a resend ends a pause"
+        for row, reason in self._open.items():
+            assert reason or any(row in one.rows for one in pending), "no open row is forgotten"
+        for attempt in pending:
+            assert attempt in self._windows or not attempt.window_s, "only a reply closes a window"
+        if state is State.ANSWERED:
+            assert not self._windows.held_rows(now), "no node can mint an answered put"
+        if state is State.HOLDING:
+            assert self._until == self._windows.ends_at, "it holds as long as needed, and no longer"
+        if isinstance(self.message, ClientPut) and not is_decided:
+            codes = self._codes()
+            resent = {row for row, why in self._open.items() if why and row not in codes}
+            allowed = {Reason.FLAG, Reason.LAPSED, Reason.FEWER_OPTIONS}
+            assert {self._open[row] for row in resent} <= allowed, "a success is only flagged"
 
     # ---- events
 
-    def start(self, first: C | None, now: float) -> Effects[C]:
+    def start(self, first: C | None, now: float, window_s: float | None = None) -> Effects[C]:
+        """Make the first attempt. If the fast path has sent it, `window_s` is the one it chose."""
         if first is None:
             return self._answer(UNREACHED)
         self._set_deadline(now)
-        return [self._attempt(first, self.message, range(len(self.message.keys)), None, now)]
+        rows = range(len(self.message.keys))
+        return [self._attempt(first, self.message, rows, None, now, window_s)]
 
     def start_later(self, now: float) -> Effects[C]:
         """Start with a pause, in which a client whose coordinators have all left looks for one."""
         self._set_deadline(now)
         self._open = dict.fromkeys(range(len(self.message.keys)), Reason.FAILOVER)
-        self._paused_until = now + min(ROUNDS * PAUSE_S, self._left_s(now) / 2)
+        self.state, self._until = State.PAUSED, now + min(ROUNDS * PAUSE_S, self._left_s(now) / 2)
         return []
 
     def on_reply(self, attempt: Attempt[C], reply: ClientReply, now: float) -> Effects[C]:
         attempt.on_reply(now)
+        if attempt.window_s:
+            self._close_window(attempt, reply, now)
         if attempt.reason is None and attempt is self._watched and replies.is_plain(reply):
             return self._answer(reply)  # nearly every call ends here
         if isinstance(self.message, ClientExact) and replies.is_unsupported(self.message, reply):
             reply = too_old_for(self.message.kinds)
+        is_bad = isinstance(reply, Refused) and reply.code == Code.BAD_REQUEST
+        if attempt.reason is Reason.FEWER_OPTIONS and not is_bad:
+            self.coordinators.on_lacking_windows(attempt.coordinator, now)
         if isinstance(reply, Refused):
-            if reply.code in NOT_STARTED:
+            if reply.code in NOT_STARTED and reply.text != LAPSED:
                 self.coordinators.on_failed(attempt.coordinator, now)
             return self._on_refusal(attempt, reply, reply.code in OUTCOME_UNKNOWN, now)
         may_do_better = replies.lacks_owners(reply) and self._on_lacking_owners(attempt, now)
         if not self._end(attempt):
-            return []
+            return self._release(now)
         self._on_results(attempt, reply, may_do_better)
+        self._on_lapses(attempt, reply, now)
         return self._next(now)
 
     def on_failure(
         self, attempt: Attempt[C], was_sent: bool, now: float, why: Refused = UNREACHED
     ) -> Effects[C]:
         """Handle an attempt that will get no reply."""
-        if was_sent and not attempt.is_given_up:
+        if not was_sent:
+            self._windows.pop(attempt, None)
+        elif not attempt.is_given_up:
             self.coordinators.on_failed(attempt.coordinator, now)
         return self._on_refusal(attempt, why, was_sent, now)
 
     def on_wake(self, heard: Collection[C], now: float) -> Effects[C]:
-        if self._paused_until is not None:
+        if self.state is State.HOLDING:
+            return self._release(now)
+        if self.state is State.PAUSED:
             return self._next(now)
         if self._deadline.has_passed(now):
             for pending in tuple(self._pending):
@@ -184,7 +245,7 @@ class Call(Generic[C]):
             return []
         if (reason := attempt.on_wake(heard, now)) is None:
             return [Ping(attempt.pinged)] if attempt.pinged else []
-        if attempt.reason in HAS_RESULT:
+        if attempt.purpose in HAS_RESULT:
             self._end(attempt, maybe_applied=True)
         else:
             self._open |= dict.fromkeys(self._failed_rows(attempt), reason)
@@ -197,7 +258,8 @@ class Call(Generic[C]):
         if attempt not in self._pending:
             return False
         self._pending.remove(attempt)
-        self._ended, self._watched = attempt, None if attempt is self._watched else self._watched
+        self._resends.ended = attempt
+        self._watched = None if attempt is self._watched else self._watched
         if maybe_applied:
             self._maybe_applied = self._maybe_applied.union(attempt.rows)
         return True
@@ -207,19 +269,21 @@ class Call(Generic[C]):
     ) -> Effects[C]:
         """Handle an attempt that has failed as a whole."""
         if not self._end(attempt, maybe_applied):
-            return []
+            return self._release(now)
         code, sent, rows, reason = refusal.code, attempt.message, self._failed_rows(attempt), None
         # A missing connection says less than any refusal, and overload explains an expiry.
-        is_news = refusal is not UNREACHED or attempt.reason is Reason.OVERLOAD
+        is_news = refusal is not UNREACHED or attempt.purpose is Reason.OVERLOAD
         is_news &= code != Code.EXPIRED or self._reply is UNREACHED
         if code == Code.OVERLOADED:
             self.timeouts.on_overload(now)
-        if not isinstance(sent, ClientExact) and is_too_new(code, sent):
-            self._known_options, reason = len(sent.options.fields) - 1, Reason.FEWER_OPTIONS
-        elif attempt.reason is Reason.TOO_FEW_OWNERS and code != Code.OVERLOADED:
-            reason, is_news = None if maybe_applied else attempt.reason, False
+        if attempt.window_s and code == Code.BAD_REQUEST:  # the window is the newest option
+            reason = Reason.FEWER_OPTIONS
+        elif not isinstance(sent, ClientExact) and is_too_new(code, sent):
+            self._resends.known_options, reason = len(sent.options.fields) - 1, Reason.FEWER_OPTIONS
+        elif attempt.purpose is Reason.TOO_FEW_OWNERS and code != Code.OVERLOADED:
+            reason, is_news = None if maybe_applied else attempt.purpose, False
         elif code in BUSY and (
-            attempt.reason is not None or self._left_s(now) < now - attempt.sent_at
+            attempt.purpose is not None or self._left_s(now) < now - attempt.sent_at
         ):
             reason = Reason.OVERLOAD  # a third coordinator at once would only add load
         elif code in NOT_STARTED or refusal is UNREACHED:
@@ -228,7 +292,30 @@ class Call(Generic[C]):
             self._take(refusal, dict.fromkeys(rows, 0))
         for row in rows:
             self._note_failure(row, code, reason)
+        self._on_lapses(attempt, refusal, now)
         return self._next(now)
+
+    def _close_window(self, attempt: Attempt[C], reply: ClientReply, now: float) -> None:
+        """Learn from the reply to an attempt with a window, and close that unless it is unknown."""
+        count = len(attempt.rows)
+        codes = replies.codes_of(reply, count)
+        # The coordinator holds a success until its own abandoned mints have expired.
+        if OUTCOME_UNKNOWN.isdisjoint(codes.values()):
+            self._windows.pop(attempt, None)
+        if not codes or replies.lapsed_of(reply, count):
+            attempt.on_minted_or_lapsed(bool(codes), now)
+
+    def _on_lapses(self, attempt: Attempt[C], reply: ClientReply, now: float) -> None:
+        """Note the open rows that have missed the attempt's window, in place of other reasons."""
+        rows = [attempt.rows[at] for at in replies.lapsed_of(reply, len(attempt.rows))]
+        if rows := [row for row in rows if row in self._open]:
+            codes, resends = self._codes(), self._resends
+            rows = [row for row in rows if row in codes or attempt.purpose is Reason.FLAG]
+            self._open |= dict.fromkeys(rows, Reason.LAPSED)
+            # The wait of an attempt that was given up says nothing about the next one's.
+            took_s = 0.0 if attempt.is_given_up else now - attempt.sent_at
+            resends.lapsed = attempt
+            resends.least_window_s = GROWTH * max(attempt.window_s, took_s)
 
     def _on_results(self, attempt: Attempt[C], reply: Any, may_do_better: bool) -> None:
         """Handle a reply that has a result or a failure for each key."""
@@ -240,7 +327,9 @@ class Call(Generic[C]):
         self._maybe_applied |= {row for row in codes if codes[row] in OUTCOME_UNKNOWN}
         degraded = {attempt.rows[at] for at in replies.degraded_reads(reply)}
         failed, taken = set(self._failed_rows(attempt)), {}
-        can_flag = isinstance(reply, PutDone) and replies.is_again(self._next_message())
+        can_flag = isinstance(reply, PutDone) and replies.is_again(
+            self._resends.message_for(self.message)
+        )
         for at, row in enumerate(attempt.rows):
             if row not in self._open or (row not in failed and (row in codes or row in degraded)):
                 continue  # its earlier result is as good
@@ -257,7 +346,7 @@ class Call(Generic[C]):
 
     def _reason_after(self, attempt: Attempt[C], code: int) -> Reason | None:
         is_short = code == Code.UNKNOWN and isinstance(self.message, ClientPut)
-        if (is_short or code in replies.NO_QUORUM) and attempt.reason is not Reason.TOO_FEW_OWNERS:
+        if (is_short or code in replies.NO_QUORUM) and attempt.purpose is not Reason.TOO_FEW_OWNERS:
             return Reason.TOO_FEW_OWNERS  # only once, or an outage would multiply the load
         return Reason.OVERLOAD if code == Code.OVERLOADED else None
 
@@ -273,8 +362,8 @@ class Call(Generic[C]):
         is_usual = replies.has_usual_quorum(attempt.message, self.timeouts.cluster.settings)
         if is_usual and not all_.on_lacking_owners(one, not attempt.is_first, now):
             return False
-        is_alone = self._pending == [attempt] and attempt.reason is not Reason.TOO_FEW_OWNERS
-        has_untried = any(other not in self._tried for other in all_.others(one, now))
+        is_alone = self._pending == [attempt] and attempt.purpose is not Reason.TOO_FEW_OWNERS
+        has_untried = any(other not in self._resends.tried for other in all_.others(one, now))
         return is_alone and has_untried and not replies.is_strict(self.message)
 
     def _take(self, reply: ClientReply, places: dict[int, int]) -> None:
@@ -305,7 +394,7 @@ class Call(Generic[C]):
                     return effects
                 self._open |= dict.fromkeys(rows)
                 return self._next(now)
-        self._paused_until = None
+        self.state = State.WAITING
         return [] if self._open else self._conclude(now)
 
     def _close_rows(self) -> None:
@@ -317,7 +406,7 @@ class Call(Generic[C]):
             # do that, and a put that has been hedged may still need it.
             if reason is not Reason.FLAG and not self.awaits(row):
                 self._open[row] = reason = None
-                if not self._again:
+                if not self._resends.again:
                     pending.discard(row)
             if reason is None and row not in pending:
                 del self._open[row]
@@ -326,61 +415,46 @@ class Call(Generic[C]):
 
     def _resend(self, reason: Reason, rows: list[int], now: float) -> Effects[C] | None:
         """Send `rows` again, now or after a pause. Return None if that is not possible."""
-        if (coordinator := self._coordinator_for(reason, now)) is None:
+        resends = self._resends
+        coordinator = resends.coordinator_for(reason, self.coordinators, self._pending, now)
+        if coordinator is None:
             return None
         is_uncertain = not self._uncertain_rows().isdisjoint(rows)
         # Overload can last minutes, and by then nodes have forgotten a write's id.
         is_anew = reason in ANEW and not (
             reason is Reason.OVERLOAD and (is_uncertain or self._to_update())
         )
-        pause_s, effects = self._pause_s(reason, coordinator), Effects[C]()
-        if self._paused_until is None:
+        if reason is Reason.LAPSED and resends.lapses < EXTENDED_LAPSES and not is_uncertain:
+            self._set_deadline(now)  # without a window, the attempt might have been in time
+        pause_s, effects = resends.pause_s(reason, coordinator, self.timeout_s), Effects[C]()
+        if self.state is not State.PAUSED:
             if not self._has_time(reason, is_anew, now + pause_s, now):
                 return None
             if is_anew:
-                waiting = {*self._open, *getattr(self._reply, "unfinished", ())}
-                effects.append(Answer(self._result(now), waiting | {*self._to_update()}, reason))
-            self._paused_until = now + pause_s
-        if pause_s and now < self._paused_until:
+                waiting = {*self._open, *getattr(self._reply, "unfinished", ()), *self._to_update()}
+                waiting |= self._windows.held_rows(now)
+                effects.append(Answer(self._result(now), waiting, reason))
+            self.state, self._until = State.PAUSED, now + pause_s
+        if pause_s and now < self._until:
             return effects
-        self._paused_until = None
+        self.state = State.WAITING
         if is_anew:
-            self._tried = [one.coordinator for one in self._pending]
+            resends.tried = [one.coordinator for one in self._pending]
             self._set_deadline(now)
         elif self._left_s(now) <= 0:
             return None
-        self._again |= is_uncertain
-        self._overloads += reason is Reason.OVERLOAD
-        message = replies.select_rows(self._next_message(), rows)
+        resends.again |= is_uncertain
+        resends.overloads += reason is Reason.OVERLOAD
+        resends.lapses += reason is Reason.LAPSED
+        message = replies.select_rows(resends.message_for(self.message), rows)
         return [*effects, self._attempt(coordinator, message, rows, reason, now)]
-
-    def _coordinator_for(self, reason: Reason, now: float) -> C | None:
-        if reason in (Reason.FLAG, Reason.FEWER_OPTIONS):
-            return self._ended.coordinator
-        asked = [one.coordinator for one in self._pending]
-        free = [one for one in self.coordinators.ordered(now) if one not in asked]
-        if reason is Reason.TOO_FEW_OWNERS:
-            others = self.coordinators.others(self._ended.coordinator, now) + free
-            free = [one for one in others if one not in self._tried]
-        elif reason not in ANEW:
-            free = [one for one in free if self._tried.count(one) < ROUNDS]
-            free.sort(key=self._tried.count)
-        return free[0] if free else None
-
-    def _pause_s(self, reason: Reason, coordinator: C) -> float:
-        if reason in (Reason.FLAG, Reason.FEWER_OPTIONS, Reason.SECOND_PUT):
-            return 0.0
-        if reason is Reason.OVERLOAD:
-            return Backoff(PAUSE_S, max(PAUSE_S, self.timeout_s / 8)).nth_s(self._overloads)
-        turns = self._updates if reason is Reason.UPDATE else self._tried.count(coordinator)
-        return turns * PAUSE_S
 
     def _has_time(self, reason: Reason, is_anew: bool, at: float, now: float) -> bool:
         """Return whether an attempt is worth sending at the time `at`."""
         if not is_anew:
             return self._left_s(at) > 0
         if reason is Reason.OVERLOAD:  # a time-out would turn a refusal into an unknown outcome
-            took_s = now - self._ended.sent_at
+            took_s = now - self._resends.ended.sent_at
             return at + took_s < self.timeouts.ends_at(self.since, self.timeout_s, now)
         return (
             reason is Reason.SECOND_PUT or self.timeouts.left_s(self.since, self.timeout_s, at) > 0
@@ -393,18 +467,40 @@ class Call(Generic[C]):
     def _left_s(self, now: float) -> float:
         return self._deadline.ends_at - now
 
-    def _next_message(self) -> ClientRequest:
-        return replies.resent(self.message, self._again, self._known_options)
-
     def _attempt(
-        self, to: C, message: ClientRequest, rows: Sequence[int], reason: Reason | None, now: float
+        self,
+        to: C,
+        message: ClientRequest,
+        rows: Sequence[int],
+        reason: Reason | None,
+        now: float,
+        window_s: float | None = None,
     ) -> Attempt[C]:
-        terms = self._left_s(now), rows, reason, not self._tried, self.is_traced
+        resends, left_s = self._resends, self._left_s(now)
+        if reason is Reason.LAPSED:  # it takes the lapsed one's place
+            is_first, purpose = resends.lapsed.is_first, resends.lapsed.purpose
+        else:
+            is_first, purpose = not resends.tried, reason
+            resends.tried.append(to)
+        if window_s is None:
+            has_window = needs_window(message) and reason is not Reason.FEWER_OPTIONS
+            window_s = self._window_s(to, message, now) if has_window else 0.0
+        terms = left_s, rows, reason, is_first, self.is_traced, purpose, window_s
         self._watched = attempt = Attempt(self.coordinators, to, message, now, *terms)
+        if window_s:
+            self._windows.open(attempt)
         self._pending.append(attempt)
-        self._tried.append(to)
         self._open |= dict.fromkeys(rows)
+        self.state = State.WAITING
         return attempt
+
+    def _window_s(self, to: C, message: ClientRequest, now: float) -> float:
+        """Return the window of an attempt. `window_s` in native/client/sender.c repeats this."""
+        size = size_of(message)
+        if not (usual_s := self.coordinators.window_s(to, size, now)):
+            return 0.0
+        usual_s += transfer_s(size + self.timeouts.window.in_flight)
+        return min(self._left_s(now) + ROUNDING_S, max(usual_s, self._resends.least_window_s))
 
     # ---- the answer
 
@@ -414,20 +510,33 @@ class Call(Generic[C]):
             self._end(pending, maybe_applied=True)
         result = self._result(now)
         if rows := self._to_update():
-            self._open, self._updates = dict.fromkeys(rows, Reason.UPDATE), self._updates + 1
+            self._open = dict.fromkeys(rows, Reason.UPDATE)
+            self._resends.updates += 1
         elif isinstance(result, PutDone) and result.unfinished and self._first_put is None:
-            self.message, self._again = second_put(self.message, result), False
+            self.message, self._resends.again = second_put(self.message, result), False
             self._first_put = self._reply = result
             self._maybe_applied = frozenset()
             self._take(UNFINISHED, dict.fromkeys(result.unfinished, 0))
             self._open = dict.fromkeys(result.unfinished, Reason.SECOND_PUT)
+        elif held := self._windows.held_rows(now):
+            self.state, self._reply, self._until = State.HOLDING, result, self._windows.ends_at
+            return [Answer(result, held)]
         else:
             return self._answer(result)
         return self._next(now)
 
+    def _release(self, now: float) -> Effects[C]:
+        """Give the answer that is being held, once no window is open."""
+        if self.state is not State.HOLDING:
+            return []
+        if not self._windows.held_rows(now):
+            return self._answer(self._reply)
+        self._until = self._windows.ends_at
+        return []
+
     def _to_update(self) -> list[int]:
         """Return the rows of an `update` to send again, which its caller cannot do safely."""
-        if not self.is_update or self._updates + 1 >= UPDATE_TRIES:
+        if not self.is_update or self._resends.updates + 1 >= UPDATE_TRIES:
             return []
         codes, is_put = self._codes(), isinstance(self.message, ClientPut)
         expired = {row for row in codes if codes[row] == Code.EXPIRED and is_put}
@@ -437,12 +546,12 @@ class Call(Generic[C]):
     def _result(self, now: float) -> ClientReply:
         """Return `_reply` as the callers may see it."""
         # Between an update's tries, the limits or the secret of its context may have changed.
-        certain = () if self._updates else REFUSED_EVERYWHERE
+        certain = () if self._resends.updates else REFUSED_EVERYWHERE
         reply = replies.mark_unknown(self._reply, self._uncertain_rows(), certain)
         if self._first_put is not None:
             reply = finished(self._first_put, reply)
         return without_misdated(reply, now - self.since) if isinstance(reply, PutDone) else reply
 
     def _answer(self, reply: ClientReply) -> Effects[C]:
-        self.is_answered, self._pending, self._watched = True, [], None
+        self.state, self._open, self._pending, self._watched = State.ANSWERED, {}, [], None
         return [Answer(reply)]

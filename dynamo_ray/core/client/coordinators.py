@@ -15,11 +15,12 @@ Times are monotonic, in seconds.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import islice
 from math import inf
 from typing import Generic, Protocol, TypeVar
 
+from dynamo_ray.core.client.mint_windows import RoundTrips
 from dynamo_ray.core.lateness import FACTOR, MIN_LATE_S, HedgeBudget, Lateness, load_s
 from dynamo_ray.core.membership.pool import try_order
 
@@ -28,6 +29,7 @@ MIN_ANSWERS = 20  # of fewer, even the quickest may have been delayed by load
 SHARE = 0.75  # of the time after which an answer is late; two such waits come before a hedge
 FAILED_S = 0.2  # a coordinator that fails fast has no load, and would attract all requests
 CUT_OFF_S = 5.0
+NO_WINDOWS_S = 10.0  # until a coordinator that has refused a window may have been upgraded
 SETTLED_S = 0.5  # between two repeated reads while they bring nothing
 
 
@@ -53,6 +55,8 @@ class Health:
     cut_off_until: float = -inf
     quickest_s: float = inf  # its quickest answer,
     answers: int = 0  # of so many
+    round_trips: RoundTrips = field(default_factory=RoundTrips)
+    lacks_windows_until: float = -inf  # it runs a release before 0.10
 
 
 class Coordinators(Generic[C]):
@@ -91,6 +95,13 @@ class Coordinators(Generic[C]):
         self.lateness.on_answer(coordinator, most_s, now, size)
         self._has_answers, health = True, self._of(coordinator)
         health.quickest_s, health.answers = min(health.quickest_s, least_s), health.answers + count
+
+    def on_round_trip(self, coordinator: C, took_s: float, now: float, size: int = 0) -> None:
+        """Let the windows of puts allow for a request of `size` bytes that has taken `took_s`."""
+        self._of(coordinator).round_trips.peak_for(size).on_round_trip(took_s, now)
+
+    def on_lacking_windows(self, coordinator: C, now: float) -> None:
+        self._of(coordinator).lacks_windows_until = now + NO_WINDOWS_S
 
     def on_heard(self, coordinator: C, at: float) -> None:
         self.lateness.on_heard(coordinator, at)
@@ -154,6 +165,13 @@ class Coordinators(Generic[C]):
     def ping_after_s(self, coordinator: C, size: int = 0) -> float:
         """Return how long to wait for the answer to a request of `size` bytes before a ping."""
         return SHARE * self.lateness.late_s(coordinator, size)
+
+    def window_s(self, coordinator: C, size: int, now: float) -> float:
+        """Return the window of a put of `size` bytes without its `transfer_s`, or 0 for none."""
+        health = self._of(coordinator)
+        if now < health.lacks_windows_until:
+            return 0.0
+        return health.round_trips.window_s(self.lateness.late_s(coordinator), size)
 
     def hedge_after_s(self, coordinator: C) -> float:
         """Return how long to wait for the answer to that ping."""

@@ -10,6 +10,7 @@ from dynamo_ray.core.client.exact import failures_of
 from dynamo_ray.core.messages.encoding import unknown_kind
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind, Outcome, level_of
 from dynamo_ray.core.messages.messages import (
+    LAPSED,
     ClientGet,
     ClientPut,
     Code,
@@ -125,6 +126,13 @@ def codes_of(reply: Any, count: int) -> dict[int, int]:
     if isinstance(reply, Refused):
         return dict.fromkeys(range(count), reply.code)
     return {failure.index: failure.code for failure in reply.failures}
+
+
+def lapsed_of(reply: Any, count: int) -> list[int]:
+    """Return the rows that have missed their window, of `count` in all."""
+    if isinstance(reply, Refused):
+        return [*range(count)] if reply.text == LAPSED else []
+    return [failure.index for failure in reply.failures if failure.text == LAPSED]
 
 
 def degraded_reads(reply: ClientReply) -> list[int]:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Hashable, Mapping, Sequence, Set
 from dataclasses import replace
 from math import inf
 
-from dynamo_ray.core.coordination.combined_reply import CallResult
+from dynamo_ray.core.coordination.combined_reply import CallResult, Failed
 from dynamo_ray.core.coordination.delayed_repair import DelayedRepairs, age_ms
 from dynamo_ray.core.coordination.fairness import (
     BACKLOG_FACTOR,
@@ -18,7 +18,12 @@ from dynamo_ray.core.coordination.fairness import (
     SMALL_WEIGHT,
     QueuedRequest,
 )
-from dynamo_ray.core.coordination.fallback_to_python import Allowance, FastPathRequest, InlineTotals
+from dynamo_ray.core.coordination.fallback_to_python import (
+    Allowance,
+    FastPathRequest,
+    InlineTotals,
+    SentCalls,
+)
 from dynamo_ray.core.coordination.get import Get
 from dynamo_ray.core.coordination.late_copies import LateCopies, LateCopy, batches
 from dynamo_ray.core.coordination.operation import NodeCall, Operation, calls_of
@@ -33,7 +38,8 @@ from dynamo_ray.core.coordination.requests import GetRequest, Group, PutRequest,
 from dynamo_ray.core.coordination.row_results import RowResults
 from dynamo_ray.core.coordination.speculation import SilenceOf
 from dynamo_ray.core.coordination.staleness import StaleReads
-from dynamo_ray.core.lateness import MAX_KEYS, drop_after_s, load_s
+from dynamo_ray.core.deadlines import Deadlines
+from dynamo_ray.core.lateness import MAX_KEYS, ROUNDING_S, drop_after_s, load_s
 from dynamo_ray.core.membership.missed_copies import MissedCopies
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import Done, GetOutcome, OperationEffect, PutOutcome, Send
@@ -67,6 +73,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
     _fast_puts       the C code's count of puts, as last reported
     _removed         the nodes that have left the ring. Their copies and reads no longer count
     _awaited         the clients' requests that have begun in Python, and have no answer yet
+    _held            those of them that only wait for abandoned mints to expire (open_mints.py)
     _fast_load       returns the number of such requests in C
     """
 
@@ -79,7 +86,12 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         self.delayed_repairs = DelayedRepairs(self._limits.batch_bytes)
         self._removed: frozenset[bytes] = frozenset()
         self._awaited: set[RowResults] = set()
+        self._held = Deadlines[tuple[QueuedRequest, PutRequest]]()
         self._fast_load: Callable[[], int] = lambda: 0
+
+    @property
+    def in_flight(self) -> int:
+        return super().in_flight + len(self._held)
 
     @property
     def load(self) -> int:
@@ -137,6 +149,13 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         super().on_fallback(request, is_answered)
         if is_answered and isinstance(request.message, ClientGet):
             self.missed.reads -= len(request.message.keys)
+
+    def can_replay(self, routed_by: RoutingContext, sent: SentCalls) -> bool:
+        """Return whether a put that C has routed earlier would still ask the same nodes to mint."""
+        suspected = self.routing.suspected
+        if routed_by.ring is not self.routing.ring or not suspected >= routed_by.suspected:
+            return False
+        return suspected.isdisjoint(node for node, kind, _ in sent if kind == Mint.KIND)
 
     def on_stale_reads(self, keys: Sequence[tuple[bytes, int]], missed_ms: Sequence[int]) -> None:
         """Schedule read repairs and update staleness metrics for gets that C code has served.
@@ -218,6 +237,16 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             self._read_for_repair(keys)
         return out + self._effects()
 
+    def wakes_at(self) -> float | None:
+        at = super().wakes_at()
+        return min(inf if at is None else at, self._held.earliest) if self._held else at
+
+    def on_wake(self, now: float, wall_ms: int, silence_s: SilenceOf) -> list[CoordinatorEffect]:
+        out = super().on_wake(now, wall_ms, silence_s)
+        for request, results in self._held.pop_due(now):
+            self._answer_if_done(request, results)
+        return out + self._effects()
+
     def _read_for_repair(self, keys: Sequence[bytes]) -> None:
         get, deadline = ClientGet(keys), self._now + self._times.linger_s
         for operation in self._split(QueuedRequest(REPAIRER, (), get, deadline))[1]:
@@ -247,8 +276,15 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         return results, [Operation(request, results, group, routing) for group in results.groups]
 
     def _answer_if_done(self, request: QueuedRequest, results: RowResults) -> None:
-        if not results.left:
-            self._awaited.discard(results)
+        if results.left:
+            return
+        if isinstance(results, PutRequest):
+            results.open_mints.is_held = self._now < (until := results.hold_until)
+            if results.open_mints.is_held:
+                self._held.set((request, results), until)
+                return
+            self._held.discard((request, results))
+        self._awaited.discard(results)
         super()._answer_if_done(request, results)
 
     def _start(self, operation: Operation) -> None:
@@ -304,6 +340,9 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         for effect in effects:
             if isinstance(effect, Done):
                 self._on_done(operation, effect.outcome)
+            elif now >= operation.request.mint_by and _lacks_context(effect.message):
+                self._lapse(operation, effect.node)
+                return  # a mint is a put's only effect
             elif may_send and operation.must_split(effect, ring):
                 self._split_put(operation, effect)
             elif not is_closed and operation.is_newly_suspected(effect, self.routing):
@@ -324,6 +363,15 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             self._time_values(operation)
         for send in unsent:
             self._perform(operation, machine.on_unsent(send))
+
+    def _lapse(self, operation: Operation, node: bytes) -> None:
+        """Leave a put to its client, because it is too late for `node` to mint it."""
+        assert isinstance(operation.state_machine, Put)
+        effects = operation.state_machine.on_lapsed(node)
+        for sent in operation.calls.values() if effects else ():
+            # Or the client's next attempt would wait for that node again.
+            self.speculation.lateness.on_late(sent.node, self._now)
+        self._perform(operation, effects)
 
     def _on_deadline(self, operation: Operation) -> None:
         self._perform(operation, operation.state_machine.on_deadline())
@@ -356,10 +404,13 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         if is_merge:
             timeout_s += self._times.linger_s
             self.repaired += len(message.keys) if is_get else 0
-        if is_awaited and not is_get:
-            timeout_s = min(timeout_s, self._time_write(operation, call, sent))
-        timeout_s = min(timeout_s, operation.end - self._now)
-        self._out.append(ToNode(sent.node, call, message, timeout_s, sent.part.epoch))
+        drop_s = self._time_write(operation, call, sent) if is_awaited and not is_get else inf
+        timeout_s, mint_by = min(timeout_s, drop_s, operation.end - self._now), inf
+        if _lacks_context(message):
+            assert isinstance(operation.results, PutRequest)
+            mint_by = min(self._now + timeout_s, operation.request.mint_by)
+            operation.results.open_mints.on_sent(call, operation.rows, mint_by, drop_s)
+        self._out.append(ToNode(sent.node, call, message, timeout_s, sent.part.epoch, mint_by))
 
     def _time_write(self, operation: Operation, call: int, sent: NodeCall) -> float:
         """Measure a mint or merge. Return the time within which the node must begin or drop it."""
@@ -374,10 +425,9 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         late_s = speculation.start_timer(call) if is_small else lateness.late_s(sent.node, size)
         in_c = self._sent_in_c.get((sent.node, message.KIND, message.keys[0]))
         drop_s = in_c.drop_s if in_c else self._drop_s(operation, sent.send.node, late_s)
-        # Rule one-event: a put without a context replaces whatever its node holds. If that node
-        # could still begin it after the hedge's answer, it would replace later writes.
-        if isinstance(message, Mint) and None in message.contexts:
-            speculation.hedge_no_sooner(call, self._now + drop_s + 0.001)  # nodes round to ms
+        # An earlier hedge could only make a duplicate, because its answer would be held until then.
+        if _lacks_context(message):
+            speculation.hedge_no_sooner(call, self._now + drop_s + ROUNDING_S)
         return drop_s
 
     def _drop_s(self, operation: Operation, node: bytes, late_s: float) -> float:
@@ -450,6 +500,13 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         is_dropped = isinstance(result, Refused) and result.code == Code.EXPIRED
         if is_dropped or isinstance(result, Minted | Merged):
             self.speculation.on_answer(call, self._now)
+        if isinstance(sent.part.message, Mint):
+            expires_at = self._close_mint(operation, call, result)
+            is_over = max(self._now, expires_at) >= operation.request.mint_by
+            if is_dropped and is_over and _lacks_context(sent.part.message):
+                if not operation.is_obsolete(sent.send):
+                    self._lapse(operation, sent.send.node)
+                    return
         # A mint that is asked for again adds load, as a hedge does. A slow node's was hedged.
         if is_dropped and isinstance(sent.part.message, Mint) and sent.node not in self._slow:
             self.speculation.budget.spend()
@@ -465,6 +522,17 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         else:
             self._on_answer(operation, sent, result)
 
+    def _close_mint(self, operation: Operation, call: int, result: CallResult) -> float:
+        """Hold no answer for a mint that cannot begin any more. Return when it was to expire."""
+        results = operation.results
+        assert isinstance(results, PutRequest)
+        if result == Failed(True) or (isinstance(result, Refused) and result.code == Code.UNKNOWN):
+            return -inf
+        expires_at = results.open_mints.on_answered(call)
+        if results.open_mints.is_held:
+            self._answer_if_done(operation.request, results)
+        return expires_at
+
     def _resume(self, operation: Operation, sent: NodeCall) -> None:
         ring = self.routing.ring
         if self._now >= operation.end:
@@ -478,13 +546,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             self._on_answer(operation, sent, OWNERS_CHANGED)
 
     def _on_silent(self, operation: Operation, calls: Sequence[NodeCall]) -> None:
-        nodes = {sent.send.node for sent in calls}
-        for call, sent in operation.calls.items():
-            if sent.send.node in nodes and not operation.is_obsolete(sent.send):
-                # Rule one-event, as for a hedge: first the node must be certain to drop the mint.
-                if self.speculation.await_drop(call, self._now):
-                    nodes.remove(sent.send.node)
-        for node in sorted(nodes):
+        for node in sorted({sent.send.node for sent in calls}):
             self._perform(operation, operation.state_machine.on_suspected(node))
 
     def _on_overdue(self, operation: Operation, sent: NodeCall) -> None:
@@ -517,3 +579,8 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             if (age := age_ms(state, operation.begun_ms)) is not None:
                 self.missed.add(age)
         get.missed.clear()
+
+
+def _lacks_context(message: object) -> bool:
+    """Return whether `message` is a mint that replaces whatever its node holds."""
+    return isinstance(message, Mint) and None in message.contexts

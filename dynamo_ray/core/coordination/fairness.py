@@ -11,6 +11,7 @@ from typing import Any
 from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
 from dynamo_ray.core.coordination.steps import TraceRecorder
 from dynamo_ray.core.messages.effects import ReplyTo
+from dynamo_ray.core.messages.messages import ClientPut
 from dynamo_ray.core.messages.unions import ClientRequest
 
 QUANTUM = 64 * 1024
@@ -25,7 +26,8 @@ class QueuedRequest:
     """A client's request that waits in the coordinator's queue.
 
     It is split into groups of keys with the same owners, which are started one at a time. Groups
-    that have not started by the time `start_by` fail.
+    that have not started by the time `start_by` fail. Its puts without a context lapse at
+    `mint_by`, if their window ends before the deadline.
     """
 
     client: Hashable
@@ -36,6 +38,15 @@ class QueuedRequest:
     steps: TraceRecorder | None = None
     waiting: list[Any] | None = None  # unstarted groups, reversed; None before the split
     size: int = 0  # computed when a write is first timed
+    mint_by: float = field(init=False, default=inf)
+
+    def __post_init__(self) -> None:
+        message = self.message
+        if type(message) is ClientPut and 0 < message.options.mint_by_ms / 1000 < self.deadline:
+            self.mint_by = message.options.mint_by_ms / 1000
+
+    def is_late(self, now: float) -> bool:
+        return self.start_by <= now or self.mint_by <= now
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -125,10 +136,10 @@ class FairQueue:
     def late(self, now: float) -> list[QueuedRequest]:
         late: list[QueuedRequest] = []
         for queue in self._queues.values():
-            expired = [request for request in queue.waiting if request.start_by <= now]
+            expired = [request for request in queue.waiting if request.is_late(now)]
             if expired:
                 late += expired
-                queue.waiting = deque(one for one in queue.waiting if one.start_by > now)
+                queue.waiting = deque(one for one in queue.waiting if not one.is_late(now))
         self._on_removed(len(late))
         return late
 

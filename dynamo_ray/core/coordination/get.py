@@ -23,6 +23,7 @@ from dynamo_ray.core.coordination.routing import Route, StandIns
 from dynamo_ray.core.messages.effects import Done, GetOutcome, OperationEffect, Send
 from dynamo_ray.core.messages.messages import BUSY, Code, Failure, Fetch, Fetched, Merge, is_too_new
 from dynamo_ray.core.messages.unions import DataRequest
+from dynamo_ray.core.versions.digests import is_digest
 from dynamo_ray.core.versions.merge import merge
 
 States = Sequence[bytes | None]
@@ -169,6 +170,35 @@ class Get:
             self._digests.held.clear()
             return self._check()
         return self._finish(in_time=False)
+
+    def check_invariants(self) -> None:
+        """Assert what holds after `start` and after each later event. Only tests call this."""
+        owners, pending, replied = set(self._route.owners), self._pending, set(self._answers)
+        assert pending.isdisjoint(replied), "a node is pending after its reply"
+        assert self._counted <= owners & replied, "only an owner that has replied may count"
+        assert len(self._counted) + self._busy <= len(owners), "an owner counts twice"
+        assert not self._strict or pending | replied <= owners, "a strict get has a stand-in"
+        for states in self._answers.values():
+            assert len(states) == len(self._fetch.keys), "a reply needs one state per key"
+            assert not any(map(is_digest, states)), "a digest was accepted without its values"
+
+        held, senders = set(self._digests.held), self._digests.senders
+        assert held <= owners & pending, "only a pending owner's digest may be held"
+        assert held.isdisjoint(senders), "an owner both sends values and waits for them"
+        assert not held or senders & pending, "a digest waits for values that no owner sends"
+        assert self._digests.resolved <= replied, "a digest was resolved, but is no reply"
+
+        if not self.answered:
+            assert len(self._counted) < self._r, "R owners count, but there is no answer"
+            assert pending - self._not_awaited, "no reply is awaited, but there is no answer"
+            assert not self.closed, "the get is closed without an answer"
+            assert self._merged is None and not self.missed, "states are merged before the answer"
+        elif self._merged is None:
+            assert self.closed, "a get that has given up is still open"
+        else:
+            assert self.closed == (not pending), "a get closes exactly when no node is pending"
+            merged = merge_columns([self._merged, *self._of_owners()])
+            assert merged == self._merged, "the merged states lack an owner's reply"
 
     def _give_up(self, code: Code) -> list[OperationEffect]:
         assert not self.answered, "a get has one answer"

@@ -13,7 +13,7 @@ from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Generic, Protocol, TypeVar
 
-from dynamo_ray.core.coordination.admission import EXPIRED, refusal
+from dynamo_ray.core.coordination.admission import EXPIRED, TOO_LATE_TO_MINT, refusal
 from dynamo_ray.core.coordination.combined_reply import CallResult, Failed
 from dynamo_ray.core.coordination.concurrency_limit import TARGET_QUEUED, ConcurrencyLimit
 from dynamo_ray.core.coordination.fairness import FairQueue, QueuedRequest
@@ -42,13 +42,17 @@ from dynamo_ray.core.values import value
 
 @value
 class ToNode:
-    """Effect: send a request to a node, which must start it within `timeout_s` or drop it."""
+    """Effect: send a request to a node, which must start it within `timeout_s` or drop it.
+
+    A mint of a put without a context also expires at the time `mint_by`, however late it is sent.
+    """
 
     node: bytes
     call: int
     message: CoordinatorRequest
     timeout_s: float
     epoch: bytes
+    mint_by: float = math.inf
 
 
 @value
@@ -167,6 +171,8 @@ class BaseCoordinator(ABC, Generic[G, S]):
         deadline = min(expires, now + self._times.timeout_max_s)
         start_by = deadline - min(limit.took_s, (deadline - now) / 2)
         request = QueuedRequest(client, to, message, deadline, start_by, steps)
+        if request.mint_by <= now:
+            return [ToClient(to, TOO_LATE_TO_MINT)]
         is_light = bool(fairness.waiting or not limit.has_room) and fairness.is_light(request)
         if is_light or not fairness.waiting:
             while is_light or limit.has_room:
@@ -410,7 +416,7 @@ class BaseCoordinator(ABC, Generic[G, S]):
         fairness, limit = self._fairness, self._limit
         while fairness.waiting and limit.has_room:
             request, weight = fairness.next(), 0
-            if request.start_by <= self._now:
+            if request.is_late(self._now):
                 self._refuse(request)
             else:
                 weight = self._start_next(request)
@@ -446,11 +452,12 @@ class BaseCoordinator(ABC, Generic[G, S]):
         self._start(group)
 
     def _refuse(self, request: QueuedRequest) -> None:
+        has_lapsed = request.mint_by <= self._now
         if request.waiting is None:
-            self._out.append(ToClient(request.to, EXPIRED))
+            self._out.append(ToClient(request.to, TOO_LATE_TO_MINT if has_lapsed else EXPIRED))
         while request.waiting:
             group = request.waiting.pop()
-            group.results.on_not_started(group.rows, len(group.owners))
+            group.results.on_not_started(group.rows, len(group.owners), has_lapsed)
             self._answer_if_done(request, group.results)
 
     def _answer_if_done(self, request: QueuedRequest, results: RowResults) -> None:

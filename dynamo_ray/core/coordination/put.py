@@ -29,7 +29,8 @@ coordinator.py passes in these events and all others.
     deadline    With no version: "unknown".          With fewer than W copies: "unknown".
 
 - Hedges have a budget. A batch of over 64 keys, or of many siblings, gets none. A put without a
-  context is hedged only once the first owner would drop it.
+  context is hedged only once the first owner would drop it. After its window, it *lapses* instead
+  of asking any node, and the client sends it again (open_mints.py).
 - An owner that answers pings but no writes becomes *overdue*, after 0.3 s or more. An unanswered
   put of any size then treats it as suspected.
 - Once another node has minted, the hung owner is due a copy like any other. If it has become
@@ -70,6 +71,7 @@ from dynamo_ray.core.coordination.routing import Route, StandIns
 from dynamo_ray.core.messages.effects import Done, OperationEffect, Send
 from dynamo_ray.core.messages.messages import (
     BUSY,
+    LAPSED,
     Code,
     Merge,
     Merged,
@@ -131,6 +133,7 @@ class Put:
     _reason = ""  # the text of a failure
     _failure_code = Code.UNAVAILABLE  # the outcome if no node has applied the put
     _refusal: tuple[bytes, Minted] | None = None  # of all keys, by a node; no further one is asked
+    _has_lapsed = False  # its window is over, so no further node is asked to mint
     _uncovered: tuple[bytes, ...] = ()  # owners for which no stand-in was free
     _full: tuple[bytes, ...] = ()  # stand-ins that have refused a copy as beyond W
     _needed: frozenset[bytes] = frozenset()  # stand-ins that are told that W needs their copy
@@ -316,6 +319,11 @@ class Put:
                 return self._mint_at_next() if self._refusal else self._end(Code.EXPIRED, 0)
         return self.on_deadline()
 
+    def on_lapsed(self, node: bytes) -> list[OperationEffect]:
+        """Handle a mint that `node` has refused or was not sent, because its window is over."""
+        self._has_lapsed = True
+        return self._not_minted(node, False)
+
     def on_deadline(self) -> list[OperationEffect]:
         """Answer at the client's deadline, or close when the time for late copies is over."""
         if self.answered:
@@ -342,6 +350,9 @@ class Put:
         assert self._phase is Phase.MINTING
         if self._refusal is not None:
             return [] if self._minting.in_progress else self._first_minted(*self._refusal)
+        if self._has_lapsed:
+            self._reason, self._maybe_applied = LAPSED, self._may_have_unseen_version
+            return self._end(Code.UNKNOWN if self._maybe_applied else Code.EXPIRED, 0, close=True)
         is_again = self._mint.again or self._may_have_unseen_version
         minter = self._minting.next()
         if minter is None:
@@ -590,6 +601,27 @@ class Put:
         self.answered = True
         outcome = self._results.outcome(code, self._w, received, self._reason, may_repeat)
         return [Done(replace(outcome, degraded=True) if self._is_degraded else outcome)]
+
+    def check_invariants(self) -> None:
+        """Assert what holds after every event. Only tests and the simulator pay for this."""
+        owners, minting = set(self._route.owners), set(self._minting.in_progress)
+        copies = self._acks | self._pending | self._deferred
+        assert self._hint_for.keys().isdisjoint(owners), "no owner is a stand-in"
+        assert owners.issuperset(self._hint_for.values()), "a stand-in stands in for an owner"
+        assert copies <= owners | self._hint_for.keys(), "any other node gets a hint with its copy"
+        assert self._needed <= self._hint_for.keys(), "only a stand-in is told that it is needed"
+        assert self._strict or not self._skipped, "only a strict put keeps suspected owners"
+        assert len(minting) == len(self._minting.in_progress), "a node has one mint at a time"
+        if self._phase is Phase.MINTING:
+            assert not (copies or self.minter or self.answered), "nothing precedes the version"
+            assert minting or self._silent, "some node may still mint"
+            assert minting.isdisjoint(self._silent), "a suspected node is not waited for"
+        elif self._phase is Phase.CLOSED:
+            assert self.answered, "a closed put has answered"
+        else:
+            assert self.minter in owners or not self._strict, "a strict put is minted at an owner"
+            awaited = self._pending | self._silent | self._deferred | minting
+            assert awaited, "an open put waits for some node"
 
     # ---- what the coordinator asks
 

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, cast
 
 from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
 from dynamo_ray.core.coordination.get import Get
+from dynamo_ray.core.coordination.open_mints import OpenMints
 from dynamo_ray.core.coordination.put import Put
 from dynamo_ray.core.coordination.routing import Route, routes
 from dynamo_ray.core.coordination.row_results import RowResults
@@ -89,11 +90,17 @@ class PutRequest(RowResults):
         self._unfinished: list[int] = []
         self._ages_ms: list[int] = []
         self._degraded: list[int] = []
+        self.open_mints = OpenMints(message.options)
         self._w = message.options.quorum or routing.settings.w
         _check_quorum(self, self._w, routing.settings.n)
         has_contexts = message.contexts.count(None) < len(message.contexts)
         self._clocks = self._open_contexts(message) if has_contexts else message.contexts
         self.groups = self._groups(sorted(self.left), routing, slow)
+
+    @property
+    def hold_until(self) -> float:
+        """The time from which no abandoned mint can follow a success of this request."""
+        return self.open_mints.hold_until(self._contexts)
 
     def split_again(
         self, group: Group, routing: RoutingContext, slow: frozenset[bytes]

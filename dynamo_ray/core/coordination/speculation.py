@@ -54,7 +54,6 @@ class Speculation:
     _open         the small calls, whose answers show what is usual
     _timers       a heap of (time, call), for when those are late. Ended calls are skipped
     _writes       the open writes of any size, for which a node can become overdue
-    _dropping     those that will be given to another node as soon as theirs would drop them
     _compared_at  when the waits of the open calls last went into `lateness`
     """
 
@@ -62,7 +61,6 @@ class Speculation:
         self._overdue_factor = overdue_factor
         self._behind: frozenset[bytes] = frozenset()
         self.overdue: list[bytes] = []
-        self._dropping: set[int] = set()
         self._writes: dict[int, _Call] = {}
         self.lateness = Lateness[bytes]()
         self.budget = HedgeBudget(BURST)
@@ -116,8 +114,6 @@ class Speculation:
         """Hedge a write no sooner than `at`. If that is infinite, only once it is overdue."""
         if call in self._open:
             self._open[call] = self._open[call]._replace(hedge_from=at)
-        if at < inf:
-            self._writes[call] = self._writes[call]._replace(hedge_from=at)
 
     def on_answer(self, call: int, now: float) -> None:
         if (sent := self._open.pop(call, None)) is not None:
@@ -126,7 +122,6 @@ class Speculation:
     def on_end(self, call: int) -> None:
         self._open.pop(call, None)
         self._writes.pop(call, None)
-        self._dropping.discard(call)
 
     def on_heard(
         self, node: bytes, at: float, round_trip_s: float | None, incarnation: bytes
@@ -150,22 +145,11 @@ class Speculation:
         for node in self.overdue:
             self.lateness.on_late(node, now)
 
-    def await_drop(self, call: int, now: float) -> bool:
-        """Return whether it is too soon to hedge a write. If so, it is overdue once it is not."""
-        if is_early := call in self._writes and now < self._writes[call].hedge_from:
-            self._dropping.add(call)
-        return is_early
-
     def overdue_calls(self, now: float) -> list[int]:
-        """Return the writes that are late at the overdue nodes, or done with `await_drop`."""
+        """Return the writes that are late at the overdue nodes."""
         late_s = {node: self.lateness.late_s(node) for node in self.overdue}
-        writes = self._writes.items() if late_s or self._dropping else ()
-        return [
-            call
-            for call, sent in writes
-            if now >= sent.hedge_from
-            and (call in self._dropping or sent.wait_s(now) > late_s.get(sent.node, inf))
-        ]
+        writes = self._writes.items() if late_s else ()
+        return [call for call, sent in writes if sent.wait_s(now) > late_s.get(sent.node, inf)]
 
     def _avoid_congested(self, now: float) -> None:
         # Writes that cannot be hedged would time out behind a link that is slow but not silent.

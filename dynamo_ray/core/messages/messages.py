@@ -47,6 +47,9 @@ ALWAYS_REFUSED = frozenset(
 BUSY = frozenset({Code.OVERLOADED, Code.EXPIRED})
 # All refusals for which that holds. After OTHER_EPOCH, the sender first needs a newer view.
 TRANSIENT = BUSY | {Code.NOT_READY, Code.OTHER_EPOCH}
+# The text of a put that has missed its window, with EXPIRED, or UNKNOWN if it may have been minted
+# before. Do not reword: clients compare it.
+LAPSED = "no node has answered the write in time, because the cluster is slow"
 NO_SPACE_CODES = frozenset({Code.NO_MEMORY, Code.READ_ONLY, Code.OVERLOADED})
 
 

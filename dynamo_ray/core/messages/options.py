@@ -14,11 +14,13 @@ class RequestOptions(NamedTuple):
 
     `quorum` is the number of nodes that must reply, or 0 for the cluster's default. With `strict`,
     fallback replicas do not count. `again` is set when retrying puts that may have been applied.
+    `mint_by_ms` ends the window of puts without a context, on the coordinator's monotonic clock.
     """
 
     quorum: int
     strict: bool
     again: bool = False
+    mint_by_ms: int = 0  # since release 0.10
 
     @property
     def is_basic(self) -> bool:
@@ -47,4 +49,8 @@ _TYPES = [*map(type, NO_OPTIONS)]
 
 
 def are_valid(options: RequestOptions) -> bool:
-    return [*map(type, options)] == _TYPES and min(options) >= 0 and max(options) < 2**31
+    return (
+        [*map(type, options)] == _TYPES
+        and min(options) >= 0
+        and (options.quorum < 2**31 and options.mint_by_ms < 2**63)
+    )

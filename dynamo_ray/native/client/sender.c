@@ -21,14 +21,30 @@ enum { MAX_EXACT_BYTES = 1 << 16 }; /* a longer exact write needs the slow path'
 /* The row of an exact write: the fields of ExactWrite, its id, and ClientExact.settled_ms. */
 enum { ROW_KEY, ROW_VALUE, ROW_KIND, ROW_CONDITION, ROW_TTL, ROW_ID, ROW_SETTLED, EXACT_ROW_SIZE };
 
+enum { ROW_CONTEXT = 2 }; /* of a put, whose key and value are as above */
+
+static double size_of(const Operation *operation) {
+    PyObject *row = operation->row;
+    PyObject *value = PyTuple_GET_SIZE(row) > 1 ? PyTuple_GET_ITEM(row, ROW_VALUE) : Py_None;
+    return KEY_COST + (value == Py_None ? 0 : (double)PyBytes_GET_SIZE(value));
+}
+
+/* Return the window of a put without a context, as Call._window_s does, and otherwise 0. */
+static double window_s(const Sender *sender, const Operation *operation) {
+    if (operation->kind != CLIENT_PUT || PyTuple_GET_ITEM(operation->row, ROW_CONTEXT) != Py_None)
+        return 0;
+    double size = size_of(operation), in_flight = (double)sender->waiting * KEY_COST;
+    double usual_s = size > LARGE_REQUEST_BYTES ? sender->large_window_s : sender->window_s;
+    if (!(usual_s > 0)) return 0;
+    return fmin((double)operation->timeout_ms / 1000 + ROUNDING_S,
+                usual_s + (size + in_flight) * LATE_S_PER_BYTE);
+}
+
 /* Return how long an operation waits for its reply before a ping, as Attempt._ping does. */
 static double ping_after_s(const Sender *sender, const Operation *operation) {
     if (isinf(sender->late_s)) return INFINITY; /* nobody would take it over */
-    PyObject *row = operation->row;
-    PyObject *value = PyTuple_GET_SIZE(row) > 1 ? PyTuple_GET_ITEM(row, ROW_VALUE) : Py_None;
-    double size = KEY_COST + (value == Py_None ? 0 : (double)PyBytes_GET_SIZE(value));
     double quarter_s = (double)operation->timeout_ms / 4000;
-    return fmin(sender->late_s + PING_SHARE * size * LATE_S_PER_BYTE,
+    return fmin(sender->late_s + PING_SHARE * size_of(operation) * LATE_S_PER_BYTE,
                 fmin(MAX_PATIENCE_S, fmax(MIN_PATIENCE_S, quarter_s)));
 }
 
@@ -41,6 +57,7 @@ void track_request(Sender *sender, const Operation *operation, PyObject *waiter,
                                                         Py_NewRef(operation->options),
                                                         now,
                                                         now + ping_after_s(sender, operation),
+                                                        operation->window_s,
                                                         NULL};
 }
 
@@ -99,8 +116,10 @@ bool encode_request(Sender *sender, Operation *operation, uint64_t call, uint64_
     uint64_t kind = operation->kind == OPERATE ? CLIENT_EXACT : operation->kind;
     bool is_put = kind == CLIENT_PUT, is_exact = kind == CLIENT_EXACT;
     operation->call = call;
+    operation->window_s = window_s(sender, operation);
     clear_buffer(out);
-    size_t start = begin_frame(out, is_put ? 10 : is_exact ? 11 : 6, call, kind);
+    size_t fields = operation->window_s ? 12 : is_put ? 10 : is_exact ? 11 : 6;
+    size_t start = begin_frame(out, fields, call, kind);
     put_uint(out, clock_ms + operation->timeout_ms);
     for (Py_ssize_t i = 0; i < (is_put ? 4 : 1); i++)
         put_single(out, PyTuple_GET_ITEM(operation->row, i));
@@ -115,6 +134,10 @@ bool encode_request(Sender *sender, Operation *operation, uint64_t call, uint64_
     } else {
         put_uint(out, operation->quorum);
         put_bool(out, operation->is_strict);
+    }
+    if (operation->window_s) {
+        put_bool(out, false); /* it is no retry */
+        put_uint(out, clock_ms + (uint64_t)(operation->window_s * 1000));
     }
     return end_frame(out, start) || PyErr_NoMemory() != NULL;
 }
@@ -383,13 +406,13 @@ static PyObject *sender_end(Sender *sender, PyObject *Py_UNUSED(connection)) {
 /* ---- falling back to the slow path */
 
 /* detach(): stop tracking the oldest operation, so that the slow path can take it over. Returns
- * (message kind, row, options, waiter, call id, send time), or None if there is none. */
+ * (message kind, row, options, waiter, call id, send time, window), or None if there is none. */
 static PyObject *sender_detach(Sender *sender, PyObject *Py_UNUSED(unused)) {
     if (sender->waiting == 0) Py_RETURN_NONE;
     const SentRequest *oldest = &sender->requests[0];
     PyObject *request =
-        Py_BuildValue("iOOOKd", (int)oldest->kind, oldest->row, oldest->options, oldest->waiter,
-                      (unsigned long long)oldest->call, oldest->sent_at);
+        Py_BuildValue("iOOOKdd", (int)oldest->kind, oldest->row, oldest->options, oldest->waiter,
+                      (unsigned long long)oldest->call, oldest->sent_at, oldest->window_s);
     if (request != NULL) clear_request(sender, 0);
     return request;
 }
@@ -495,6 +518,9 @@ static PyMemberDef sender_members[] = {
      "True between `borrow` and `give_back`."},
     {"late_s", T_DOUBLE, offsetof(Sender, late_s), 0,
      "How long an operation waits for a reply before a ping, apart from its size and time-out."},
+    {"window_s", T_DOUBLE, offsetof(Sender, window_s), 0,
+     "The window of a small put without a context, apart from its size; 0 for none."},
+    {"large_window_s", T_DOUBLE, offsetof(Sender, large_window_s), 0, "The same for a large put."},
     {"contended_at", T_DOUBLE, offsetof(Sender, contended_at), READONLY,
      "When too many threads last wanted to write exact keys at the same time."},
     {"is_open", T_BOOL, offsetof(Sender, is_open), 0, "False if it must accept no operation."},

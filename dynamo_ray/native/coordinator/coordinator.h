@@ -30,7 +30,8 @@ typedef struct {
     Buffer out;
     CallTable calls;
     unsigned long long last; /* id of the last call; valid while `is_open` */
-    long long clock_ms;      /* the node's current time */
+    long long clock_ms;      /* the node's current time, */
+    double clock_at;         /* which it had reached by this time of the coordinator */
     bool is_open;
     double distance_s, replied_at;
     int rank; /* see core/coordination/nearness.py */
@@ -104,8 +105,9 @@ struct Pending {
     uint64_t call;             /* the client's call id, or 0 if the request was not a frame */
     Slice payload;             /* the request's encoded payload, if it came as a frame */
     double start_time, deadline, answered_at;
-    double size_s; /* the time that is allowed for the size of its values */
-    uint64_t kind; /* as in ClientRequest */
+    double mint_by; /* the end of the window of its puts without a context, or infinity */
+    double size_s;  /* the time that is allowed for the size of its values */
+    uint64_t kind;  /* as in ClientRequest */
     struct {
         Slice kinds;
         uint64_t settled_ms, clock; /* the clock is the highest in the owners' replies */

@@ -5,7 +5,7 @@
 static size_t begin_message(Peer *peer, Group *group, size_t fields, uint64_t kind,
                             double timeout_s) {
     size_t start = begin_frame(&peer->out, fields, peer->last + 2, kind);
-    put_uint(&peer->out, (uint64_t)(peer->clock_ms + (int64_t)(timeout_s * 1000)));
+    put_uint(&peer->out, (uint64_t)(peer->clock_ms + (int64_t)floor(timeout_s * 1000)));
     put_bytes(&peer->out, group->route->epoch, EPOCH_SIZE);
     return start;
 }
@@ -71,10 +71,15 @@ static bool send_mint(Coordinator *coord, Group *group) {
     time_write(coord, group);
     group->drop_s = mint_drop_s(coord, group);
     double left_s = fmin(group->drop_s, group->req->deadline - coord->now);
-    for (size_t i = 0; coord->has_reports && !group->lacks_context && i < group->count; i++) {
-        group->lacks_context = row_at(group, i)->context.ptr == NULL;
-        group->overwrites |= group->lacks_context || row_at(group, i)->ttl_ms;
+    bool lacks_context = false, has_ttl = false;
+    for (size_t i = 0; !lacks_context && i < group->count; i++) {
+        lacks_context = row_at(group, i)->context.ptr == NULL;
+        has_ttl |= row_at(group, i)->ttl_ms != 0;
     }
+    group->lacks_context = coord->has_reports && lacks_context;
+    group->overwrites = coord->has_reports && (lacks_context || has_ttl);
+    /* Rule no-late-mints: it expires no later than the slow path assumes (Coordinator._send). */
+    if (lacks_context) left_s = fmin(coord->now + left_s, group->req->mint_by) - peer->clock_at;
     for (size_t i = 0; coord->digest_above && i < group->count; i++)
         group->has_digests |= row_at(group, i)->value.size > coord->digest_above;
     size_t fields = group->has_digests ? 14 : group->overwrites ? 13 : 11;

@@ -128,8 +128,9 @@ bool read_client_frame(ClientRequest *request, const Limits *limits, const uint8
     size_t fields = read_array(&reader);
     request->call = read_uint(&reader);
     request->kind = read_uint(&reader);
-    if (reader.failed || request->call == 0 || fields == 0 || fields != fields_of(request->kind))
-        return false;
+    bool has_window = request->kind == CLIENT_PUT && fields == fields_of(CLIENT_PUT) + 2;
+    if (reader.failed || request->call == 0 || fields == 0) return false;
+    if (!has_window && fields != fields_of(request->kind)) return false;
     request->expires_ms = read_uint(&reader);
     if (!read_keys(&reader, request, limits)) return false;
     bool is_exact = request->kind == CLIENT_EXACT;
@@ -139,6 +140,9 @@ bool read_client_frame(ClientRequest *request, const Limits *limits, const uint8
     uint64_t quorum = is_exact ? 0 : read_uint(&reader);
     request->is_strict = is_exact || read_bool(&reader);
     request->quorum = (uint32_t)quorum;
+    if (has_window && read_bool(&reader)) return false; /* a retry */
+    request->mint_by_ms = has_window ? read_uint(&reader) : 0;
+    if (request->mint_by_ms > INT64_MAX) return false;
     return !reader.failed && reader.ptr == reader.end && quorum <= INT32_MAX &&
            within_limits(request, limits);
 }

@@ -11,11 +11,15 @@ bool open_peer(Coordinator *coord, Peer *peer) {
         const BorrowedSocket *sock = &peer->conn->sock;
         peer->last = sock->last;
         peer->clock_ms = (int64_t)remote_now_ms(sock, coord->now);
+        peer->clock_at = coord->now;
         peer->is_open = is_borrowed == 1 && peer->clock_ms >= 0;
         return peer->is_open;
     }
     CHECK(!is_for_callers(coord));
-    peer->is_open = open_calls(peer->connection, names.open_calls, &peer->last, &peer->clock_ms);
+    /* The clocks are read in this order so that a pause of the process cannot prolong a mint. */
+    peer->clock_at = coord->now;
+    peer->is_open = open_calls(peer->connection, names.open_calls, &peer->last, &peer->clock_ms) &&
+                    (coord->clock == NULL || read_clock(coord->clock, &peer->clock_at));
     return peer->is_open;
 }
 

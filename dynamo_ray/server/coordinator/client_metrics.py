@@ -1,7 +1,8 @@
 """A coordinator's metrics of client requests: outcomes per key, and latencies per request.
 
 The fast path keeps its own counts, which `metrics()` adds to those of the slow path. Every reply is
-counted, so a request that the client retries is counted once per attempt.
+counted, so a request that the client retries is counted once per attempt. Only a lapsed put is
+not, because that is no sign of a fault.
 """
 
 from __future__ import annotations
@@ -13,7 +14,15 @@ from itertools import product
 from typing import Any, Protocol
 
 from dynamo_ray.core.messages.exact import READS, ClientExact, ExactDone, Kind, Operate, Outcome
-from dynamo_ray.core.messages.messages import ClientGet, ClientPut, Code, GetDone, PutDone, Refused
+from dynamo_ray.core.messages.messages import (
+    LAPSED,
+    ClientGet,
+    ClientPut,
+    Code,
+    GetDone,
+    PutDone,
+    Refused,
+)
 from dynamo_ray.core.messages.ranges import ClientRange, RangeDone
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.metrics.histogram import Histogram
@@ -150,7 +159,7 @@ def outcomes_of(message: Any, reply: Any) -> Iterable[tuple[str, str]]:
     ops = _ops(message)
     ends = [OK] * len(ops)
     if isinstance(reply, Refused):
-        ends = [_outcome(op, reply.code) for op in ops]
+        ends = ["" if reply.text == LAPSED else _outcome(op, reply.code) for op in ops]
     elif isinstance(reply, ExactDone):
         ends = [_EXACT_OUTCOMES.get(end, FAILED) for end in reply.outcomes]
     elif isinstance(reply, RangeDone):
@@ -160,8 +169,9 @@ def outcomes_of(message: Any, reply: Any) -> Iterable[tuple[str, str]]:
     elif isinstance(reply, PutDone):
         ends = [DEGRADED if flag else OK for flag in reply.degraded_flags]
     for failure in getattr(reply, "failures", ()):
-        ends[failure.index] = _outcome(ops[failure.index], failure.code)
-    return zip(ops, ends, strict=True)
+        row = failure.index
+        ends[row] = "" if failure.text == LAPSED else _outcome(ops[row], failure.code)
+    return [(op, end) for op, end in zip(ops, ends, strict=True) if end]
 
 
 def _ops(message: Any) -> list[str]:

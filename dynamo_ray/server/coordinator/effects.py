@@ -100,7 +100,15 @@ class EffectRunner:
             if isinstance(effect.message, Mint) and peer.connection.unsent_bytes > self._max_unsent:
                 on_end(Failure.OVERLOADED)
                 return
-        ask(peer, effect.message, effect.epoch, effect.timeout_s, on_end, STRAGGLER_S)
+        ask(
+            peer,
+            effect.message,
+            effect.epoch,
+            effect.timeout_s,
+            on_end,
+            STRAGGLER_S,
+            effect.mint_by,
+        )
 
     def _on_end(self, node: bytes, call: int, answer: Any) -> None:
         now = runtime.monotonic()

@@ -36,6 +36,7 @@ from dynamo_ray.core.coordination.routing import Route, stand_ins_of
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
 from dynamo_ray.core.messages.exact import READS, ClientExact, ExactDone, Operate
 from dynamo_ray.core.messages.messages import (
+    LAPSED,
     ClientGet,
     ClientPut,
     Code,
@@ -170,7 +171,7 @@ class CoordinatorFastPath:
             if READS.isdisjoint(message.kinds):
                 kind, is_simple = Operate.KIND, not message.again
         else:
-            options, is_simple = message.options, message.options.is_basic
+            options, is_simple = message.options, not message.options.again
         machine = self._server.admitting(kind).machine
         reads = 0 if kind in WRITES else len(message.keys)
         if not (
@@ -186,7 +187,9 @@ class CoordinatorFastPath:
             columns = (msgpack.packb(to_fields(message)),)
         else:
             columns = (tuple(message.keys),)
-        weight = compiled.submit(begun, columns, kind, options.strict, options.quorum)
+        weight = compiled.submit(
+            begun, columns, kind, options.strict, options.quorum, options.mint_by_ms
+        )
         if weight:
             machine.on_submitted(begun, weight, reads)
         self.end()
@@ -324,6 +327,12 @@ class CoordinatorFastPath:
             # copies in flight. Continue as with a client's retry (rule known-outcomes).
             assert isinstance(message, ClientExact)
             begun, sent = replace(begun, message=replace(message, again=True), began=now), {}
+        elif begun.kind == ClientPut.KIND and not server.coordinator.can_replay(routed_by, sent):
+            # A replay would ask another node to mint, perhaps after the answer (no-late-mints).
+            if not is_answered:
+                answer(Refused(Code.UNKNOWN, LAPSED))
+            runner.perform(runner.machine.on_room(now, server.time.wall_ms()))
+            return
         out, awaited = runner.machine.take_over(
             begun, is_answered, sent, now, self._server.time.wall_ms()
         )

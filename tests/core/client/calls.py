@@ -4,7 +4,7 @@ from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 from dynamo_ray.core.client.attempts import Attempt
-from dynamo_ray.core.client.call import Answer, Call
+from dynamo_ray.core.client.call import Answer, Call, State
 from dynamo_ray.core.client.coordinators import Coordinators
 from dynamo_ray.core.client.timeouts import Timeouts
 from dynamo_ray.core.settings import Settings
@@ -22,6 +22,8 @@ class Sent(NamedTuple):
 
 class Played:
     """A call to coordinators that are tried by name. Each event returns what follows from it."""
+
+    waits_out = State.PAUSED, State.HOLDING
 
     def __init__(self, message, names, timeout_s=60.0, is_update=False):
         self.now, self.pending, self.cancelled, self.partial = 0.0, [], set(), []
@@ -66,9 +68,11 @@ class Played:
 
     def _shown(self, effects):
         began, out = self.now, []
-        while self.call._paused_until is not None:
+        self.call.check_invariants(self.now)
+        while self.call.state in self.waits_out:
             self.now = self.call.wake_at
             effects += self.call.on_wake((), self.now)
+            self.call.check_invariants(self.now)
         for one in effects:
             if isinstance(one, Attempt):
                 self.pending.append(one)

@@ -15,6 +15,7 @@ from dynamo_ray.core.client.timeouts import DefaultTimeout
 from dynamo_ray.core.messages.encoding import TOO_OLD
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind, Outcome
 from dynamo_ray.core.messages.messages import (
+    LAPSED,
     ClientGet,
     ClientPut,
     Code,
@@ -96,7 +97,7 @@ def test_put_with_unknown_outcome_keeps_retrying_while_coordinators_are_overload
 def test_permanent_refusal_is_returned_without_retry() -> None:
     call = Played(PUT, ["c1", "c2"])
     call.start()
-    refused = Refused(Code.BAD_REQUEST, "no")
+    refused = Refused(Code.FORBIDDEN, "no")
     assert call.on_reply(refused) == [Answer(refused)]
 
 
@@ -427,10 +428,11 @@ def test_put_that_fails_as_unavailable_and_then_as_overloaded_reports_the_overlo
 def test_put_is_retried_at_a_third_coordinator_if_the_second_is_unreachable_or_rejects_it(
     code: Code | None,
 ) -> None:
-    call = Played(PUT, ["c1", "c2", "c3"])
+    put = replace(PUT, contexts=[b""])  # a window would be one more option to refuse
+    call = Played(put, ["c1", "c2", "c3"])
     call.start()
     call.on_reply(POOR)
-    for answer in (Sent("c3", PUT), Answer(POOR)):
+    for answer in (Sent("c3", put), Answer(POOR)):
         out = call.on_failure(False) if code is None else call.on_reply(Refused(code, "no"))
         assert out == [answer]
 
@@ -597,8 +599,10 @@ def test_put_is_resent_without_the_retry_flag_to_coordinators_of_an_older_releas
     call = Played(PUT, ["c1", "c2", "c3"])
     call.start()
     call.on_failure(maybe_applied=True)
-    assert call.on_reply(Refused(Code.BAD_REQUEST, "8 fields"), PUT_AGAIN) == [Sent("c2", PUT)]
+    assert call.on_reply(Refused(Code.BAD_REQUEST, "9 fields")) == [Sent("c2", PUT_AGAIN)]
+    assert call.on_reply(Refused(Code.BAD_REQUEST, "8 fields")) == [Sent("c2", PUT)]
     assert call.on_failure(maybe_applied=True) == [Sent("c3", PUT)]
+    assert call.on_reply(Refused(Code.BAD_REQUEST, "9 fields")) == [Sent("c3", PUT)]
     assert code_of(call.on_reply(Refused(Code.BAD_REQUEST, "no"), PUT)) == Code.UNKNOWN
 
 
@@ -646,6 +650,7 @@ def until_sent(call, heard):
 LOST = Refused(Code.UNKNOWN, "lost")
 CAUSES = {
     Reason.FEWER_OPTIONS: lambda call: call.on_reply(Refused(Code.BAD_REQUEST, "8 fields")),
+    Reason.LAPSED: lambda call: call.on_reply(Refused(Code.EXPIRED, LAPSED)),
     Reason.LATE: lambda call: until_sent(call, ["c2"]),
     Reason.OVERDUE: lambda call: until_sent(call, ["c1", "c2"]),
     Reason.SILENT: lambda call: until_sent(call, []),

@@ -1,0 +1,87 @@
+"""The windows in which the attempts of puts without a context may be minted (rule no-late-mints).
+
+Such a put replaces whatever its minter holds, so a late mint would destroy later writes. Each
+attempt therefore says until when it may be minted. A call that abandons an attempt holds its answer
+until then. An attempt that misses its window has *lapsed*, and is sent again with a longer one.
+
+A short window makes a slow attempt lapse, and a long one delays the answer after a fault. So it
+follows the round trips. Times are monotonic, in seconds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from math import exp2
+from typing import Any, NamedTuple
+
+from dynamo_ray.core.lateness import FACTOR, FIRST_LATE_S, LATE_S_PER_BYTE, MAX_KEYS, ROUNDING_S
+from dynamo_ray.core.messages.messages import ClientPut
+from dynamo_ray.core.messages.sizes import KEY_COST
+
+GROWTH = 4  # of the window, after a lapse
+LARGE_BYTES = MAX_KEYS * KEY_COST
+# The node's clock, the client's clock and its timer may each round to milliseconds.
+MARGIN_S = 3 * ROUNDING_S
+
+
+def needs_window(message: Any) -> bool:
+    return type(message) is ClientPut and None in message.contexts
+
+
+@dataclass(slots=True)
+class Peak:
+    """The slowest recent round trip, `took_s`. Only further ones lower it, the last one `at`."""
+
+    half_life_s: float
+    took_s: float = 0.0
+    at: float = 0.0
+
+    def on_round_trip(self, took_s: float, now: float) -> None:
+        halvings = min(0.5, max(0.0, now - self.at) / self.half_life_s)
+        self.took_s, self.at = max(took_s, self.took_s * exp2(-halvings)), now
+
+
+@dataclass(slots=True)
+class RoundTrips:
+    """The peaks at one coordinator. Large requests are rarer, and small ones say little of them."""
+
+    small: Peak = field(default_factory=lambda: Peak(0.5))
+    large: Peak = field(default_factory=lambda: Peak(5.0, FIRST_LATE_S))
+
+    def peak_for(self, size: int) -> Peak:
+        return self.large if size > LARGE_BYTES else self.small
+
+    def window_s(self, late_s: float, size: int) -> float:
+        """Return the window of a request of `size` bytes, apart from the time for those bytes."""
+        return FACTOR * max(late_s, self.peak_for(size).took_s)
+
+
+def transfer_s(size: int) -> float:
+    """Return the part of a window that is allowed for `size` bytes in progress."""
+    return size * LATE_S_PER_BYTE
+
+
+class _Window(NamedTuple):
+    rows: Sequence[int]  # those without a context
+    ends_at: float
+
+
+class OpenWindows(dict[Any, _Window]):
+    """The windows of one call's attempts that no reply has closed."""
+
+    __slots__ = ()
+
+    def open(self, attempt: Any) -> None:
+        rows, contexts = attempt.rows, attempt.message.contexts
+        if any(one is not None for one in contexts):
+            rows = [row for row, context in zip(rows, contexts, strict=True) if context is None]
+        self[attempt] = _Window(rows, attempt.mint_by + MARGIN_S)
+
+    def held_rows(self, now: float) -> set[int]:
+        """Return the rows that a node may still mint."""
+        return {row for one in self.values() if now < one.ends_at for row in one.rows}
+
+    @property
+    def ends_at(self) -> float:
+        return max(one.ends_at for one in self.values())

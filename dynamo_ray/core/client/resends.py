@@ -1,0 +1,59 @@
+"""Where a client's call (call.py) sends keys again, after what pause, and with which options."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Generic
+
+from dynamo_ray.core.backoff import Backoff
+from dynamo_ray.core.client import replies
+from dynamo_ray.core.client.attempts import Attempt, Reason
+from dynamo_ray.core.client.coordinators import C, Coordinators
+from dynamo_ray.core.messages.options import RequestOptions
+from dynamo_ray.core.messages.unions import ClientRequest
+
+ROUNDS = 3
+PAUSE_S = 0.05
+ANEW = Reason.OVERLOAD, Reason.UPDATE, Reason.SECOND_PUT
+TO_THE_SAME = Reason.FLAG, Reason.FEWER_OPTIONS, Reason.LAPSED
+
+
+@dataclass(slots=True, eq=False)
+class Resends(Generic[C]):
+    """What a call's attempts so far mean for the next one."""
+
+    tried: list[C] = field(default_factory=list)  # since the call last began anew
+    ended: Attempt[C] = field(init=False)  # the attempt that has ended last
+    lapsed: Attempt[C] = field(init=False)  # the one that has lapsed last
+    again: bool = False  # writes are flagged as retries
+    known_options: int = len(RequestOptions._fields)  # how many options are safe to send
+    least_window_s: float = 0.0
+    overloads: int = 0  # resends for OVERLOAD
+    updates: int = 0  # resends for UPDATE
+    lapses: int = 0  # resends for LAPSED
+
+    def message_for(self, message: ClientRequest) -> ClientRequest:
+        return replies.resent(message, self.again, self.known_options)
+
+    def coordinator_for(
+        self, reason: Reason, all_: Coordinators[C], pending: list[Attempt[C]], now: float
+    ) -> C | None:
+        if reason in TO_THE_SAME:
+            return (self.lapsed if reason is Reason.LAPSED else self.ended).coordinator
+        asked = [one.coordinator for one in pending]
+        free = [one for one in all_.ordered(now) if one not in asked]
+        if reason is Reason.TOO_FEW_OWNERS:
+            others = all_.others(self.ended.coordinator, now) + free
+            free = [one for one in others if one not in self.tried]
+        elif reason not in ANEW:
+            free = [one for one in free if self.tried.count(one) < ROUNDS]
+            free.sort(key=self.tried.count)
+        return free[0] if free else None
+
+    def pause_s(self, reason: Reason, coordinator: C, timeout_s: float) -> float:
+        if reason in TO_THE_SAME or reason is Reason.SECOND_PUT:
+            return 0.0
+        if reason is Reason.OVERLOAD:
+            return Backoff(PAUSE_S, max(PAUSE_S, timeout_s / 8)).nth_s(self.overloads)
+        turns = self.updates if reason is Reason.UPDATE else self.tried.count(coordinator)
+        return turns * PAUSE_S
