@@ -34,7 +34,12 @@ class ClientStage:
 
     def put(self, *keys, is_update=False):
         self.keys, count = keys, len(keys)
-        columns = [b"v"] * count, [None] * count, [bytes(16)] * count, [0] * count
+        columns = (
+            [b"v"] * count,
+            [b"read" if is_update else None] * count,
+            [bytes(16)] * count,
+            [0] * count,
+        )
         message = ClientPut([key.encode() for key in keys], *columns)
         timeouts = Timeouts(SimpleNamespace(settings=Settings()), self.now)
         terms = DefaultTimeout(2), self.now, lambda row: keys[row] not in self.gone, is_update

@@ -161,8 +161,8 @@ class Attempt(Generic[C]):
         return size > 0 and is_overdue and all_.try_hedge(one, len(self.rows), now)
 
     def on_minted_or_lapsed(self, is_lapsed: bool, now: float) -> None:
-        """Let the next windows allow for this attempt's round trip, unless a fault explains it."""
-        if not self.is_given_up and (is_lapsed or not self.is_traced):
+        """Let the next windows allow for this attempt's round trip."""
+        if is_lapsed or not self.is_traced:
             took_s = max(now - self.sent_at, self.window_s if is_lapsed else 0.0)
             self.coordinators.on_round_trip(self.coordinator, took_s, now, size_of(self.message))
 

@@ -17,8 +17,8 @@ none. `_next` then acts on the most urgent reason:
     SECOND_PUT      a survivor (second_puts.py)            any                once
 
 The last three begin anew: no coordinator counts as tried, and a default time-out starts again.
-OVERLOAD does not while a write that may have been applied is still to be resent. On the same
-condition, the first two lapses start a default time-out again.
+OVERLOAD does not while a write that may have been applied is still to be resent. The first two
+lapses start a default time-out again too.
 
 A success closes its row, unless it is itself a reason. Replies to closed rows only inform the
 record of the coordinators. A cancelled row is not resent, but nothing is recalled.
@@ -30,7 +30,8 @@ These rules of docs/internals/invariants.md protect writes:
   leaves a marker in the key, which hides the put's duplicates once it is overwritten. A first
   attempt lacks the flag, so if it succeeds, its hedge could bring back an overwritten value. The
   call therefore repeats it before it answers: FLAG. If that fails, the first success stands, with
-  the limits of resent puts in docs/internals/rare-limits.md.
+  the limits of resent puts in docs/internals/rare-limits.md. A put without a context must wait for
+  its hedge anyway, whose reply makes that needless. So it is flagged only if that does not come.
 - no-late-mints: a put without a context is answered only when no attempt can be minted any more,
   because each has a reply or its window is over (mint_windows.py).
 - known-outcomes: if any attempt may have written a row, its failure is an unknown outcome.
@@ -44,13 +45,14 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
+from math import inf
 from typing import Any, Generic
 
 from dynamo_ray.core.client import replies
-from dynamo_ray.core.client.attempts import Attempt, Reason
+from dynamo_ray.core.client.attempts import MAX_PATIENCE_S, Attempt, Reason
 from dynamo_ray.core.client.coordinators import C, Coordinators
 from dynamo_ray.core.client.exact import OUTCOME_UNKNOWN
-from dynamo_ray.core.client.mint_windows import GROWTH, OpenWindows, needs_window, transfer_s
+from dynamo_ray.core.client.mint_windows import OpenWindows, after_lapse_s, needs_window, transfer_s
 from dynamo_ray.core.client.misdated_puts import without_misdated
 from dynamo_ray.core.client.resends import ANEW, PAUSE_S, Resends
 from dynamo_ray.core.client.resends import ROUNDS as ROUNDS
@@ -144,7 +146,7 @@ class Call(Generic[C]):
     _resends: Resends[C] = field(default_factory=Resends)
     _windows: OpenWindows = field(default_factory=OpenWindows)
     _deadline: Deadline = field(init=False)
-    _until: float = 0.0  # the end of PAUSED or HOLDING
+    _until: float = inf  # the end of PAUSED or HOLDING; while WAITING, the time for a FLAG
     _first_put: PutDone | None = None  # its reply, during the second put
 
     @property
@@ -155,7 +157,7 @@ class Call(Generic[C]):
     def wake_at(self) -> float:
         if self.state is State.PAUSED or self.state is State.HOLDING:
             return self._until
-        return min(self._deadline.at, self._watched.wake_at) if self._watched else self._deadline.at
+        return min(self._deadline.at, self._until, self._watched.wake_at if self._watched else inf)
 
     def check_invariants(self, now: float) -> None:
         """Assert what holds after every event. Only tests and the simulator pay for this."""
@@ -241,6 +243,8 @@ class Call(Generic[C]):
                 self._end(pending, maybe_applied=True)
             self._reply = TIMED_OUT if isinstance(self._reply, Refused) else self._reply
             return self._next(now)
+        if now >= self._until:
+            return self._next(now)
         if (attempt := self._watched) is None or now < attempt.wake_at:
             return []
         if (reason := attempt.on_wake(heard, now)) is None:
@@ -302,7 +306,8 @@ class Call(Generic[C]):
         # The coordinator holds a success until its own abandoned mints have expired.
         if OUTCOME_UNKNOWN.isdisjoint(codes.values()):
             self._windows.pop(attempt, None)
-        if not codes or replies.lapsed_of(reply, count):
+        # A coordinator that another has overtaken was faulty, and says nothing of the next put.
+        if attempt in self._pending and (not codes or replies.lapsed_of(reply, count)):
             attempt.on_minted_or_lapsed(bool(codes), now)
 
     def _on_lapses(self, attempt: Attempt[C], reply: ClientReply, now: float) -> None:
@@ -312,10 +317,8 @@ class Call(Generic[C]):
             codes, resends = self._codes(), self._resends
             rows = [row for row in rows if row in codes or attempt.purpose is Reason.FLAG]
             self._open |= dict.fromkeys(rows, Reason.LAPSED)
-            # The wait of an attempt that was given up says nothing about the next one's.
-            took_s = 0.0 if attempt.is_given_up else now - attempt.sent_at
             resends.lapsed = attempt
-            resends.least_window_s = GROWTH * max(attempt.window_s, took_s)
+            resends.least_window_s = after_lapse_s(max(attempt.window_s, now - attempt.sent_at))
 
     def _on_results(self, attempt: Attempt[C], reply: Any, may_do_better: bool) -> None:
         """Handle a reply that has a result or a failure for each key."""
@@ -388,19 +391,31 @@ class Call(Generic[C]):
         """Send rows again for the most urgent reason, or wait, or conclude."""
         self._close_rows()
         is_waiting = self._watched is not None and not self._watched.is_given_up
+        postponed, flag_at = self._postponed_flags(now)
+        due = {row: why for row, why in self._open.items() if row not in postponed}
         for reason in [Reason.FLAG] if is_waiting else Reason:
-            if rows := [row for row, why in self._open.items() if why is reason]:
+            if rows := [row for row, why in due.items() if why is reason]:
                 if (effects := self._resend(reason, rows, now)) is not None:
                     return effects
                 self._open |= dict.fromkeys(rows)
                 return self._next(now)
-        self.state = State.WAITING
+        self.state, self._until = State.WAITING, flag_at
         return [] if self._open else self._conclude(now)
+
+    def _postponed_flags(self, now: float) -> tuple[set[int], float]:
+        """Return the rows to FLAG that first wait for a pending attempt's reply, and until when."""
+        if not self._windows or Reason.FLAG not in self._open.values():
+            return set(), inf
+        windows = OpenWindows({one: self._windows[one] for one in self._pending if one.window_s})
+        rows = {row for row in windows.held_rows(now) if self._open.get(row) is Reason.FLAG}
+        flag_by = self._deadline.ends_at - MAX_PATIENCE_S
+        return (rows, min(windows.ends_at, flag_by)) if rows and now < flag_by else (set(), inf)
 
     def _close_rows(self) -> None:
         """Close the rows that will not be sent again, and that no pending attempt can improve."""
         pending = set(self._watched.rows if self._watched else ())
         pending.update(*map(self._failed_rows, self._pending))
+        uncertain = self._uncertain_rows() if Reason.FLAG in self._open.values() else ()
         for row, reason in tuple(self._open.items()):
             # A cancelled put is never resent, because it could overwrite a later write. FLAG cannot
             # do that, and a put that has been hedged may still need it.
@@ -408,7 +423,8 @@ class Call(Generic[C]):
                 self._open[row] = reason = None
                 if not self._resends.again:
                     pending.discard(row)
-            if reason is None and row not in pending:
+            is_needless = reason is Reason.FLAG and row not in uncertain
+            if is_needless or (reason is None and row not in pending):
                 del self._open[row]
         if self._watched and self._open.keys().isdisjoint(self._watched.rows):
             self._watched = None
@@ -424,7 +440,7 @@ class Call(Generic[C]):
         is_anew = reason in ANEW and not (
             reason is Reason.OVERLOAD and (is_uncertain or self._to_update())
         )
-        if reason is Reason.LAPSED and resends.lapses < EXTENDED_LAPSES and not is_uncertain:
+        if reason is Reason.LAPSED and resends.lapses < EXTENDED_LAPSES:
             self._set_deadline(now)  # without a window, the attempt might have been in time
         pause_s, effects = resends.pause_s(reason, coordinator, self.timeout_s), Effects[C]()
         if self.state is not State.PAUSED:
@@ -437,7 +453,7 @@ class Call(Generic[C]):
             self.state, self._until = State.PAUSED, now + pause_s
         if pause_s and now < self._until:
             return effects
-        self.state = State.WAITING
+        self.state, self._until = State.WAITING, inf
         if is_anew:
             resends.tried = [one.coordinator for one in self._pending]
             self._set_deadline(now)
@@ -491,7 +507,7 @@ class Call(Generic[C]):
             self._windows.open(attempt)
         self._pending.append(attempt)
         self._open |= dict.fromkeys(rows)
-        self.state = State.WAITING
+        self.state, self._until = State.WAITING, self._postponed_flags(now)[1]
         return attempt
 
     def _window_s(self, to: C, message: ClientRequest, now: float) -> float:

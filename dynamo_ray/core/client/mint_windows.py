@@ -12,15 +12,22 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from math import exp2
+from math import exp2, inf
 from typing import Any, NamedTuple
 
-from dynamo_ray.core.lateness import FACTOR, FIRST_LATE_S, LATE_S_PER_BYTE, MAX_KEYS, ROUNDING_S
+from dynamo_ray.core.lateness import (
+    FACTOR,
+    LATE_S_PER_BYTE,
+    MAX_KEYS,
+    MAX_LATE_S,
+    ROUNDING_S,
+)
 from dynamo_ray.core.messages.messages import ClientPut
 from dynamo_ray.core.messages.sizes import KEY_COST
 
 GROWTH = 4  # of the window, after a lapse
 LARGE_BYTES = MAX_KEYS * KEY_COST
+FIRST_LARGE_S = 0.35  # a guess; a large batch leaves a hung coordinator only after 0.4 s anyway
 # The node's clock, the client's clock and its timer may each round to milliseconds.
 MARGIN_S = 3 * ROUNDING_S
 
@@ -35,10 +42,10 @@ class Peak:
 
     half_life_s: float
     took_s: float = 0.0
-    at: float = 0.0
+    at: float | None = None
 
     def on_round_trip(self, took_s: float, now: float) -> None:
-        halvings = min(0.5, max(0.0, now - self.at) / self.half_life_s)
+        halvings = inf if self.at is None else min(0.5, abs(now - self.at) / self.half_life_s)
         self.took_s, self.at = max(took_s, self.took_s * exp2(-halvings)), now
 
 
@@ -47,7 +54,7 @@ class RoundTrips:
     """The peaks at one coordinator. Large requests are rarer, and small ones say little of them."""
 
     small: Peak = field(default_factory=lambda: Peak(0.5))
-    large: Peak = field(default_factory=lambda: Peak(5.0, FIRST_LATE_S))
+    large: Peak = field(default_factory=lambda: Peak(5.0, FIRST_LARGE_S))
 
     def peak_for(self, size: int) -> Peak:
         return self.large if size > LARGE_BYTES else self.small
@@ -60,6 +67,12 @@ class RoundTrips:
 def transfer_s(size: int) -> float:
     """Return the part of a window that is allowed for `size` bytes in progress."""
     return size * LATE_S_PER_BYTE
+
+
+def after_lapse_s(took_s: float) -> float:
+    """Return the least window after an attempt has lapsed, which has used `took_s` for nothing."""
+    # A rising load would outgrow a small step, and each lapse is a further wait in its queues.
+    return max(MAX_LATE_S, GROWTH * took_s)
 
 
 class _Window(NamedTuple):

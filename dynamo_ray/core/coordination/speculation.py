@@ -114,6 +114,8 @@ class Speculation:
         """Hedge a write no sooner than `at`. If that is infinite, only once it is overdue."""
         if call in self._open:
             self._open[call] = self._open[call]._replace(hedge_from=at)
+        if at < inf:
+            self._writes[call] = self._writes[call]._replace(hedge_from=at)
 
     def on_answer(self, call: int, now: float) -> None:
         if (sent := self._open.pop(call, None)) is not None:
@@ -149,7 +151,11 @@ class Speculation:
         """Return the writes that are late at the overdue nodes."""
         late_s = {node: self.lateness.late_s(node) for node in self.overdue}
         writes = self._writes.items() if late_s else ()
-        return [call for call, sent in writes if sent.wait_s(now) > late_s.get(sent.node, inf)]
+        return [
+            call
+            for call, sent in writes
+            if now >= sent.hedge_from and sent.wait_s(now) > late_s.get(sent.node, inf)
+        ]
 
     def _avoid_congested(self, now: float) -> None:
         # Writes that cannot be hedged would time out behind a link that is slow but not silent.

@@ -34,6 +34,11 @@ DONE = PutDone([b"context"])
 BUSY = Refused(Code.OVERLOADED, "busy")
 
 
+def with_contexts(put: ClientPut) -> ClientPut:
+    """Return a put that has no window."""
+    return replace(put, contexts=[b""] * len(put.keys))
+
+
 def code_of(effects: list[Any]) -> int:
     (answered,) = effects
     assert isinstance(answered, Answer)
@@ -155,13 +160,14 @@ def test_client_asks_replicas_to_remember_a_hedged_put_so_its_late_copy_is_dedup
     end: str,
 ) -> None:
     """Without the mark, the retry could mint a duplicate that an overwrite does not hide."""
-    call, marked = Played(PUT, ["c1", "c2"]), PutDone([b"context with mark"])
+    put, again = with_contexts(PUT), with_contexts(PUT_AGAIN)
+    call, marked = Played(put, ["c1", "c2"]), PutDone([b"context with mark"])
     call.start()
     call.on_silence("c1")
-    assert call.on_reply(DONE, PUT) == [Sent("c1", PUT_AGAIN)]
+    assert call.on_reply(DONE, put) == [Sent("c1", again)]
     out = {
-        "marked": lambda: call.on_reply(marked, PUT_AGAIN),
-        "refused": lambda: call.on_reply(BUSY, PUT_AGAIN),
+        "marked": lambda: call.on_reply(marked, again),
+        "refused": lambda: call.on_reply(BUSY, again),
         "lost": lambda: call.on_failure(True),
         "silent": lambda: call.on_silence("c1"),
         "late": call.on_deadline,
@@ -171,11 +177,14 @@ def test_client_asks_replicas_to_remember_a_hedged_put_so_its_late_copy_is_dedup
 
 def test_retried_batch_put_is_protected_from_duplicates_even_if_one_key_has_a_bad_context() -> None:
     failures = (Failure(0, Code.INVALID_CONTEXT, 0, 0),)
-    call, marked = Played(THREE, ["c1", "c2"]), PutDone([None, b"L+", b"M+"], failures)
+    call, marked = (
+        Played(with_contexts(THREE), ["c1", "c2"]),
+        PutDone([None, b"L+", b"M+"], failures),
+    )
     call.start()
     (retry,) = call.on_silence("c1")
     first = PutDone([None, b"L", b"M"], failures)
-    (flag,) = call.on_reply(first, THREE)
+    (flag,) = call.on_reply(first, with_contexts(THREE))
     assert (flag.coordinator, flag.message.keys) == ("c1", [b"l", b"m"])
     assert flag.message.options.again and retry.message.options.again
     assert call.on_reply(PutDone([b"L+", b"M+"])) == [Answer(marked)]
@@ -186,10 +195,10 @@ def test_batch_put_reports_success_for_a_key_stored_by_the_first_attempt_but_ref
 ):
     first = PutDone([None, b"L", b"M"], (Failure(0, Code.INVALID_CONTEXT, 0, 0),))
     second = PutDone([None, b"M"], (Failure(0, Code.INVALID_CONTEXT, 0, 0),))
-    call = Played(THREE, ["c1", "c2"])
+    call = Played(with_contexts(THREE), ["c1", "c2"])
     call.start()
     call.on_silence("c1")
-    call.on_reply(first, THREE)
+    call.on_reply(first, with_contexts(THREE))
     assert call.on_reply(second) == [Answer(first)]
 
 
@@ -428,7 +437,7 @@ def test_put_that_fails_as_unavailable_and_then_as_overloaded_reports_the_overlo
 def test_put_is_retried_at_a_third_coordinator_if_the_second_is_unreachable_or_rejects_it(
     code: Code | None,
 ) -> None:
-    put = replace(PUT, contexts=[b""])  # a window would be one more option to refuse
+    put = with_contexts(PUT)  # a window would be one more option to refuse
     call = Played(put, ["c1", "c2", "c3"])
     call.start()
     call.on_reply(POOR)
@@ -677,11 +686,11 @@ def test_put_is_resent_with_its_id_unless_it_is_cancelled(reason, is_cancelled):
 
 
 def test_put_is_flagged_if_its_hedge_was_lost_even_beside_a_key_that_has_failed():
-    call = Played(THREE, ["c1", "c2"])
+    call = Played(with_contexts(THREE), ["c1", "c2"])
     call.start()
     call.on_silence("c1")
     call.on_failure(True)
-    (flag,) = call.on_reply(PutDone([None, b"L", b"M"], (UNAVAILABLE,)), THREE)
+    (flag,) = call.on_reply(PutDone([None, b"L", b"M"], (UNAVAILABLE,)), with_contexts(THREE))
     assert flag.coordinator == "c1" and flag.message.options.again
     assert flag.message.keys == [b"l", b"m"]
 

@@ -1,0 +1,171 @@
+"""Tests of the windows of a client's puts without a context (rule no-late-mints)."""
+
+from dataclasses import replace
+
+import pytest
+
+from dynamo_ray.core.client.call import Answer, State
+from dynamo_ray.core.client.timeouts import DefaultTimeout
+from dynamo_ray.core.messages.messages import LAPSED, ClientPut, Code, Failure, PutDone, Refused
+from tests.core.client.calls import Played
+
+PUT = ClientPut([b"k"], [b"v"], [None], [b"i" * 16], [0])
+MIXED = ClientPut([b"k", b"l"], [b"v"] * 2, [None, b"read"], [b"1", b"2"], [0] * 2)
+DONE, BOTH_DONE = PutDone([b"context"]), PutDone([b"K", b"L"])
+TOO_LATE = Refused(Code.EXPIRED, LAPSED)
+UNKNOWN = PutDone([None], (Failure(0, Code.UNKNOWN, 2, 0),))
+
+
+def started(message=PUT, names=("c1", "c2"), round_trip_s=0.001, **terms):
+    """Return a call of a client whose coordinators have so far answered after `round_trip_s`."""
+    call = Played(message, names, **terms)
+    for one in call.all:
+        call.call.coordinators.on_answers(one, 100, round_trip_s, round_trip_s, 0)
+    call.start()
+    return call, call.pending[0]
+
+
+ABANDONED = {
+    "lost connection": lambda call: call.on_failure(True),
+    "silence": lambda call: call.on_silence("c1"),
+    "unknown outcome": lambda call: call.on_reply(UNKNOWN),
+    "lapse after a mint": lambda call: call.on_reply(Refused(Code.UNKNOWN, LAPSED)),
+}
+
+
+@pytest.mark.parametrize("how", ABANDONED)
+def test_answer_is_held_until_the_window_of_an_abandoned_attempt_is_over(how):
+    call, first = started()
+    ABANDONED[how](call)
+    assert call.now < first.mint_by
+    assert call.on_reply(DONE) == [Answer(DONE)]
+    assert first.mint_by + 0.001 < call.now < first.mint_by + 0.005
+
+
+def test_failure_is_held_too_because_its_caller_may_put_again():
+    call, first = started()
+    call.on_failure(True)
+    (answer,) = call.on_reply(PutDone([None], (Failure(0, Code.TOO_MANY_SIBLINGS, 2, 0),)))
+    assert answer.reply.failures[0].code == Code.UNKNOWN and call.now > first.mint_by
+
+
+@pytest.mark.parametrize("refusal", [None, Refused(Code.NOT_READY), TOO_LATE])
+def test_attempt_that_was_certainly_not_minted_delays_nothing(refusal):
+    call, _ = started()
+    (resent,) = call.on_failure(False) if refusal is None else call.on_reply(refusal)
+    assert not resent.message.options.again
+    assert call.on_reply(DONE) == [Answer(DONE)] and call.now == 0
+
+
+def test_put_with_a_context_has_no_window_and_is_not_held():
+    call, first = started(replace(PUT, contexts=[b"read"]))
+    call.on_failure(True)
+    assert call.on_reply(DONE) == [Answer(DONE)] and call.now == first.window_s == 0
+
+
+def test_only_the_rows_without_a_context_are_held():
+    call, _ = started(MIXED)
+    call.on_failure(True)
+    assert call.on_reply(BOTH_DONE) == [Answer(BOTH_DONE)]
+    assert call.partial == [Answer(BOTH_DONE, {0})]
+
+
+def test_success_is_held_while_other_rows_begin_anew():
+    call, _ = started(replace(MIXED, contexts=[None, None]))
+    call.on_failure(True)
+    call.on_reply(replace(BOTH_DONE, unfinished=(1,)))
+    assert [one.open_rows for one in call.partial] == [{0, 1}]
+
+
+def test_reply_to_the_abandoned_attempt_ends_the_hold():
+    call, first = started()
+    call.waits_out = (State.PAUSED,)
+    call.on_silence("c1")
+    assert call.on_reply(DONE) == []
+    assert call.on_reply(TOO_LATE, first) == [Answer(DONE)] and call.now < first.mint_by
+
+
+@pytest.mark.parametrize("hedge_reply", [DONE, TOO_LATE])
+def test_reply_to_the_hedge_makes_the_flag_needless(hedge_reply):
+    call, first = started()
+    call.on_silence("c1")
+    assert call.on_reply(DONE, first) == []
+    assert call.on_reply(hedge_reply) == [Answer(DONE)]
+
+
+def test_put_is_flagged_once_its_hedge_can_have_been_minted_unseen_even_after_a_lapse():
+    call, first = started()
+    call.on_silence("c1")
+    hedge = call.pending[-1]
+    call.on_reply(DONE, first)
+    while not (out := call.wake(call.all)):
+        pass
+    assert call.now >= hedge.mint_by
+    assert [(one.coordinator, one.message.options.again) for one in out] == [("c1", True)]
+    assert call.on_reply(TOO_LATE) == out
+    assert call.on_reply(PutDone([b"marked"])) == [Answer(PutDone([b"marked"]))]
+
+
+def test_lapsed_rows_go_to_the_same_coordinator_with_ever_longer_windows():
+    call, first = started(replace(MIXED, contexts=[None, None]))
+    windows_s = [first.window_s]
+    reply = PutDone([b"K", None], (Failure(1, Code.EXPIRED, 2, 0, LAPSED),))
+    for _ in range(3):
+        (resent,) = call.on_reply(reply)
+        assert (resent.coordinator, resent.message.keys, resent.pause_s) == ("c1", [b"l"], 0)
+        windows_s.append(call.pending[-1].window_s)
+        reply = TOO_LATE
+    assert all(
+        4 * one <= following for one, following in zip(windows_s, windows_s[1:], strict=False)
+    )
+    assert call.on_reply(PutDone([b"L"])) == [Answer(BOTH_DONE)]
+    assert not call.call.coordinators.avoided
+
+
+def test_attempt_after_a_lapse_is_hedged_as_quickly_as_a_first_one():
+    call, _ = started()
+    call.on_reply(TOO_LATE)
+    (hedge,) = call.on_silence("c1")
+    assert hedge.coordinator == "c2" and call.now < 0.05
+
+
+@pytest.mark.parametrize(
+    "timeout_s, lefts_s", [(DefaultTimeout(2), [2, 2, 1.5]), (2.0, [1.5, 1, 0.5])]
+)
+def test_only_a_default_timeout_makes_up_for_lapses_and_only_twice(timeout_s, lefts_s):
+    call, _ = started(timeout_s=timeout_s)
+    for left_s in lefts_s:
+        call.now += 0.5
+        call.on_reply(TOO_LATE)
+        assert call.pending[-1].timeout_s == pytest.approx(left_s)
+        assert call.pending[-1].window_s <= left_s + 0.001
+
+
+def test_window_follows_the_round_trips_and_the_size():
+    assert started()[1].window_s == pytest.approx(0.02, abs=0.001)
+    assert 0.2 <= started(round_trip_s=0.1)[1].window_s <= 0.41
+    assert started(replace(PUT, values=[bytes(1_000_000)]))[1].window_s > 0.1
+
+
+@pytest.mark.parametrize("size", [1, 1_000_000])
+def test_window_allows_for_a_coordinator_that_is_slower_than_the_others_until_it_recovers(size):
+    coordinators = (call := started(names=["c1", "c2", "c3"])[0]).call.coordinators
+    slow, quick, _ = call.all
+    for one in call.all:
+        coordinators.on_round_trip(one, 1.0 if one is slow else 0.001, 0, size)
+    assert coordinators.window_s(slow, size, 86_400) >= 2  # however rarely the client writes
+    assert coordinators.window_s(quick, size, 0) == pytest.approx(0.02)
+    for tenths in range(600):
+        coordinators.on_round_trip(slow, 0.001, tenths / 10, size)
+    assert coordinators.window_s(slow, size, 60) == pytest.approx(0.02)
+
+
+@pytest.mark.parametrize("second", [DONE, Refused(Code.BAD_REQUEST, "too many keys")])
+def test_windows_are_left_out_only_if_the_coordinator_has_refused_nothing_else(second):
+    call, first = started()
+    call.on_reply(Refused(Code.BAD_REQUEST, "too many fields or keys"))
+    assert call.pending[-1].window_s == 0
+    assert call.on_reply(second) == [Answer(second)]
+    window_s = call.call.coordinators.window_s
+    assert (window_s(first.coordinator, 1, 0) == 0) == (second is DONE)
+    assert window_s(first.coordinator, 1, 60) > 0
