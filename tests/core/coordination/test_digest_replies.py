@@ -5,8 +5,9 @@ from __future__ import annotations
 from itertools import permutations, product
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
-from dynamo_ray.core.coordination.get import Get
 from dynamo_ray.core.coordination.nearness import node_ranks
 from dynamo_ray.core.coordination.routing import Route
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord
@@ -14,6 +15,7 @@ from dynamo_ray.core.messages.effects import Done, Send
 from dynamo_ray.core.messages.messages import Code, Fetch, Fetched, Merge
 from dynamo_ray.core.versions.digests import digest_of
 from dynamo_ray.core.versions.version import decode, is_canonical, purged
+from tests.core.coordination.checked_get import CheckedGet
 from tests.core.coordination.test_get import BESIDE, NEW, OLD, A, B, C, D, ask, found, repair
 from tests.core.histories import dot, state, version
 
@@ -21,7 +23,7 @@ DIGESTS = Fetch([b"k"], [7], digest_above=1)
 
 
 def started(r=2):
-    get = Get(DIGESTS, Route((A, B, C), (D,)), r, nearest=A)
+    get = CheckedGet(DIGESTS, Route((A, B, C), (D,)), r, nearest=A)
     assert get.start() == [*ask(A), Send(B, DIGESTS), Send(C, DIGESTS)]
     return get
 
@@ -74,13 +76,50 @@ def test_answer_has_every_sibling_of_r_owners_and_all_are_repaired_in_any_order(
         assert [values_in(one) for one in held.values()] == [expected(states)] * 3
 
 
+EVENTS = "reply reply reply incomplete lost busy late suspected removed deadline".split()
+
+
+@pytest.mark.extended
+@given(
+    st.lists(st.tuples(st.sampled_from(EVENTS), st.integers(0, 3)), max_size=12),
+    st.lists(st.sampled_from([None, OLD, NEW, BESIDE]), min_size=4, max_size=4),
+    st.integers(1, 3),
+)
+def test_get_with_digests_keeps_its_invariants_and_has_one_answer_in_any_order(steps, states, r):
+    get, held = started(r), dict(zip((A, B, C, D), states, strict=True))
+    calls, answers = [*ask(A), Send(B, DIGESTS), Send(C, DIGESTS)], []
+    while calls:
+        event, which = steps.pop(0) if steps else ("reply", 0)
+        call = calls[which % len(calls)]
+        if event == "deadline":
+            effects = get.on_deadline()
+        elif event == "removed":
+            effects = get.on_removed(frozenset({(A, B, C, D)[which]}))
+        elif event in ("late", "suspected"):  # the call stays open
+            effects = getattr(get, f"on_{event}")(call.node)
+        else:
+            calls.remove(call)
+            its = held[call.node]
+            shown = digest(its).states if call.message == DIGESTS else [its]
+            if event in ("lost", "busy"):
+                code = Code.OVERLOADED if event == "busy" else Code.NOT_READY
+                effects = get.on_refused(call.node, code)
+            else:
+                effects = get.on_fetched(call.node, Fetched(shown, event == "reply"))
+        answers += [one for one in effects if isinstance(one, Done)]
+        calls += [one for one in effects if isinstance(getattr(one, "message", None), Fetch)]
+    assert get.closed and len(answers) == 1
+
+
 def test_value_is_fetched_if_the_nearest_owner_has_purged_it():
     get = started()
     get.on_fetched(A, Fetched([state(purged(version(dot("a", 1), b"old")))]))
     assert get.on_fetched(B, digest(OLD)) == ask(B)
 
 
-@pytest.mark.parametrize("event", [Get.on_late, Get.on_failure, Get.on_suspected])
+@pytest.mark.parametrize(
+    "event", [CheckedGet.on_late, CheckedGet.on_failure, CheckedGet.on_suspected]
+)
 def test_get_goes_around_the_nearest_owner_and_asks_only_one_other(event):
     get = started()
     assert get.on_fetched(C, digest(NEW)) == get.on_fetched(B, digest(NEW)) == []

@@ -15,6 +15,7 @@ from dynamo_ray.core.coordination.routing import Route
 from dynamo_ray.core.messages.effects import Done, GetOutcome, Send
 from dynamo_ray.core.messages.messages import Code, Failure, Fetch, Fetched, Merge
 from dynamo_ray.core.versions.merge import merge
+from tests.core.coordination.checked_get import CheckedGet
 from tests.core.histories import dot, node_id, state, version
 
 A, B, C, D, E, F = (node_id(letter) for letter in "abcdef")
@@ -31,7 +32,7 @@ def new_get(
     strict: bool = False,
     candidates: tuple[bytes, ...] = (D, E, F),
 ) -> Get:
-    return Get(FETCH, Route((A, B, C), candidates, frozenset(suspected)), r, strict)
+    return CheckedGet(FETCH, Route((A, B, C), candidates, frozenset(suspected)), r, strict)
 
 
 def found(held: bytes | None, degraded: bool = False) -> Done:
@@ -96,7 +97,7 @@ def test_missing_key_is_reported_only_after_r_owners_answered() -> None:
 
 
 def test_batch_get_repairs_only_the_stale_keys() -> None:
-    get = Get(Fetch([b"x", b"y"], [7, 8]), Route((A, B), ()), 2)
+    get = CheckedGet(Fetch([b"x", b"y"], [7, 8]), Route((A, B), ()), 2)
     get.start()
     get.on_fetched(A, Fetched([NEW, OLD]))
     done, repair = get.on_fetched(B, Fetched([NEW, NEW]))
@@ -405,7 +406,7 @@ def test_get_discards_the_replies_of_replaced_nodes_that_did_not_count() -> None
 
 
 def test_get_waits_for_no_suspected_owner_once_stand_ins_have_answered():
-    get = Get(Fetch([b"k"], [7]), Route((A, B, C), (D,)), 2)
+    get = CheckedGet(Fetch([b"k"], [7]), Route((A, B, C), (D,)), 2)
     get.start()
     for owner in A, B, C:
         get.on_suspected(owner)
