@@ -107,24 +107,35 @@ def _name_for_json(name: Any) -> str:
     return name if isinstance(name, str) else json.dumps(_for_json(name))
 
 
+class Checked(NamedTuple):
+    """What the read before a put or delete has shown."""
+
+    was_there: bool | None = None  # None if that is unknown
+    degraded: bool = False  # too few owners answered, so the key may have held a shared value
+
+    def warn(self) -> None:
+        if self.degraded:
+            text = "fewer owners than R answered, so the key may have held a shared value"
+            render.log(f"degraded: {text}", "yellow")
+
+
 async def check_plain_write(
     client: AsyncClient, key: str, value: bytes | None, timeout_s: float | None
-) -> bool | None:
+) -> Checked:
     """Raise CommandError if writing `value` (None for a delete) to `key` would erase a CRDT.
 
-    Otherwise return whether the key exists, or None if the check was skipped. It is skipped if
-    `value` is itself a CRDT, or if the key cannot be read.
+    The check is skipped if `value` is itself a CRDT, or if the key cannot be read.
     """
     from dynamo_ray.crdt.logic.header import is_shared
 
     if value is not None and is_shared(value):  # a copy of another shared value
-        return None
+        return Checked()
     try:
         found = await client.get(key_bytes(key), timeout_s=timeout_s)
     except DynamoError:  # a write must remain possible without a read quorum
-        return None
+        return Checked(degraded=True)
     if not any(map(is_shared, found.values)):
-        return found.found
+        return Checked(degraded=True) if found.degraded else Checked(found.found)
     name = shown_siblings(found)[0].type_name
     opened = f"client.shared_{name}(key)" if name else "its shared object"
     if value is None:

@@ -92,20 +92,27 @@ async def delete(
     with Traces(output.trace) as traces:
         async with connected(target) as (client, _):
             is_shown, message = not output.as_json, ""
-            if exact or deleting.force:
-                was_there = is_shown and await exactly.has_value(client, key, exact, quorum.timeout)
-            else:
-                was_there = await shared.check_plain_write(client, key, None, quorum.timeout)
+            checked = shared.Checked()
+            if not (exact or deleting.force):
+                checked = await shared.check_plain_write(client, key, None, quorum.timeout)
+            elif is_shown:
+                checked = shared.Checked(
+                    await exactly.has_value(client, key, exact, quorum.timeout)
+                )
             space = key_space(client.with_options(trace=traces.callback), exact)
             with exactly.refusal_as_json(key, output.as_json):
                 written = await space.delete(key_bytes(key), timeout_s=quorum.timeout, **options)
             if is_shown:
                 name = render.quoted(key)
-                message = f"{name} held nothing" if was_there is False else f"deleted {name}"
+                message = (
+                    f"{name} held nothing" if checked.was_there is False else f"deleted {name}"
+                )
                 message += await exactly.other_kind_advice(client, key, exact, quorum.timeout)
         traces.report(message, key, written_as_json(written, exact), output.as_json)
         if not exact and written.degraded:
             warn_of_degraded()
+        else:
+            checked.warn()
 
 
 async def _delete_prefix(

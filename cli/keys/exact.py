@@ -62,11 +62,13 @@ def check_kind(
 async def has_value(
     client: AsyncClient, key: str, exact: bool, timeout_s: float | None
 ) -> bool | None:
-    """Return whether `key` has a value; None if the read fails. `exact` is the --exact flag."""
+    """Return whether `key` has a value, or None if that is unknown. `exact` is the --exact flag."""
     get: Any = client.exact.get if exact else client.get
     with suppress(DynamoError):
         timeout_s = min(timeout_s or PROBE_S, PROBE_S)
-        return bool((await get(key_bytes(key), timeout_s=timeout_s)).found)
+        found = await get(key_bytes(key), timeout_s=timeout_s)
+        if found.found or exact or not found.degraded:
+            return bool(found.found)
     return None
 
 

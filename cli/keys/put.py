@@ -93,8 +93,9 @@ async def put(
     with Traces(output.trace) as traces:
         async with connected(target) as (client, _):
             data = await read_value(value, file, client)
+            checked = shared.Checked()
             if not (writing.exact or writing.force):
-                await shared.check_plain_write(client, key, data, quorum.timeout)
+                checked = await shared.check_plain_write(client, key, data, quorum.timeout)
             space = key_space(client.with_options(trace=traces.callback), writing.exact)
             with exactly.refusal_as_json(key, output.as_json):
                 written = await space.put(key_bytes(key), data, **options)
@@ -103,6 +104,8 @@ async def put(
         traces.report(message, key, written_as_json(written, writing.exact), output.as_json)
         if not writing.exact and written.degraded:
             warn_of_degraded()
+        else:
+            checked.warn()
 
 
 def warn_of_degraded(what: str = "the write") -> None:

@@ -33,7 +33,7 @@ from dynamo_ray.client.exact.api import AsyncExactKeys
 from dynamo_ray.client.old_names import with_old_names
 from dynamo_ray.client.options import Buffer, CopyOptions, TypedCodec
 from dynamo_ray.client.ranges import AsyncRange, ScanCursor, ScanOptions
-from dynamo_ray.client.results import Found, Written, written_of
+from dynamo_ray.client.results import Found, Written, as_degraded, written_of
 from dynamo_ray.client.rewriting import RewriteReader
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.tracing.requests import traced
@@ -169,7 +169,8 @@ class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
             options = self._options(self._put_options, "w", w, strict, timeout_s)
             if self._opened:
                 raw_key, raw_value = row[:2]
-                await self._check_plain(raw_key, raw_value, options)
+                if await self._check_plain(raw_key, raw_value, options):
+                    return as_degraded(await self._write(row, options))
             return await self._write(row, options)
         except (InvalidContextError, WrongTypeError) as error:
             explain_swap(error, value, context)
@@ -189,7 +190,8 @@ class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
         options = self._options(self._put_options, "w", w, strict, timeout_s)
         if self._opened:
             raw_key, raw_value = row[:2]
-            await self._check_plain(raw_key, raw_value, options)
+            if await self._check_plain(raw_key, raw_value, options):
+                return as_degraded(await self._write(row, options))
         return await self._write(row, options)
 
     async def update(
@@ -209,7 +211,8 @@ class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
         synchronous client, `change` runs in the calling thread and may use the client.
 
         Unless the client is strict, a key that no reachable node has counts as missing. If its
-        owners were only away, their value and the new one become siblings.
+        owners were only away, their value and the new one become siblings. The result is `degraded`
+        if the read or the write was.
 
         Within one process, updates of the same key run one at a time. If one takes more than 5 s,
         it continues, but the next one starts without waiting for it.
@@ -342,7 +345,8 @@ class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
         """Iterate over the keys that begin with `prefix`, yielding (key, Found) pairs.
 
         With `values=False`, yield only the keys. The other arguments are the same as for `keys`.
-        Raises BatchError if some values cannot be read.
+        Raises BatchError if some values cannot be read. If a degraded read finds no value for a
+        listed key, the scan raises UnavailableError, or with `partial` sets its `degraded` flag.
         """
         return self._range(ScanCursor(prefix, after, limit, partial, r, timeout_s), values)
 
@@ -432,7 +436,8 @@ class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
         ttl_s: float | None,
         options: BatchOptions,
     ) -> dict[Key, Written]:
-        if self._opened and (refused := await self._refused(valid, options)):
+        refused, degraded = await self._check_all_plain(valid, options)
+        if refused:
             valid = {key: value for key, value in valid.items() if key not in refused}
             invalid = invalid | refused
         if invalid and isinstance(contexts, Mapping):
@@ -440,6 +445,11 @@ class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
         columns = put_columns(list(valid), list(valid.values()), contexts, ttl_s)
         with self._in_flight:
             results = await self._shared.puts.many(columns, options)
+        if degraded:
+            results = [
+                as_degraded(one) if key in degraded and not isinstance(one, Exception) else one
+                for key, one in zip(valid, results, strict=True)
+            ]
         return outcomes_of(valid, results, written_of, invalid)
 
 

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from dynamo_ray.client.arguments import Key, Row, put_row, value_bytes
-from dynamo_ray.client.results import Found, Written, as_written, left_ms
+from dynamo_ray.client.results import Found, Written, as_degraded, as_written, left_ms
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.client.transport.session import Session
@@ -133,8 +133,10 @@ class BaseClient:
         value = None if changed is None else value_bytes(changed)
         row = put_row(key, value, found.context, None if value is None else ttl_s)
         if value is not None and ttl_s is None and found.expiry_ms:
-            return await self._write_expiring(row, found, budget)
-        return await self._write_with_retries(row, budget)
+            written = await self._write_expiring(row, found, budget)
+        else:
+            written = await self._write_with_retries(row, budget)
+        return as_degraded(written) if found.degraded else written
 
     async def _write_expiring(self, row: Row, found: Found, budget: TimeBudget) -> Written:
         """Write a value that expires at the same time as the value that was read (`found`)."""

@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import Any, Generic, TypedDict, TypeVar
 
 from dynamo_ray.client.arguments import Key, bool_of, int_of, key_bytes, quorum_of, timeout_of
+from dynamo_ray.client.results import Found
 from dynamo_ray.client.transport.failover import ask_channel
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.client.replies import is_unknown_kind
@@ -39,6 +40,7 @@ FETCH_BYTES = 4 * 1024 * 1024  # approximate size of the values fetched per requ
 PAGE_TIMEOUT_S = 10.0
 PAUSE_S = 0.1
 MIN_TIMEOUT_S = 0.01
+NOT_READ = "some keys may be missing: too few owners answered the reads of their values"
 TOO_OLD = (
     "the cluster runs an earlier release, which cannot list keys; upgrade all its members,"
     " or read everything with `dynamo-ray dump`"
@@ -106,6 +108,10 @@ class ScanCursor:
             part = self._keys[: self._values]
             found = await get_many(part)
             rows = [(key, found[key]) for key in part if found[key].found]
+            if len(rows) < len(part) and any(_may_be_missed(found[key]) for key in part):
+                if not self._allows_partial:
+                    raise UnavailableError(0, 0, NOT_READ)
+                self.degraded = True
             self._keys = self._keys[len(part) :]
             self._count(len(rows) - len(part))
             if rows:
@@ -116,6 +122,11 @@ class ScanCursor:
     def _count(self, given: int) -> None:
         if self._left is not None:
             self._left -= given
+
+
+def _may_be_missed(found: Any) -> bool:
+    """Return whether a read may show a delete that the owners have since overwritten."""
+    return isinstance(found, Found) and found.degraded and not found.found
 
 
 def size_of(found: Any) -> int:

@@ -42,7 +42,8 @@ class Written(NamedTuple):
     def degraded(self) -> bool:
         """True if fewer than W owners took the write, so that a strict one would have failed.
 
-        Reads may then miss it until the owners are back, and older values may survive it.
+        Reads may then miss it until the owners are back, and older values may survive it. Also true
+        if the call relied on a degraded read, as an `update` can.
         """
         return False
 
@@ -62,6 +63,11 @@ def as_written(result: bytes | tuple[bytes]) -> Written:
     if isinstance(result, bytes):
         return tuple.__new__(Written, (result,))  # skips the constructor's Python code
     return result if isinstance(result, Written) else DegradedWritten(*result)
+
+
+def as_degraded(result: bytes | tuple[bytes]) -> Written:
+    """Return the result of a put that relied on a degraded read."""
+    return DegradedWritten(*as_written(result))
 
 
 def written_of(results: list[bytes | Written]) -> Iterable[Written]:

@@ -45,7 +45,12 @@ class Client(Protocol):
     @property
     def session(self) -> Session: ...
     async def get(
-        self, key: bytes, *, r: int | None = None, timeout_s: float | None = None
+        self,
+        key: bytes,
+        *,
+        r: int | None = None,
+        strict: bool | None = None,
+        timeout_s: float | None = None,
     ) -> Found: ...
     async def _write_with_retries(self, row: Row, budget: TimeBudget, /) -> Written: ...
 

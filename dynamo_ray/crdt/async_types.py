@@ -16,6 +16,7 @@ from dynamo_ray.crdt.contents import (
     items_to_match,
     read_fields,
 )
+from dynamo_ray.crdt.degraded import DegradedFlag
 from dynamo_ray.crdt.guard import OpenedKeys
 from dynamo_ray.crdt.key import CrdtKey, RawClient
 from dynamo_ray.crdt.logic import entries
@@ -30,6 +31,15 @@ NO_DEFAULT: Any = object()
 class _AsyncShared:
     def __init__(self, key: CrdtKey) -> None:
         self._key = key
+
+    @property
+    def degraded(self) -> bool:
+        """True once a call of this handle has relied on a degraded read or write.
+
+        Its result may then have been stale, and a removal may have missed items. The flag stays
+        set, so open a new handle for the calls that you want to check.
+        """
+        return self._key.degraded.is_set
 
     async def delete_key(self) -> None:
         """Delete the key that stores this shared value. Items that are added concurrently stay.
@@ -174,7 +184,7 @@ class AsyncSharedDict(_AsyncShared):
 
     def set(self, field: str) -> AsyncSharedSet:
         """Return a handle for the shared set stored in `field`, without sending a request."""
-        return AsyncSharedSet(self._key, checked_name(field))
+        return AsyncSharedSet(self._key._replace(degraded=DegradedFlag()), checked_name(field))
 
 
 class AsyncSharedFlag(_AsyncShared):
@@ -229,22 +239,32 @@ class AsyncSharedValues:
 
     def _open(self, key: Key, kind: Kind, ttl_s: float | None) -> CrdtKey:
         ttl_ms_of(ttl_s)
-        return CrdtKey(self._raw, key_bytes(key), kind, ttl_s)
+        return CrdtKey(self._raw, key_bytes(key), kind, ttl_s, DegradedFlag())
 
-    async def _check_plain(self, key: bytes, value: bytes | None, options: BatchOptions) -> None:
-        """Raise WrongTypeError if a put or delete would destroy a CRDT that this client opened."""
-        if self._opened.needs_check(key, value):
-            found = await self._raw.get(key, timeout_s=options.timeout_s)
-            check_plain(found.values, is_delete=value is None)
+    async def _check_plain(self, key: bytes, value: bytes | None, options: BatchOptions) -> bool:
+        """Raise WrongTypeError if a put or delete would destroy a CRDT that this client opened.
+
+        Returns whether the read was degraded, and so may have missed one.
+        """
+        if not self._opened.needs_check(key, value):
+            return False
+        # A strict write must fail rather than have a degraded result.
+        strict = options.request.strict
+        found = await self._raw.get(key, strict=strict, timeout_s=options.timeout_s)
+        check_plain(found.values, is_delete=value is None)
+        if not found.degraded:
             self._opened.pop(key, None)
+        return found.degraded
 
-    async def _refused(
+    async def _check_all_plain(
         self, items: Mapping[Key, bytes | None], options: BatchOptions
-    ) -> dict[Any, DynamoError]:
-        """Return an error for each plain write that would overwrite a shared set, dict or flag."""
-        if self._opened.keys().isdisjoint(keys_bytes(list(items))):  # much quicker than the rest
-            return {}
+    ) -> tuple[dict[Any, DynamoError], set[Key]]:
+        """Check plain writes. Return the errors by key, and the keys whose check was degraded."""
+        # This is much quicker than the rest.
+        if not self._opened or self._opened.keys().isdisjoint(keys_bytes(list(items))):
+            return {}, set()
         keys = [key for key, one in items.items() if self._opened.needs_check(key_bytes(key), one)]
         checks = (self._check_plain(key_bytes(key), items[key], options) for key in keys)
-        outcomes = zip(keys, await asyncio.gather(*checks, return_exceptions=True), strict=True)
-        return {key: one for key, one in outcomes if isinstance(one, DynamoError)}
+        outcomes = [*zip(keys, await asyncio.gather(*checks, return_exceptions=True), strict=True)]
+        refused = {key: one for key, one in outcomes if isinstance(one, DynamoError)}
+        return refused, {key for key, one in outcomes if one is True}

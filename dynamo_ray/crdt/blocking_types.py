@@ -37,6 +37,8 @@ _MISSING: Any = object()
 
 
 class _Shared(BlockingMethods):
+    _degraded = False  # also for a handle that an earlier release has pickled
+
     def __init__(self, client: BlockingMethods, key: Key, ttl_s: float | None) -> None:
         ttl_ms_of(ttl_s)
         self._client = client
@@ -50,9 +52,19 @@ class _Shared(BlockingMethods):
         self, operation: Callable[[Any], Coroutine[Any, Any, Any]], timeout_s: float | None = None
     ) -> Any:
         async def run(client: AsyncSharedValues) -> Any:
-            return await operation(self._open(client))
+            opened = self._open(client)
+            try:
+                return await operation(opened)
+            finally:  # a KeyError is a result too
+                self._degraded |= opened.degraded
 
         return self._client._run(run, timeout_s)
+
+    @property
+    def degraded(self) -> bool:
+        return self._degraded
+
+    degraded.__doc__ = AsyncSharedFlag.degraded.__doc__
 
     @wraps_async(AsyncSharedFlag.delete_key)
     def delete_key(self) -> Any:

@@ -16,6 +16,7 @@ from functools import partial
 
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.transport.expiry_timer import ExpiryTimer
+from dynamo_ray.crdt.degraded import DegradedFlag
 from dynamo_ray.crdt.key import CrdtKey
 from dynamo_ray.crdt.logic.combining import Combination
 from dynamo_ray.crdt.logic.entries import Edit
@@ -182,7 +183,11 @@ class ChangeQueue:
     async def _write(
         self, changes: Sequence[QueuedChange], edit: Edit, timeout_s: float | None
     ) -> Collection[Entry]:
-        removed = await changes[0].target.write(edit, TimeBudget.of(timeout_s))
+        # The changes may come from several handles, and the first one's flag may be set already.
+        target = changes[0].target._replace(degraded=DegradedFlag())
+        removed = await target.write(edit, TimeBudget.of(timeout_s))
+        for change in changes:
+            change.target.degraded.is_set |= target.degraded.is_set
         self.on_progress(0.0)
         return removed
 

@@ -19,6 +19,7 @@ from dynamo_ray.core.versions import version
 from dynamo_ray.core.versions.clock import Dot
 from dynamo_ray.core.versions.context import CLOCK_AT
 from dynamo_ray.core.versions.expiry import DELETED_MS, absolute_ttl
+from dynamo_ray.crdt.degraded import DegradedFlag
 from dynamo_ray.crdt.encoding import decode, encode
 from dynamo_ray.crdt.logic.compaction import compact
 from dynamo_ray.crdt.logic.header import header, is_reservation, is_shared
@@ -60,8 +61,11 @@ class Writer(Protocol):
 class Deletion:
     """Sends the gets and puts that delete one key."""
 
-    def __init__(self, client: Writer, key: bytes, kind: Kind, budget: TimeBudget) -> None:
+    def __init__(
+        self, client: Writer, key: bytes, kind: Kind, budget: TimeBudget, degraded: DegradedFlag
+    ) -> None:
         self._client, self._key, self._kind, self._budget = client, key, kind, budget
+        self._degraded = degraded
         self._reserved: list[Dot] = []
 
     async def run(self, found: Found, only_if_empty: bool = False) -> bool:
@@ -92,7 +96,7 @@ class Deletion:
                 raise OverloadedError(1, "too many clients are deleting this shared value at once")
             await self._reserve()
             with self._budget.step() as left_s:
-                found = await self._client.get(self._key, timeout_s=left_s)
+                found = self._degraded.note(await self._client.get(self._key, timeout_s=left_s))
         return found
 
     def _is_overtaken(self, state: version.State) -> bool:
@@ -119,7 +123,7 @@ class Deletion:
 
     async def _write(self, found: Found, value: bytes | None, ttl_ms: int) -> None:
         row = (*put_row(self._key, value, found.context, None)[:-1], ttl_ms)
-        await self._client._write_with_retries(row, self._budget)
+        self._degraded.note(await self._client._write_with_retries(row, self._budget))
 
 
 def is_deleted(found: Found) -> bool:

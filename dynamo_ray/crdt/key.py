@@ -41,6 +41,7 @@ from dynamo_ray.core.versions.version import Kind as VersionKind
 from dynamo_ray.core.versions.version import State, Version
 from dynamo_ray.core.versions.version import decode as decode_state
 from dynamo_ray.crdt.contents import TOO_MANY
+from dynamo_ray.crdt.degraded import DegradedFlag
 from dynamo_ray.crdt.deleting import Deletion, Writer, is_deleted
 from dynamo_ray.crdt.encoding import decode, encode
 from dynamo_ray.crdt.guard import OpenedKeys
@@ -111,6 +112,7 @@ class CrdtKey(NamedTuple):
     key: bytes
     kind: Kind
     ttl_s: float | None
+    degraded: DegradedFlag
 
     async def read(self) -> Value:
         """Read the key's siblings, and return them merged into one CRDT.
@@ -118,7 +120,7 @@ class CrdtKey(NamedTuple):
         Raises WrongTypeError if the key holds something other than a CRDT of type `self.kind`.
         """
         self.client._opened.add(self.key)
-        found = await self.client.get(self.key)
+        found = self.degraded.note(await self.client.get(self.key))
         return _checked(merge(map(decode, found.values)), self.kind)
 
     async def apply(self, edit: Edit) -> Collection[Entry]:
@@ -142,15 +144,15 @@ class CrdtKey(NamedTuple):
         return await _Change(self, edit, budget).run()
 
     async def delete(self) -> None:
-        found = await self.client.get(self.key)
-        await Deletion(self.client, self.key, self.kind, TimeBudget(None)).run(found)
+        found = self.degraded.note(await self.client.get(self.key))
+        await Deletion(self.client, self.key, self.kind, TimeBudget(None), self.degraded).run(found)
 
 
 class _Change:
     """Sends the gets and puts for one edit, and retries if the key has too many siblings."""
 
     def __init__(self, target: CrdtKey, edit: Edit, budget: TimeBudget) -> None:
-        self._client, self._key, self._kind, self._ttl_s = target
+        self._client, self._key, self._kind, self._ttl_s, self._degraded = target
         self._edit = edit
         self._budget = budget
         self._reader = RewriteReader(self._client, self._key, budget)
@@ -310,7 +312,7 @@ class _Change:
         """Repeat a key's delete, which may lack W copies. Return False if it has items again."""
         if found._state is None or _has_expired_everywhere(found._state):
             return True
-        deletion = Deletion(self._client, self._key, self._kind, self._budget)
+        deletion = Deletion(self._client, self._key, self._kind, self._budget, self._degraded)
         return await deletion.run(found, only_if_empty=True)
 
     def _plan(self, found: Found) -> tuple[Value, Value, list[Entry]]:
@@ -552,7 +554,7 @@ class _Change:
 
     async def _get(self) -> Found:
         began = runtime.monotonic(), runtime.wall_ms()
-        found = await self._reader.read()
+        found = self._degraded.note(await self._reader.read())
         self._read_at[id(found)] = began
         return found
 
@@ -566,12 +568,12 @@ class _Change:
             with _explaining_size():
                 row = put_row(self._key, payload, context, None)
                 written = await self._client._write_expiring(row, self._expiring, self._budget)
-            return written.context
+            return self._degraded.note(written).context
         with _explaining_size(), self._budget.step() as left_s:
             written = await self._client.put(
                 self._key, payload, context, ttl_s=self._ttl_s, timeout_s=left_s
             )
-        return written.context
+        return self._degraded.note(written).context
 
     async def _replace(self, found: Found, whole: Value) -> Dot | None:
         client, payload = self._client, encode(whole)
@@ -581,6 +583,7 @@ class _Change:
             raise _OldReadError(0, 0, False, OLD_READ)
         with _explaining_size():
             written = await client._write_back(self._key, payload, found, self._budget, self._ttl_s)
+        self._degraded.note(written)
         if self._age_s(found) > policy.REMEMBERED_S:
             warnings.warn(LATE_WRITE.format(key=self._key), RuntimeWarning, stacklevel=2)
         return reserved_dot(_clock_of(written.context), _clock_of(found.context))

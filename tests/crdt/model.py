@@ -29,6 +29,7 @@ from dynamo_ray.core.versions.pruning import (
 )
 from dynamo_ray.crdt import encoding
 from dynamo_ray.crdt.async_types import AsyncSharedDict, AsyncSharedFlag, AsyncSharedSet
+from dynamo_ray.crdt.degraded import DegradedFlag
 from dynamo_ray.crdt.key import CrdtKey
 from dynamo_ray.crdt.logic.header import compaction_notice
 from dynamo_ray.crdt.logic.value import Kind
@@ -106,9 +107,9 @@ class Call:
 class Copies:
     def __init__(self):
         client = SteppedClient()
-        self.set = AsyncSharedSet(CrdtKey(client, KEY, Kind.SET, None))
-        self.dict = AsyncSharedDict(CrdtKey(client, KEY, Kind.DICT, None))
-        self.flag = AsyncSharedFlag(CrdtKey(client, KEY, Kind.FLAG, None))
+        self.set = AsyncSharedSet(CrdtKey(client, KEY, Kind.SET, None, DegradedFlag()))
+        self.dict = AsyncSharedDict(CrdtKey(client, KEY, Kind.DICT, None, DegradedFlag()))
+        self.flag = AsyncSharedFlag(CrdtKey(client, KEY, Kind.FLAG, None, DegradedFlag()))
         self.now_ms = 1
         self.states = [None for _ in NODES]
         self._dots = [DotAllocator(bytes([node + 1]) * NODE_BYTES) for node in NODES]
