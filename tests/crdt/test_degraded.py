@@ -64,6 +64,7 @@ def after(where, event, monkeypatch):
     monkeypatch.setattr(*where, with_event)
 
 
+@pytest.mark.usefixtures("either_way")
 @pytest.mark.parametrize("name", CALLS)
 def test_handle_is_degraded_if_only_its_read_was(cluster, client, monkeypatch, name):
     kind, call, read = CALLS[name]
@@ -81,6 +82,7 @@ def test_handle_is_degraded_if_only_its_read_was(cluster, client, monkeypatch, n
     assert in_split.degraded, "the flag stays set"
 
 
+@pytest.mark.usefixtures("either_way")
 @pytest.mark.parametrize("name", ["discard", "delete_key"])
 def test_handle_is_degraded_if_only_its_write_was(cluster, client, monkeypatch, name):
     _, call, read = CALLS[name]

@@ -90,13 +90,14 @@ def test_get_with_digests_keeps_its_invariants_and_has_one_answer_in_any_order(s
     calls, answers = [*ask(A), Send(B, DIGESTS), Send(C, DIGESTS)], []
     while calls:
         event, which = steps.pop(0) if steps else ("reply", 0)
-        call = calls[which % len(calls)]
+        call, node = calls[which % len(calls)], (A, B, C, D)[which]
         if event == "deadline":
-            effects = get.on_deadline()
+            was_answered, effects = get.answered, get.on_deadline()
+            assert get.closed or not was_answered
         elif event == "removed":
-            effects = get.on_removed(frozenset({(A, B, C, D)[which]}))
-        elif event in ("late", "suspected"):  # the call stays open
-            effects = getattr(get, f"on_{event}")(call.node)
+            effects = get.on_removed(frozenset({node}))
+        elif event in ("late", "suspected"):  # its call stays open
+            effects = getattr(get, f"on_{event}")(node)
         else:
             calls.remove(call)
             its = held[call.node]
@@ -132,6 +133,20 @@ def test_digest_does_not_count_if_its_owner_fails_before_it_sends_the_value():
     get.on_fetched(A, Fetched([OLD]))
     assert get.on_fetched(B, digest(NEW)) == ask(B)
     assert get.on_failure(B) == [] and not get.answered
+
+
+def test_get_closes_at_its_deadline_although_a_digest_waits_for_values():
+    get = started(r=1)
+    get.on_fetched(B, digest(NEW))
+    assert get.on_fetched(C, digest(None)) == [found(None)]
+    assert get.on_deadline() == [] and get.closed
+
+
+def test_digest_of_an_owner_that_has_failed_is_dropped():
+    get = started()
+    get.on_fetched(B, digest(NEW))
+    get.on_failure(B)
+    assert get.on_fetched(A, Fetched([NEW])) == []
 
 
 def test_digest_is_read_again_if_the_owner_whose_values_it_relied_on_is_removed():
