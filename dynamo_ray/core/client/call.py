@@ -292,6 +292,8 @@ class Call(Generic[C]):
             reason = Reason.OVERLOAD  # a third coordinator at once would only add load
         elif code in NOT_STARTED or refusal is UNREACHED:
             reason = Reason.FAILOVER
+        if reason is Reason.FEWER_OPTIONS:
+            self._resends.causes[reason] = attempt
         if is_news:
             self._take(refusal, dict.fromkeys(rows, 0))
         for row in rows:
@@ -317,7 +319,7 @@ class Call(Generic[C]):
             codes, resends = self._codes(), self._resends
             rows = [row for row in rows if row in codes or attempt.purpose is Reason.FLAG]
             self._open |= dict.fromkeys(rows, Reason.LAPSED)
-            resends.lapsed = attempt
+            resends.causes[Reason.LAPSED] = attempt
             resends.least_window_s = after_lapse_s(max(attempt.window_s, now - attempt.sent_at))
 
     def _on_results(self, attempt: Attempt[C], reply: Any, may_do_better: bool) -> None:
@@ -340,7 +342,7 @@ class Call(Generic[C]):
             if row in codes:
                 self._note_failure(row, codes[row], self._reason_after(attempt, codes[row]))
             elif row in copied and can_flag:
-                self._open[row] = Reason.FLAG
+                self._open[row], self._resends.causes[Reason.FLAG] = Reason.FLAG, attempt
             elif row in degraded and may_do_better:
                 self._open[row] = Reason.TOO_FEW_OWNERS
             else:
@@ -494,7 +496,7 @@ class Call(Generic[C]):
     ) -> Attempt[C]:
         resends, left_s = self._resends, self._left_s(now)
         if reason is Reason.LAPSED:  # it takes the lapsed one's place
-            is_first, purpose = resends.lapsed.is_first, resends.lapsed.purpose
+            is_first, purpose = resends.causes[reason].is_first, resends.causes[reason].purpose
         else:
             is_first, purpose = not resends.tried, reason
             resends.tried.append(to)

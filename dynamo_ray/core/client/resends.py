@@ -24,7 +24,7 @@ class Resends(Generic[C]):
 
     tried: list[C] = field(default_factory=list)  # since the call last began anew
     ended: Attempt[C] = field(init=False)  # the attempt that has ended last
-    lapsed: Attempt[C] = field(init=False)  # the one that has lapsed last
+    causes: dict[Reason, Attempt[C]] = field(default_factory=dict)  # the last, for TO_THE_SAME
     again: bool = False  # writes are flagged as retries
     known_options: int = len(RequestOptions._fields)  # how many options are safe to send
     least_window_s: float = 0.0
@@ -39,7 +39,7 @@ class Resends(Generic[C]):
         self, reason: Reason, all_: Coordinators[C], pending: list[Attempt[C]], now: float
     ) -> C | None:
         if reason in TO_THE_SAME:
-            return (self.lapsed if reason is Reason.LAPSED else self.ended).coordinator
+            return self.causes[reason].coordinator
         asked = [one.coordinator for one in pending]
         free = [one for one in all_.ordered(now) if one not in asked]
         if reason is Reason.TOO_FEW_OWNERS:

@@ -164,6 +164,7 @@ def test_stored_put_is_flagged_as_retried_even_if_its_caller_has_cancelled_it() 
             await asyncio.sleep(0.01)
         awaited[0] = False
         silent.answer(DONE)
+        await asyncio.sleep(0.3)  # for the end of the hedge's window
         assert len(silent.asked) == 1
 
     run_scenario(scenario)

@@ -26,6 +26,7 @@ from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
 from dynamo_ray.core.messages.exact import ExactDone
 from dynamo_ray.core.messages.messages import (
+    LAPSED,
     ClientGet,
     ClientPut,
     Code,
@@ -37,6 +38,7 @@ from dynamo_ray.core.messages.messages import (
 from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.errors import KeyTooLargeError, OperationTimeoutError, ValueTooLargeError
 from dynamo_ray.native import module
+from dynamo_ray.process import runtime
 from dynamo_ray.server.coordinator import embedded_restarts
 from dynamo_ray.server.coordinator.embedded import EmbeddedChannel, embedded_channel
 from dynamo_ray.server.coordinator.embedded_restarts import EmbeddedCoordinator
@@ -116,6 +118,39 @@ def test_client_sends_the_first_of_20_concurrent_increments_alone_and_batches_th
 
 @needs_fast_path
 @ways
+def test_only_writes_without_a_context_have_a_window_which_grows_after_a_lapse(is_fast):
+    async def scenario() -> None:
+        async with connected(is_fast) as (one, client):
+            await client.put("key", b"value", b"", timeout_s=100)
+            await client.delete("key", timeout_s=100)
+            replies = [PUT_DONE, Refused(Code.EXPIRED, LAPSED)]
+            one.answer = lambda message: replies.pop()
+            await client.put("key", b"value", timeout_s=100)
+            assert one.asked[0].options == RequestOptions(0, False)
+            sent_ms = [expires_ms - 100_000 for expires_ms in one.expires_ms[-3:]]
+            windows_ms = [
+                put.options.mint_by_ms - at for put, at in zip(one.asked[1:], sent_ms, strict=True)
+            ]
+            assert all(0 < window_ms < 50_000 for window_ms in windows_ms)
+            assert windows_ms[2] > 3 * windows_ms[1]
+            assert one.asked[2].put_ids == one.asked[3].put_ids and not one.asked[3].options.again
+
+    run_scenario(scenario)
+
+
+@ways
+def test_put_returns_only_after_the_window_of_an_attempt_with_an_unknown_outcome(is_fast):
+    async def scenario() -> None:
+        async with connected(is_fast) as (one, client):
+            replies = [PUT_DONE, Refused(Code.UNKNOWN, LAPSED)]
+            one.answer = lambda message: replies.pop()
+            await client.put("key", b"value", timeout_s=100)
+            assert runtime.monotonic() * 1000 > one.asked[0].options.mint_by_ms + 1
+
+    run_scenario(scenario)
+
+
+@ways
 def test_put_and_get_send_expected_requests(is_fast: bool) -> None:
     async def scenario() -> None:
         async with connected(is_fast) as (one, client):
@@ -125,7 +160,7 @@ def test_put_and_get_send_expected_requests(is_fast: bool) -> None:
             found = await client.get("key", r=1)
             assert (await client.get("key")).degraded and found.degraded
             puts, gets = one.asked[:2], one.asked[2:]
-            assert [(put.keys, put.values, put.options) for put in puts] == [
+            assert [(put.keys, put.values, put.options.first(3)) for put in puts] == [
                 (["clé".encode()], [b"value"], RequestOptions(0, False)),
                 ([b"key"], [b""], RequestOptions(3, True)),
             ]

@@ -106,6 +106,14 @@ def test_put_is_flagged_once_its_hedge_can_have_been_minted_unseen_even_after_a_
     assert call.on_reply(PutDone([b"marked"])) == [Answer(PutDone([b"marked"]))]
 
 
+def test_flag_goes_to_the_coordinator_that_has_succeeded():
+    call, first = started()
+    call.on_silence("c1")
+    call.on_reply(DONE, first)
+    (flag,) = call.on_failure(True)
+    assert flag.coordinator == "c1" and flag.message.options.again
+
+
 def test_lapsed_rows_go_to_the_same_coordinator_with_ever_longer_windows():
     call, first = started(replace(MIXED, contexts=[None, None]))
     windows_s = [first.window_s]
