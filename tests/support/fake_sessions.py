@@ -10,6 +10,9 @@ class FakeCoordinator(Channel):
     def __init__(self, session):
         self.ask = lambda *request: session.ask(*request)
 
+    def remote_expiry(self, timeout_ms):
+        return timeout_ms
+
     def node_peers(self):
         return []
 
