@@ -15,13 +15,14 @@ class MachineClocks:
     wall_lag_s: float = 0.0
     is_stopped: bool = False
     """True while the machine is frozen or asleep."""
+    is_frozen: bool = False
 
-    def on_woken(self, after_s: float, was_frozen: bool) -> None:
-        self.is_stopped = False
+    def on_woken(self, after_s: float) -> None:
         self.monotonic_lag_s += after_s
-        if was_frozen:
+        if self.is_frozen:
             self.uptime_lag_s += after_s
             self.wall_lag_s += after_s
+        self.is_stopped = self.is_frozen = False
 
     def correct(self) -> None:
         """Set the system clock forward by the time that it has lost, as a time server does."""

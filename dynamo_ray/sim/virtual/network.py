@@ -9,12 +9,13 @@ from dataclasses import dataclass
 from typing import Any
 
 from dynamo_ray.sim.virtual.times import SECOND
-from dynamo_ray.sim.virtual.world import Process, ScheduledCall, World
+from dynamo_ray.sim.virtual.world import Arrival, Process, World
 
 BYTES_PER_S = 1e9
 KERNEL_BYTES = 256 * 1024  # total size of the socket buffers; a writer waits once they are full
 HIGH_BYTES = 64 * 1024  # asyncio's default high-water mark for a transport's write buffer
 RESEND_S = 0.2  # the maximum delay before a lost packet is retransmitted
+RESUME_S = 0.004  # the maximum delay before a connection sends again after a cut
 Address = tuple[str, int]
 
 
@@ -55,7 +56,7 @@ class Network:
         self._listeners: dict[Address, SimListener] = {}
         self._cuts: Counter[tuple[str, str]] = Counter()
         self.last_arrival = 0.0  # when all data that has been sent so far will have arrived
-        self._held: list[Callable[[], None]] = []
+        self._held: dict[tuple[str, str], list[Callable[[], None]]] = {}  # by link
         self._ports: dict[str, int] = {}
 
     def join(self, process: Process) -> Process:
@@ -71,10 +72,10 @@ class Network:
         self._cuts[source, target] += 1
 
     def heal(self, source: str, target: str) -> None:
-        """Undo one call to `cut`. When the last cut is undone, the blocked data is delivered."""
+        """Undo one call to `cut`. When the last cut is undone, the blocked data soon arrives."""
         self._cuts[source, target] -= 1
         if not self._cuts[source, target]:
-            self._release()
+            self._release((source, target))
 
     @property
     def cut_links(self) -> list[tuple[str, str]]:
@@ -83,16 +84,21 @@ class Network:
     def heal_all(self) -> None:
         self.lags_s.clear()
         self._cuts.clear()
-        self._release()
+        for link in list(self._held):
+            self._release(link)
 
-    def _release(self) -> None:
+    def _release(self, link: tuple[str, str]) -> None:
+        """Let each held connection of a link resume at its own moment, as TCP's timers do."""
+        if link not in self._held:
+            return
         for stream in list(self._streams):
-            is_healed = stream.has_held and not self._cuts[stream.host, stream.other.host]
+            is_healed = stream.has_held and (stream.host, stream.other.host) == link
             if is_healed and self.rng.random() >= self.link_quality.kept_by_cut:
                 self._break(stream)
-        held, self._held = self._held, []
-        for action in held:
-            action()
+        for action in self._held.pop(link):
+            delay_s = RESUME_S * self.world.stream("resuming").random()
+            self.last_arrival = max(self.last_arrival, self.world.now + delay_s)
+            self.world.after(delay_s, None, action)
 
     def reset(self, host: str) -> None:
         for stream in [one for one in self._streams if one.host == host]:
@@ -171,7 +177,7 @@ class Network:
         """If the link is blocked, defer `action` until it heals. Return whether it is blocked."""
         if not self._cuts.get((source, target)):
             return False
-        self._held.append(action)
+        self._held.setdefault((source, target), []).append(action)
         return True
 
     def forget(self, stream: Stream) -> None:
@@ -216,6 +222,7 @@ class Stream(asyncio.Transport):
         self._arrives_at = 0.0
         self._is_reading, self._is_closing, self._is_closed = True, False, False
         self._high_bytes, self._is_full = HIGH_BYTES, False
+        self._is_delayed = False
 
     # ---- the asyncio.Transport interface
 
@@ -302,7 +309,7 @@ class Stream(asyncio.Transport):
             extra_s += max(lags_s.get(self.host, 0.0), lags_s.get(self.other.host, 0.0))
         delay_s = self._network.delay_s(size, extra_s)
         self._arrives_at = max(self._arrives_at, self._world.now + delay_s)
-        arrival = ScheduledCall(self.other.process, self.other._arrive, (what,))
+        arrival = Arrival(self.other.process, self.other._arrive, (what,))
         self._world.schedule(self._arrives_at, arrival)
 
     def _send_held(self) -> None:
@@ -317,8 +324,20 @@ class Stream(asyncio.Transport):
 
     _arrive.is_served_inline = True  # type: ignore[attr-defined]
 
+    def delay_reading(self, for_s: float) -> None:
+        self._is_delayed = True
+        self._world.after(for_s, self.process, self._end_delay)
+
+    def _end_delay(self) -> None:
+        self._is_delayed = False
+        self._read()
+
+    _end_delay.is_served_inline = True  # type: ignore[attr-defined]
+
     def _read(self) -> None:
-        while self._unread and self._is_reading and self._protocol is not None:
+        if self._is_delayed or self._protocol is None:
+            return
+        while self._unread and self._is_reading:
             what = self._unread.popleft()
             if self.process.is_serving_inline and (
                 self.inline is None or isinstance(what, Exception)

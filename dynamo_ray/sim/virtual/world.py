@@ -19,6 +19,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import chain
 from math import ulp
 from random import Random
 from struct import Struct
@@ -37,6 +38,7 @@ EPOCH_S = EPOCH_MS / MILLISECOND
 BOOTED_S = 1000  # the minimum monotonic time, so that subtracting an interval stays above zero
 BLOCK_S_MAX = 3600.0
 START_S = 5e-5  # the maximum delay before a thread starts, or resumes after a wait
+READ_S = 0.001  # the maximum delay before a process that was paused reads a connection
 _TIME = Struct("d")
 
 
@@ -60,6 +62,20 @@ class Timer(ScheduledCall):
     """A callback that is due by its process's monotonic clock, and so waits while that stands."""
 
     __slots__ = ()
+
+
+class Connection(Protocol):
+    def delay_reading(self, for_s: float, /) -> None: ...
+
+
+class Arrival(ScheduledCall):
+    """A callback for data that reaches a process. It is a method of the connection."""
+
+    __slots__ = ()
+
+    @property
+    def connection(self) -> Connection:
+        return self.callback.__self__  # type: ignore[no-any-return]
 
 
 class World:
@@ -230,7 +246,7 @@ class World:
     def _stop(self, host: str, is_frozen: bool) -> Callable[[], None]:
         clocks, began = self.clocks[host], self.now
         assert not clocks.is_stopped, f"{host} is already frozen or asleep"
-        clocks.is_stopped = True
+        clocks.is_stopped, clocks.is_frozen = True, is_frozen
         processes = [one for one in self.processes if one.host == host]
         for process in processes:
             process.hold("stopped")
@@ -246,12 +262,12 @@ class World:
             if is_woken:
                 return
             is_woken = True
-            clocks.on_woken(self.now - began, is_frozen)
+            clocks.on_woken(self.now - began)
             for when, _, entry in sorted(timers):
                 self.schedule(when + self.now - began, entry)
             for process in self.processes:
                 if process.host == host:
-                    process.release("stopped")
+                    process.resume("stopped")
 
         return wake
 
@@ -392,8 +408,29 @@ class Process(asyncio.AbstractEventLoop):
     def pause(self) -> None:
         self.hold("paused")
 
-    def resume(self) -> None:
-        self.release("paused")
+    def resume(self, reason: str = "paused") -> None:
+        if reason in self._holds:
+            self._shuffle_due()
+        self.release(reason)
+
+    def _shuffle_due(self) -> None:
+        """Make the connections with waiting data take turns: some before the timers, others later.
+
+        The order of arrival would hide every bug in which a request overtakes an older one.
+        """
+        arrivals: dict[Connection, list[ScheduledCall]] = {}
+        ready, timers = list[ScheduledCall](), list[ScheduledCall]()
+        for entry in self.due:
+            if isinstance(entry, Arrival):
+                arrivals.setdefault(entry.connection, []).append(entry)
+            else:
+                (timers if isinstance(entry, Timer) else ready).append(entry)
+        rng = self.world.stream("resuming")
+        turns = rng.sample(list(arrivals), len(arrivals))
+        for connection in turns[rng.randint(0, len(turns)) :]:
+            connection.delay_reading(READ_S * rng.random())
+        self.due.clear()
+        self.due.extend(chain(ready, *map(arrivals.__getitem__, turns), timers))
 
     def hold(self, reason: str) -> None:
         """Suspend the event loop until `release` is called with the same `reason`."""

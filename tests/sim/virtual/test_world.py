@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import Any
 
 import pytest
 
 from dynamo_ray.sim.virtual.computers import Computer, FolderHandle
-from dynamo_ray.sim.virtual.network import LinkQuality, Network
+from dynamo_ray.sim.virtual.network import RESUME_S, LinkQuality, Network
 from dynamo_ray.sim.virtual.world import Process, World
 
 STEADY = LinkQuality(delay_us=1000, tail_us=0, kept_by_cut=1.0, split_share=0.0)
@@ -32,8 +33,8 @@ class Receiver(asyncio.Protocol):
 class Pair:
     """Two simulated processes on different hosts, with a connection between them."""
 
-    def __init__(self) -> None:
-        self.world = World(1)
+    def __init__(self, seed: int = 1) -> None:
+        self.world = World(seed)
         self.network = Network(self.world, STEADY)
         self.one, self.other = self.process("one"), self.process("other")
         self.receiver, self.sender = Receiver(self.world), Receiver(self.world)
@@ -116,7 +117,48 @@ def test_data_sent_during_a_network_cut_arrives_after_it_heals(pair: Pair) -> No
     assert pair.receiver.received == []
     pair.network.heal("one", "other")
     pair.world.run(1.0)
-    assert pair.receiver.received == [(pair.began_ms + 1001, b"late")]
+    ((at_ms, data),) = pair.receiver.received
+    assert data == b"late" and 1001 <= at_ms - pair.began_ms <= 1001 + 1000 * RESUME_S
+
+
+def cut(pair: Pair) -> Callable[[], None]:
+    pair.network.cut("one", "other")
+    return lambda: pair.network.heal("one", "other")
+
+
+def pause(pair: Pair) -> Callable[[], None]:
+    pair.other.pause()
+    return pair.other.resume
+
+
+def sleep(pair: Pair) -> Callable[[], None]:
+    return pair.world.sleep("other")
+
+
+def read_after(fault: Callable[[Pair], Callable[[], None]], seed: int) -> list[tuple[float, bytes]]:
+    """Write to two connections during a fault and at its end. Return what is read, and when."""
+    pair, read = Pair(seed), list[tuple[float, bytes]]()
+    pair.receiver.data_received = lambda data: read.append((pair.world.now, data))  # type: ignore[method-assign]
+    second = pair.world.call(pair.one, pair.network.connect(pair.one, "other", 7))
+    end = fault(pair)
+    for stream, data in (pair.stream, b"a1"), (second, b"b1"), (pair.stream, b"a2"):
+        stream.write(data)
+        pair.world.run(0.01)
+    pair.stream.write(b"a3")
+    pair.world.run(0.0009)
+    end()
+    pair.world.run(1)
+    return read
+
+
+@pytest.mark.parametrize("fault", [cut, pause, sleep])
+def test_connections_resume_one_by_one_and_each_keeps_its_order(fault: Any) -> None:
+    runs = [read_after(fault, seed) for seed in range(20)]
+    for read in runs:
+        assert [data for _, data in read if data != b"b1"] == [b"a1", b"a2", b"a3"]
+    assert {read[0][1] for read in runs} == {b"a1", b"b1"}
+    assert any(read[-1][1] == b"b1" and read[-1][0] > read[-2][0] for read in runs)
+    assert read_after(fault, 0) == runs[0]
 
 
 def test_network_partition_may_reset_a_connection(pair: Pair) -> None:
