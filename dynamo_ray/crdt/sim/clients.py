@@ -23,7 +23,12 @@ from dynamo_ray.crdt.logic.value import Entry
 from dynamo_ray.crdt.sim.checks import check_shared
 from dynamo_ray.crdt.sim.history import Assigned, Fact, Put, SharedCall, lasting_additions
 from dynamo_ray.crdt.sim.observed import observed
-from dynamo_ray.errors import DynamoError, OperationTimeoutError, WrongTypeError
+from dynamo_ray.errors import (
+    DynamoError,
+    OperationTimeoutError,
+    TooManySiblingsError,
+    WrongTypeError,
+)
 from dynamo_ray.process import runtime
 from dynamo_ray.sim.checkers.history import FAILED, OK, UNKNOWN, Read, Write
 from dynamo_ray.sim.checkers.ordinary_keys import Verdict
@@ -80,6 +85,7 @@ class RecordingClient(AsyncClient):
             written = await super()._write(row, options)
         except DynamoError as error:
             self._worker.end_write(write, error)
+            self._call.found_no_room |= isinstance(error, TooManySiblingsError)
             raise
         self._worker.end_write(write, written)
         self._is_reserved = self._is_reserved or _is_reservation(write)

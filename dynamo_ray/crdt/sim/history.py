@@ -65,6 +65,8 @@ class SharedCall:
     outcome: str = OPEN
     result: Any = None
     error: str = ""
+    found_no_room: bool = False
+    """True if one of its puts was refused, because the key had too many siblings."""
     read: Read | None = None
     batch: tuple[SharedCall, ...] = field(default=(), repr=False)
     """The calls in the batch of this call's last attempt, including this call."""

@@ -28,7 +28,8 @@ def observed(call: SharedCall) -> Change | Get:
         return call.removes is not None and isinstance(item, Fact) and call.removes(item)
 
     adds = frozenset(fact for fact in call.adds if isinstance(fact.content, int))
-    return Change(*basics, **options, adds=adds, removes=removes)
+    reads = any(one.removes is not None or one.found_no_room for one in call.batch)
+    return Change(*basics, **options, adds=adds, removes=removes, reads=reads)
 
 
 def _items_read(call: SharedCall) -> frozenset[Fact]:

@@ -10,8 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.sim.faults.operator import Operator
 from dynamo_ray.sim.hosts import Host, Hosts, NodeHost
+from dynamo_ray.sim.outside.calls import FOREVER
 from dynamo_ray.sim.outside.limits import EVERY_MEMBER, HEDGE_US, Span
 from dynamo_ray.sim.virtual.network import no_delay
 from dynamo_ray.sim.virtual.times import MILLISECOND, SECOND
@@ -54,6 +56,7 @@ class FaultPeriods:
         self._faulty = list(self._faulty_places())
         for place in (*before, *self._faulty):
             self._note(place, self._looked_at)
+        self._note_late_mints()
         self._looked_at, self._breaks = now, len(self._limits.breaks)
         is_overdue = now > max(self._faulty_at.values(), default=0) + RECOVERY_US
         for place, at in list(self._faulty_at.items()):
@@ -70,11 +73,25 @@ class FaultPeriods:
             self._open[place] = span = Span(place[0], since, peer=place[1])
             (self._limits.changes if place == RING else self._limits.faults).append(span)
 
+    def _note_late_mints(self) -> None:
+        """Note what may let a node mint a put after its call: a freeze, or an earlier release."""
+        cluster, limits = self._cluster, self._limits
+        hosts = [host for host in cluster.members.values() if not host.ended]
+        # The whole period counts, because the others must read the member's clock anew.
+        frozen = (self._open[one.name, ""] for one in hosts if one.is_frozen)
+        limits.freezes += (span for span in frozen if span not in limits.freezes)
+        if any(host.level < LATEST for host in hosts):
+            limits.upgraded_at = FOREVER
+        else:
+            limits.upgraded_at = min(limits.upgraded_at, cluster.now_us)
+
     def _faulty_places(self) -> Iterator[Place]:
         cluster, network = self._cluster, self._cluster.network
         yield from network.cut_links
         yield from ((name, "") for name, lag_s in network.lags_s.items() if lag_s)
         yield from ((name, "") for name, host in cluster.members.items() if _is_faulty(host))
+        paused = (one for one in cluster.world.processes if not one.is_dead and one.is_paused)
+        yield from ((one.host, "") for one in paused if one.host not in cluster.members)
         links = network.link_quality
         is_erratic = links.loss or links.slow_share or 8 * links.tail_us >= HEDGE_US
         if is_erratic or network.extra_delay_s is not no_delay:

@@ -71,11 +71,15 @@ class Get(Call):
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class Change(Call):
-    """A change of a shared value. It removes the items that `removes` accepts, then adds some."""
+    """A change of a shared value. It removes the items that `removes` accepts, then adds some.
+
+    `reads` is False for one that needs no read: it only adds, without a lifetime, and finds room.
+    """
 
     adds: frozenset[Hashable] = frozenset()
     removes: Callable[[Hashable], bool] = frozenset().__contains__
     ttl_us: int = 0
+    reads: bool = True
 
 
 @dataclass(slots=True, eq=False, kw_only=True)

@@ -59,6 +59,10 @@ class Limits:
     """The times during which nodes that had been replaced still ran."""
     faults: list[Span] = field(default_factory=list)
     """When members or links were faulty in any way, until the cluster had noticed the end."""
+    freezes: list[Span] = field(default_factory=list)
+    """Those of `faults` in which a member's machine stopped together with its monotonic clock."""
+    upgraded_at: int = -1
+    """Until this time, a member ran an earlier release."""
     changes: list[Span] = field(default_factory=list)
     """When slots were moving, so that stand-ins took writes although nothing was faulty."""
     healthy: list[int] = field(default_factory=list)
@@ -80,7 +84,8 @@ class Limits:
 
     def must_be_available(self, call: Call) -> bool:
         """Return whether a call has default options, and at most one other machine was faulty."""
-        reads, writes = isinstance(call, Get | Change), not isinstance(call, Get)
+        reads = isinstance(call, Get) or (isinstance(call, Change) and call.reads)
+        writes = not isinstance(call, Get)
         if call.strict or (reads and call.r > self.r) or (writes and call.w > self.w):
             return False
         causes = [
@@ -117,6 +122,12 @@ class Limits:
         if self.is_faultless(call):
             return False
         return call.ended - call.began >= HEDGE_US or any(x.overlaps(call) for x in self.breaks)
+
+    def may_be_minted_late(self, put: Put) -> bool:
+        """Return whether a write without a context may be minted after its call has returned."""
+        if put.outcome != OK or put.began <= self.upgraded_at:
+            return True
+        return any(one.overlaps(put) for one in self.freezes)
 
     def last_effect(self, write: Call) -> int:
         """Return the last time at which a node may apply a write, or a delayed attempt of it."""

@@ -33,10 +33,11 @@ class KeyCalls:
     def _hit_late_by(self, put: Put) -> list[Put]:
         """Return the writes that `put`, which has no context, may replace after it has returned.
 
-        rare-limits.md: a resent call's delayed attempt "affects a later write with CONCURRENT or an
-        older context. It affects any later write if one of the two was degraded". limits.md: "A
-        write that timed out can appear later".
+        limits.md: "A write that timed out can appear later". One that has succeeded can only after
+        a freeze or with an earlier release, and then spares the writes that must have seen it.
         """
+        if not self.limits.may_be_minted_late(put):
+            return []
         later = [one for one in self.puts if put.ended <= one.began < self.last_effect[put]]
         if put.outcome != OK or not self.limits.overwrites:
             return later

@@ -84,13 +84,16 @@ TOO_MANY = put(1, "a", CONCURRENT, outcome=FAILED, error="TooManySiblingsError()
 WRONG_CLOCKS = Limits(tolerance_us=5 * SECOND)
 BY_OWNERS = dict(strict=False, degraded=False)
 MOVING = Limits(changes=[Span("the ring", 0)])
+FROZEN = faulty(EVERY_MEMBER, freezes=[Span("n1", 0, us(1.5))])
+HIT_SIBLING = delete(1, took=0.02), put(2, "b", CONCURRENT), last_get()
+HIT_DEGRADED = delete(0.5, took=0.1), put(1, "a", strict=False, degraded=True), last_get()
+WANTS_ALL = dict(r=3, strict=False, outcome=FAILED)
 
 RIGHT = {
-    "a resent delete hits a degraded put": (
-        delete(0.5, took=0.1),
-        put(1, "a", strict=False, degraded=True),
-        last_get(),
-    ),
+    "a delete hits a degraded put after a freeze": (*HIT_DEGRADED, FROZEN),
+    "a delete hits a sibling after a freeze": (*HIT_SIBLING, FROZEN),
+    "a delete hits a sibling in an upgrade": (*HIT_SIBLING, faulty("c1", upgraded_at=us(1.5))),
+    "a removal asks all owners": (discard(1, "a", **WANTS_ALL), faulty("n1")),
     "a fault overlaps only the put": (SLOPPY_A, SLOPPY_DELETE, get(4, "a"), faulty("n1", until=2)),
     "a fault overlaps only the delete": (SLOPPY_A, SLOPPY_DELETE, get(4, "a"), faulty("n1", at=2)),
     "an owner that took a delete was rebuilding": (
@@ -114,8 +117,6 @@ RIGHT = {
     "a put that timed out appears later": (put(1, "a", outcome=UNKNOWN), get(2), get(9, "a")),
     "a delete that timed out is applied": (A, delete(2, outcome=UNKNOWN), get(3)),
     "a delete that timed out is not applied": (A, delete(2, outcome=UNKNOWN), last_get("a")),
-    "a resent delete hits a sibling": (delete(1, took=0.02), put(2, "b", CONCURRENT), last_get()),
-    "a delete is resent after a crash": (delete(1), put(2, "b", CONCURRENT), get(3), CRASHED),
     "a delete that timed out hits a put": (delete(1, outcome=UNKNOWN), put(2, "b"), get(3)),
     "a put is made twice around a delete": (
         *(put(1, "a", took=0.009), get(1.002, "a", returned=b"a"), delete(1.004, b"a")),
@@ -153,6 +154,12 @@ WRONG = {
         "the put had not begun": (get(0, "a"), A),
     },
     "values_kept": {
+        "a resent delete hits a sibling": HIT_SIBLING,
+        "a resent delete hits a degraded put": HIT_DEGRADED,
+        "a delete is resent after a crash": (delete(1), put(2, "b", CONCURRENT), get(3), CRASHED),
+        "a freeze was over": (*HIT_SIBLING, faulty("n1", freezes=[Span("n1", 0, us(0.9))])),
+        "an upgrade was over": (*HIT_SIBLING, faulty("c1", upgraded_at=us(0.9))),
+        "a freeze lets a delete hit a later put": (delete(0.5, took=0.1), A, get(2), FROZEN),
         "a resent delete hits a default put": (
             delete(0.5, took=0.1, **BY_OWNERS),
             put(1, "a", **BY_OWNERS),
@@ -245,6 +252,7 @@ WRONG = {
         "a strict put fails without a fault": (put(1, "a", outcome=UNKNOWN), NO_FAULT),
         "an addition fails without a fault": (add(1, "a", outcome=FAILED), NO_FAULT),
         "one node is faulty": (REFUSED, faulty("n1")),
+        "an addition needs no read": (add(1, "a", reads=False, **WANTS_ALL), faulty("n1")),
         "one machine has two members": (REFUSED, faulty("n1", "c1", machines={"c1": "n1"})),
         "one node's links are cut": (REFUSED, faulty("n1-n2", "c1-n1", "client-n1")),
         "two faults were over": (REFUSED, faulty("n1", "n2", until=0.9)),
