@@ -19,6 +19,7 @@ from dynamo_ray.core.settings import Durability, Settings
 from dynamo_ray.server.coordinator.server import CoordinatorServer, open_coordinator
 from dynamo_ray.server.node.server import NodeServer, open_node
 from dynamo_ray.sim.checkers.history import History, RunConfig
+from dynamo_ray.sim.checkers.mints import Mints
 from dynamo_ray.sim.network import REDIS_PORT, WatchedNetwork
 from dynamo_ray.sim.outside.limits import Limits, Loss, Span
 from dynamo_ray.sim.plan import Plan
@@ -465,6 +466,7 @@ class Hosts:
         keep_us = int(self.settings.times.remember_s * SECOND)
         grace_us = int(plan.grace_s * 1e6)
         self.history = History(RunConfig(plan.n, plan.r, plan.w, plan.skew_ms, keep_us, grace_us))
+        self.mints = Mints()
         self.limits = Limits(
             plan.n,
             plan.w,

@@ -90,6 +90,7 @@ class Result:
         head = (
             f"seed {self.seed}: {'ok' if self.ok else 'FAILED'}, digest {self.digest}, "
             f"{self.events} events in {self.virtual_seconds:.1f} virtual seconds, "
+            f"{len(self.faults)} faults, "
             f"{self.acknowledged} of {self.writes} writes acknowledged{self.exact}{self.shared}"
         )
         if self.ok:
@@ -281,7 +282,7 @@ class Run(ExitStack):
         self.cluster.periods.look()
         calls = self.calls()
         verdicts = tuple(starmap(Verdict, judge(calls, self.cluster.limits).items()))
-        verdicts += self.inner_verdicts()
+        verdicts += self.inner_verdicts() + self.cluster.mints.verdicts(self.cluster.limits)
         writes = self.history.writes if self.plan.shared_clients else calls.puts
         diagram = self._diagram() if ladder and self.cluster.trace is not None else ""
         return Result(

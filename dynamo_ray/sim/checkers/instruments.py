@@ -5,10 +5,13 @@ The patches wrap the original functions, so production code needs no hooks.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Any
 
+from dynamo_ray.client.arguments import Columns, Row
+from dynamo_ray.client.base import BaseClient
+from dynamo_ray.client.transport.operations import PutOperations
 from dynamo_ray.core.client import locality
 from dynamo_ray.core.coordination import coordinator
 from dynamo_ray.core.exact import gc
@@ -22,6 +25,8 @@ from dynamo_ray.core.node.space import DiskSpace
 from dynamo_ray.core.replica import replica as replicas
 from dynamo_ray.core.replica.fast_path import fast_record
 from dynamo_ray.core.replica.replica import Replica
+from dynamo_ray.core.replica.unpersisted import WriteQueue
+from dynamo_ray.errors import DynamoError
 from dynamo_ray.process import runtime
 from dynamo_ray.server.coordinator import server as coordinators
 from dynamo_ray.server.node import (
@@ -37,11 +42,14 @@ from dynamo_ray.server.node.housekeeping import Housekeeping
 from dynamo_ray.server.node.register_store import RegisterStore
 from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.server.node.storage import NodeStorage
+from dynamo_ray.sim.checkers.mints import PutId
 from dynamo_ray.sim.checkers.witness import witness_of
 from dynamo_ray.sim.faults.releases import restrict
 from dynamo_ray.sim.hosts import Hosts, NodeHost
 from dynamo_ray.sim.network import decode_mint
+from dynamo_ray.sim.outside.calls import OK, Put
 from dynamo_ray.sim.virtual.patching import Patches
+from dynamo_ray.sim.workloads.recorded_calls import outcome_of
 from dynamo_ray.storage.log import BorrowedLog
 from dynamo_ray.storage.store import Store
 from dynamo_ray.wire.connections import Connection
@@ -64,6 +72,7 @@ def install(patches: Patches, cluster: Hosts) -> None:
     if plan.is_mixed:  # first, because the instruments must wrap the restrictions
         restrict(patches, cluster.current_level)
     _report_events(patches, cluster)
+    _observe_clients(patches, cluster)
     _observe_nodes(patches, cluster)
     _observe_logs(patches, cluster)
     patches.set(runtime, end_process=lambda why: _current_node(cluster).fail(why))
@@ -108,6 +117,37 @@ def _report_events(patches: Patches, cluster: Hosts) -> None:
     patches.wrap(RegisterStore, "begin")(partial(report, "noted"))
 
 
+def _observe_clients(patches: Patches, cluster: Hosts) -> None:
+    """Tell checkers/mints.py of each put. Its caller gets the result within the same callback."""
+
+    def on_called(rows: Iterable[Row]) -> list[PutId]:
+        process, ids = cluster.world.current, []
+        assert process is not None
+        for key, value, _, put_id, _ in rows:
+            ids.append((key, put_id))
+            cluster.mints.on_called(ids[-1], Put(process.host, key, cluster.now_us, value=value))
+        return ids
+
+    @patches.wrap(BaseClient, "_write")
+    async def write(original: Any, self: BaseClient, row: Row, *more: Any) -> Any:
+        (put,) = on_called([row])
+        try:
+            written = await original(self, row, *more)
+        except DynamoError as error:
+            cluster.mints.on_returned(put, cluster.now_us, outcome_of(error))
+            raise
+        cluster.mints.on_returned(put, cluster.now_us, OK)
+        return written
+
+    @patches.wrap(PutOperations, "many")
+    async def many(original: Any, self: PutOperations, columns: Columns, *more: Any) -> Any:
+        puts = on_called(zip(*columns, strict=True))
+        results = await original(self, columns, *more)
+        for put, result in zip(puts, results, strict=True):
+            cluster.mints.on_returned(put, cluster.now_us, outcome_of(result))
+        return results
+
+
 def _observe_nodes(patches: Patches, cluster: Hosts) -> None:
     @patches.wrap(NodeServer, "__init__")
     def new_server(original: Any, self: NodeServer, *args: Any) -> None:
@@ -137,6 +177,13 @@ def _observe_nodes(patches: Patches, cluster: Hosts) -> None:
         before, minted = states.get(key), original(self, mint, row, *more)
         witness_of(_current_node(cluster)).record_mint(mint, row, before, states.get(key))
         return minted
+
+    @patches.wrap(WriteQueue, "undo")
+    def undo(original: Any, *args: Any) -> Any:
+        undone = original(*args)
+        changes = {row for one in undone for row in zip(one.keys, one.before, strict=True)}
+        cluster.mints.on_undone(_current_node(cluster).name, changes)
+        return undone
 
     @patches.wrap(Replica, "_ignores")
     def ignores(original: Any, self: Replica, key: bytes, partition: int, state: bytes) -> Any:

@@ -36,6 +36,7 @@ from dynamo_ray.core.versions.version import State, Version, encode
 from dynamo_ray.server.node.requests import BLOCK_KINDS
 from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.sim.checkers.history import UNRECORDED, ReapEvent, decode
+from dynamo_ray.sim.checkers.mints import SeenMint
 from dynamo_ray.sim.checkers.ordinary_keys import ms
 from dynamo_ray.sim.faults.releases import MIN_LEVELS, is_old_format, refusal
 from dynamo_ray.sim.hosts import NodeHost
@@ -238,8 +239,21 @@ class Witness:
 
     def record_mint(self, mint: Mint, row: int, before: bytes | None, after: bytes | None) -> None:
         """Record the version that this node created for the `row`-th key of a put request."""
-        host, put = self._host, (mint.keys[row], mint.put_ids[row], mint.contexts[row])
-        host.history.on_minted(host.name, host.now_us, *put, before, after)
+        self._on_minted(mint.keys[row], mint.put_ids[row], mint.contexts[row], before, after)
+
+    def _on_minted(
+        self,
+        key: bytes,
+        put_id: bytes,
+        context: bytes | None,
+        before: bytes | None,
+        after: bytes | None,
+    ) -> None:
+        host = self._host
+        host.history.on_minted(host.name, host.now_us, key, put_id, context, before, after)
+        if after != before:  # otherwise the node has recognised or refused the put
+            seen = SeenMint(host.name, host.now_us, (key, put_id), context is not None, before)
+            host.cluster.mints.seen.append(seen)
 
     def record_fast_mints(self, mint: Mint, changes: FastChanges) -> None:
         """Record the versions that the C fast path has just created for the put request `mint`."""
@@ -249,14 +263,14 @@ class Witness:
 
     def record_inline_mints(self, changes: FastChanges) -> None:
         """Record the versions that the C fast path created for the puts in the last socket read."""
-        host, prefix = self._host, self._host.replica.dots.prefix
+        prefix = self._host.replica.dots.prefix
         mints, self.inline_input = mints_in(self.inline_input), b""
         puts = [put for one in mints for put in zip(one.put_ids, one.contexts, strict=True)]
         rows = zip(changes.keys, changes.before, changes.after, strict=True)
         minted = [row for row in rows if _has_minted(prefix, *row[1:])]
         # The inline server handles the chunk's requests in order, until one needs the slow path.
         for (key, old, new), (put_id, context) in zip(minted, puts, strict=False):
-            host.history.on_minted(host.name, host.now_us, key, put_id, context, old, new)
+            self._on_minted(key, put_id, context, old, new)
 
     def on_submit(self, batch: Sequence[Persist]) -> list[LogRow]:
         rows = [row for persist in batch for row in _rows(persist)]
