@@ -18,7 +18,8 @@ def run(
     seed: int = option("Random seed. The same seed gives the same run.", default=...),
     as_json: bool = JSON,
     workload: str = option(
-        "The clients: mixed, exact, shared, waits, first_seen, following or long.", default="mixed"
+        "The clients: mixed, exact, shared, waits, first_seen, following, long or dense.",
+        default="mixed",
     ),
 ) -> None:
     """Simulate a cluster under faults, and check the history of its operations for consistency.
@@ -27,12 +28,11 @@ def run(
     The others each test one feature: `exact` (exact keys), `shared` (shared values), `waits`
     (waiting for a key to change), `first_seen` (deduplication) and `following` (adding and
     replacing nodes as machines come and go). `long` simulates minutes, with backups and restores.
+    `dense` aims many short faults at writes that are under way.
     """
-    from dynamo_ray.sim.runs import WORKLOADS, run_workload
+    from dynamo_ray.sim.runs import run_workload
 
-    if workload not in WORKLOADS:
-        raise UsageError(f"there is no workload {workload!r}; choose from {', '.join(WORKLOADS)}")
-    result = run_workload(workload, seed)
+    result = run_workload(_known(workload), seed)
     if as_json:
         names = "seed ok digest events virtual_seconds writes acknowledged exact faults".split()
         shown = {name: getattr(result, name) for name in names} | {"exact": result.exact._asdict()}
@@ -45,13 +45,17 @@ def run(
 
 
 def soak(
-    seeds: int = option("Number of seeds. Each runs every workload.", default=1000, min=1),
+    seeds: int = option("Number of seeds.", default=1000, min=1),
     first: int = option("The first seed.", default=0),
     jobs: int = option("Number of parallel worker processes.", "--jobs", "-j", default=2, min=1),
     as_json: bool = JSON,
+    workload: str | None = option("Run only this workload of `sim run`, instead of all."),
 ) -> None:
     """Run many simulations, repeating some to check determinism. Exits with code 1 on failure."""
+    from dynamo_ray.sim.runs import WORKLOADS
     from dynamo_ray.sim.soak import soak as run_many
+
+    workloads = list(WORKLOADS) if workload is None else [_known(workload)]
 
     def draw(found: Soak) -> None:
         rate = found.seeds / max(progress.seconds, 1e-3)
@@ -59,7 +63,9 @@ def soak(
         progress.at(found.seeds, text)
 
     with render.Progress("seeds", seeds) as progress:
-        found = run_many(range(first, first + seeds), jobs, draw, clock=time.monotonic)
+        found = run_many(
+            range(first, first + seeds), jobs, draw, clock=time.monotonic, workloads=workloads
+        )
     if as_json:
         plain = {"exact": found.exact._asdict(), "failed": [one.seed for one in found.failed]}
         render.show_result("soak/1", ok=found.ok, **(asdict(found) | plain))
@@ -67,3 +73,11 @@ def soak(
         render.show(found.report())
     if not found.ok:
         raise SystemExit(Exit.FAILED)
+
+
+def _known(workload: str) -> str:
+    from dynamo_ray.sim.runs import WORKLOADS
+
+    if workload not in WORKLOADS:
+        raise UsageError(f"there is no workload {workload!r}; choose from {', '.join(WORKLOADS)}")
+    return workload

@@ -43,6 +43,8 @@ class SimCluster(Hosts):
     def __init__(self, world: World, plan: Plan) -> None:
         super().__init__(world, plan, WatchedNetwork(world, plan.link_quality, self))
         self.trace: list[tuple[int, str, str, Any]] | None = None
+        self.on_message: Callable[[str, str, WireFrame], None] | None = None
+        """If set, it gets each message that is about to leave, after its sender and receiver."""
         self.requested_at: dict[str, int] = {}
         """The time in µs at which each client sent its latest prefix query."""
         self.embedded_channels: list[EmbeddedChannel] = []
@@ -204,6 +206,8 @@ class SimCluster(Hosts):
             self.fire_event(*SURVIVOR)
         if frame.kind == ClientRange.KIND:
             self.requested_at[stream.host] = self.now_us
+        if self.on_message is not None:
+            self.on_message(stream.host, stream.other.host, frame)
         if self.trace is not None and (message := frame.message) is not None:
             self.trace.append((self.now_us, stream.host, stream.other.host, message))
 

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from dynamo_ray.sim.run import MIXED, Result, run_first_seen_seed, run_seed, run_shared_seed
+from dynamo_ray.sim.workloads.dense import run_dense
 from dynamo_ray.sim.workloads.exact_only import run_exact
 from dynamo_ray.sim.workloads.following import run_following
 from dynamo_ray.sim.workloads.long import run_long
@@ -19,6 +20,7 @@ WORKLOADS: Mapping[str, Callable[[int], Result]] = {
     "following": run_following,
     "exact": run_exact,
     "long": run_long,
+    "dense": run_dense,
 }
 
 

@@ -36,6 +36,7 @@ class FailedSeed(NamedTuple):
 class Soak:
     seeds: int = 0
     events: int = 0
+    faults: int = 0
     writes: int = 0
     acknowledged: int = 0
     exact: ExactCounts = NO_COUNTS
@@ -56,7 +57,8 @@ class Soak:
         )
         lines = [
             f"{self.seeds} seeds{rate}, {self.events} events, {self.virtual_seconds:.0f} virtual "
-            f"seconds, {self.acknowledged} of {self.writes} writes acknowledged{self.exact}",
+            f"seconds, {self.faults} faults, "
+            f"{self.acknowledged} of {self.writes} writes acknowledged{self.exact}",
             f"{len(self.failed)} failed, {len(self.differed)} of {self.repeated} reruns differed",
         ]
         lines += [f"seed {seed} is not deterministic: its rerun differed" for seed in self.differed]
@@ -70,6 +72,7 @@ class Soak:
         if "digest" not in row:
             return
         self.events += row["events"]
+        self.faults += row["faults"]
         self.writes += row["writes"]
         self.acknowledged += row["acknowledged"]
         self.exact = self.exact.plus(row["exact"])
@@ -124,6 +127,7 @@ def _totals(results: Sequence[Result]) -> dict[str, Any]:
     return {
         "digest": " ".join(result.digest for result in results),
         "events": sum(result.events for result in results),
+        "faults": sum(len(result.faults) for result in results),
         "writes": sum(result.writes for result in results),
         "acknowledged": sum(result.acknowledged for result in results),
         "exact": reduce(ExactCounts.plus, (result.exact for result in results), NO_COUNTS),

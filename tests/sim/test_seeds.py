@@ -161,9 +161,8 @@ def test_exception_in_the_simulator_fails_only_the_seed_that_raised_it(monkeypat
 def test_soak_runs_every_workload_and_names_the_one_that_fails(monkeypatch, capsys) -> None:
     passed = run_seed(1, Plan(clients=1, operations=1), ())
     failed = replace(passed, verdicts=(Verdict("rule", ("broken",)),))
-    assert {"mixed", "shared", "waits", "first_seen", "following", "exact", "long"} == set(
-        inspect.signature(soak).parameters["workloads"].default
-    )
+    names = {"mixed", "shared", "waits", "first_seen", "following", "exact", "long", "dense"}
+    assert names == set(inspect.signature(soak).parameters["workloads"].default)
     for workload in WORKLOADS:
         monkeypatch.setitem(WORKLOADS, workload, lambda seed: passed)
     monkeypatch.setitem(WORKLOADS, "waits", lambda seed: failed)

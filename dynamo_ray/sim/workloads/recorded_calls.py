@@ -59,8 +59,11 @@ class RecordedCalls:
                 put.value, put.ttl_us = values[put.key], ttl_us_of(ttl_s)
         self.calls.puts += puts
         call: Awaitable[Any]
-        if len(keys) > 1:
-            call = client.delete_many(keys) if is_delete else client.put_many(values, ttl_s=ttl_s)
+        contexts = None if context is None else dict.fromkeys(keys, context)
+        if len(keys) > 1 and is_delete:
+            call = client.delete_many(keys, contexts=contexts)
+        elif len(keys) > 1:
+            call = client.put_many(values, contexts=contexts, ttl_s=ttl_s)
         elif is_delete:
             call = client.delete(keys[0], context)
         else:

@@ -36,6 +36,16 @@ def test_soak_with_failed_seed_exits_1_and_names_it(
     assert dr("sim", "soak", "--seeds", "2", "--json").json["failed"] == [7]
 
 
+def test_soak_runs_only_the_named_workload(dr: Command, monkeypatch: pytest.MonkeyPatch) -> None:
+    def soak(*given: object, workloads: list[str], **options: object) -> soaking.Soak:
+        return soaking.Soak(seeds=1, faults=100 * len(workloads))
+
+    monkeypatch.setattr(soaking, "soak", soak)
+    assert b" 100 faults" in dr("sim", "soak", "--workload", "dense").out
+    assert dr("sim", "soak", "--json").json["faults"] > 100
+    assert dr("sim", "soak", "--workload", "other").code == 2
+
+
 def test_failed_simulation_run_exits_1(dr: Command, monkeypatch: pytest.MonkeyPatch) -> None:
     from dynamo_ray.sim import runs
 
