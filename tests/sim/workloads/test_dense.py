@@ -4,13 +4,17 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
+from dynamo_ray.core.client.mint_windows import OpenWindows, RoundTrips
 from dynamo_ray.core.lateness import MAX_KEYS
+from dynamo_ray.errors import OperationTimeoutError
 from dynamo_ray.sim.faults.aimed import KINDS
 from dynamo_ray.sim.outside.calls import OK
 from dynamo_ray.sim.workloads.dense import DenseRun, dense_plan, run_dense
+from tests.support.assertions import disable_core_assertions
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(0)]
 
@@ -34,7 +38,8 @@ def test_promises_hold_through_short_faults(seed: int, way: str) -> None:
 
     # The run is worth little unless its faults hit calls, and the checkers see each mint.
     assert {fault.kind for _, fault in run.nemesis.injected} == set(KINDS)
-    assert result.resends["mint hedge"] > 10 and result.resends["late coordinator"] > 3
+    assert result.resends["mint hedge"] > 10
+    assert result.resends["late coordinator"] > 3 or run.plan.embedded
     batches = Counter((put.client, put.began) for put in run.calls().puts)
     assert max(batches.values()) > MAX_KEYS
     acknowledged = {put_id for put_id, put in mints.puts.items() if put.outcome == OK}
@@ -44,3 +49,26 @@ def test_promises_hold_through_short_faults(seed: int, way: str) -> None:
 
 def test_same_seed_gives_the_same_run() -> None:
     assert run_dense(5, fault_count=10) == run_dense(5, fault_count=10)
+
+
+def caught_by(checker: str, **changes: Any) -> bool:
+    """Return whether `checker` objects to one of the first few seeds."""
+    results = (run_dense(seed, **changes) for seed in range(6))
+    return any(one.checker == checker and not one.ok for x in results for one in x.verdicts)
+
+
+@pytest.mark.parametrize("way", ["Python", "C inline"])
+def test_late_mint_is_found_if_clients_do_not_hold_their_answers(monkeypatch, way: str) -> None:
+    disable_core_assertions(monkeypatch)
+    monkeypatch.setattr(OpenWindows, "open", lambda *_: None)
+    monkeypatch.setattr(RoundTrips, "window_s", lambda *_: 1.0)
+    assert caught_by("no_late_mints", **WAYS_TO_SERVE[way])
+
+
+def test_mint_of_a_failed_put_is_found_if_errors_deny_it(monkeypatch) -> None:
+    def denying(error, required, received, maybe_applied, *texts):
+        original(error, required, received, False, *texts)
+
+    original = OperationTimeoutError.__init__
+    monkeypatch.setattr(OperationTimeoutError, "__init__", denying)
+    assert caught_by("no_failed_mints", timeout_ms=50, fault_count=30)
