@@ -30,6 +30,7 @@ from dynamo_ray.crdt.sim.checks import check_shared
 from dynamo_ray.first_seen.sim.checks import check_first_seen
 from dynamo_ray.redis.sim.clients import check_redis
 from dynamo_ray.sim.checkers.history import History
+from dynamo_ray.sim.checkers.mints import Mints
 from dynamo_ray.sim.checkers.ordinary_keys import CHECKERS
 from dynamo_ray.sim.checkers.prefix_checks import check_prefixes
 from dynamo_ray.sim.outside.calls import Calls
@@ -150,6 +151,7 @@ def test_every_checker_of_the_simulator_is_explained() -> None:
     verdicts += check_shared(History(), (), ()) + check_first_seen((), (), False)
     of_some = [verdict.checker for verdict in (*verdicts, *check_redis(ExactHistory(), ()))]
     of_some += judge(Calls(), Limits())
+    of_some += (verdict.checker for verdict in Mints().verdicts(Limits()))
     assert [name for name in written if name not in of_some] == [c.__name__ for c in CHECKERS]
     assert set(of_some) <= set(written)
 

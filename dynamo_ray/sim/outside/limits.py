@@ -124,7 +124,11 @@ class Limits:
         return call.ended - call.began >= HEDGE_US or any(x.overlaps(call) for x in self.breaks)
 
     def may_be_minted_late(self, put: Put) -> bool:
-        """Return whether a write without a context may be minted after its call has returned."""
+        """Return whether a write without a context may be minted after its call has returned.
+
+        After a success, that takes a machine that "freezes together with its monotonic clock", or
+        "a release before 0.10".
+        """
         if put.outcome != OK or put.began <= self.upgraded_at:
             return True
         return any(one.overlaps(put) for one in self.freezes)
