@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any, NoReturn, Protocol
 
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
-from dynamo_ray.core.membership.levels import LATEST, Level
+from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.membership.membership import View, merge_views
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import Placement
@@ -22,7 +22,7 @@ from dynamo_ray.sim.checkers.history import History, RunConfig
 from dynamo_ray.sim.checkers.mints import Mints
 from dynamo_ray.sim.network import REDIS_PORT, WatchedNetwork
 from dynamo_ray.sim.outside.limits import Limits, Loss, Span
-from dynamo_ray.sim.plan import Plan
+from dynamo_ray.sim.plan import CURRENT, Plan
 from dynamo_ray.sim.virtual.computers import Computer
 from dynamo_ray.sim.virtual.times import MILLISECOND, SECOND
 from dynamo_ray.sim.virtual.world import BOOTED_S, EPOCH_S, KilledError, Process, World
@@ -39,7 +39,7 @@ class Host:
     def __init__(self, cluster: Hosts, name: str) -> None:
         self.cluster, self.name = cluster, name
         self.world = cluster.world
-        self.level: int = LATEST
+        self.level: int = CURRENT
         """The feature level of the release that the current process runs."""
         self.clock_s, self.skew_s = cluster.draw_clocks()
         self.clock_error_s = 0.0
@@ -472,7 +472,7 @@ class Hosts:
             plan.w,
             plan.timeout_ms * MILLISECOND,
             has_stand_ins=plan.nodes > plan.n or plan.changes,
-            overwrites=not plan.is_mixed,
+            overwrites=plan.release >= Level.SURVIVORS,
             tolerance_us=(2 * plan.skew_ms + 2) * MILLISECOND,
             machines=plan.machines,
             can_lose_machine=plan.can_lose_machine,
@@ -541,10 +541,11 @@ class Hosts:
         return self.members[process.host]
 
     def current_level(self) -> int:
-        """Return the protocol level that the current process supports (for clients, the latest)."""
-        process = self.world.current
-        host = None if process is None else self.members.get(process.host)
-        return LATEST if host is None else host.level
+        """Return the release that the current process runs, as in `Plan.release`."""
+        name = "" if self.world.current is None else self.world.current.host
+        if name in self.members:
+            return self.members[name].level
+        return self.plan.release if name in self.plan.old_clients else CURRENT
 
     def lost_votes(self) -> set[int]:
         return {partition for partition, n in self._recovering().items() if n > self.plan.n // 2}

@@ -7,6 +7,7 @@ contention exposes causality bugs fastest. Half of all seeds have the quorums an
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from random import Random
 
@@ -20,6 +21,10 @@ from dynamo_ray.sim.virtual.network import DEFAULT_LINKS, LinkQuality
 from dynamo_ray.sim.virtual.times import MILLISECOND
 from dynamo_ray.sim.virtual.world import World
 
+CURRENT = LATEST + 1
+"""This release's number. It is above the last one's feature level, which it may share."""
+LAST_RELEASE, RELEASE_BEFORE_LAST = Level.DRAINED, Level.DIGESTS
+OLDER_RELEASES = Level.FIRST, Level.DELTAS, Level.EXACT, Level.BULK_ROUNDS, Level.BLOCKS
 # "crowded", "stall" and "sides" are not listed, because `draw_plan` enables them separately.
 FAULTS = (
     *("crash", "coordinator", "stop", "pause", "busy"),
@@ -46,6 +51,7 @@ STALL_SHARE = SIDES_SHARE = 0.2
 EPISODE_SHARE = 0.7  # of the seeds with the shipped settings
 EPISODES = "machine", "machine", "stall", "sides", "missed writes"
 SNAPSHOT_S = 0.7
+RESTART_US = 600 * MILLISECOND  # about what an upgrade takes for each member
 STYLES = ("mixed", "set", "cart", "blind", "concurrent")
 
 
@@ -104,7 +110,10 @@ class Plan:
     tombstone_ms: int = ID_RETENTION_MS
     """The retention of a linearizable key's tombstone. The default outlasts most runs."""
     prefix_clients: int = 0
-    release: int = LATEST
+    release: int = CURRENT
+    """The release with which the members begin. An earlier one is named by its feature level."""
+    old_clients: tuple[str, ...] = ()
+    """The clients that stay on `release`, which must be one of the last two."""
     redis_clients: int = 0
     """The number of simulated Redis clients. They use the run's linearizable keys."""
     shared_clients: int = 0
@@ -167,7 +176,7 @@ class Plan:
         has_time = (
             self.timeout_ms >= 1000 * Times().timeout_s and self.suspect_s <= Times().suspect_s
         )
-        return has_members and has_time and not self.is_mixed
+        return has_members and has_time and self.release >= Level.DRAINED
 
     @property
     def changes(self) -> bool:
@@ -176,7 +185,12 @@ class Plan:
     @property
     def is_mixed(self) -> bool:
         """True if the members start on an earlier release and are upgraded during the run."""
-        return self.release < LATEST
+        return self.release < CURRENT
+
+    @property
+    def is_recent(self) -> bool:
+        """True if the members start on this release or one of the last two."""
+        return self.release >= RELEASE_BEFORE_LAST
 
     @property
     def work_us(self) -> int:
@@ -242,9 +256,28 @@ def draw_plan(world: World) -> Plan:
 def draw_mixed_plan(world: World) -> Plan:
     """Return the plan of the workload `mixed`. The other workloads adapt that of `draw_plan`."""
     plan = draw_plan(world)
-    is_suited = plan.n > 2 and not (plan.episodes or plan.reaps or plan.is_mixed)
-    if not is_suited or world.stream("stale rings").random() >= STALE_RING_SHARE:
-        return plan
+    is_suited = plan.n > 2 and plan.is_recent and not (plan.episodes or plan.reaps)
+    if is_suited and world.stream("stale rings").random() < STALE_RING_SHARE:
+        plan = _with_stale_rings(plan)
+    if plan.is_mixed and plan.is_recent:
+        plan = _with_busy_upgrade(plan, world.stream("old clients"))
+    return plan
+
+
+def draw_release(rng: Random, older: Sequence[Level] = OLDER_RELEASES) -> Level:
+    """Return the release from which a run upgrades: mostly one of the last two, as users do."""
+    (releases,) = rng.choices(([RELEASE_BEFORE_LAST], older, [LAST_RELEASE]), (1, 1, 2))
+    return rng.choice(releases)
+
+
+def _with_busy_upgrade(plan: Plan, rng: Random) -> Plan:
+    """Return a plan whose clients outlast the upgrade. Users upgrade their programs last."""
+    think_us = RESTART_US * (plan.nodes + plan.coordinators) // plan.operations
+    old_clients = rng.choice(((), ("client1", "app1", "sessions"), ("client2", "app2")))
+    return replace(plan, think_us=max(plan.think_us, think_us), old_clients=old_clients)
+
+
+def _with_stale_rings(plan: Plan) -> Plan:
     return replace(
         plan,
         # A put must wait for all owners to be still open once one of them has been replaced.
@@ -318,7 +351,7 @@ def _with_episodes(plan: Plan, rng: Random) -> Plan:
         skew_ms=min(plan.skew_ms, 50),
         append_us=50,
         sync_us=500,
-        release=LATEST,
+        release=plan.release if plan.is_recent else CURRENT,
         faults=frozenset(),
         newcomers=0,
         old_disks=0,
@@ -351,9 +384,7 @@ def _with_any_settings(world: World) -> Plan:
         plan = replace(plan, embedded=embedded.randint(1, plan.clients))
     release = world.stream("release")
     if release.random() < MIXED_SHARE:
-        earlier = Level.FIRST, Level.DELTAS, Level.EXACT, Level.BULK_ROUNDS
-        level = release.choice(earlier)
-        plan = replace(plan, release=Level.BLOCKS if release.random() < 0.3 else level)
+        plan = replace(plan, release=draw_release(release))
     spread = world.stream("spread")
     if spread.random() < SPREAD_SHARE:
         busy_rate = spread.choice((0, 0, 2, BUSY_RATE))
@@ -381,7 +412,7 @@ def _with_rare_faults(plan: Plan, rng: Random) -> Plan:
         plan = replace(plan, late_links=rng.randint(2, 8))
     if rng.random() < CUT_OFF_SHARE and plan.reaps and plan.n > 1:
         plan = replace(plan, cut_off_oust=True, newcomers=max(1, plan.newcomers))
-    if rng.random() < CLOCK_SHARE and plan.nodes > 2 and not plan.is_mixed:
+    if rng.random() < CLOCK_SHARE and plan.nodes > 2 and plan.is_recent:
         # Lifetimes are promised only while most clocks are within half a second of each other.
         plan = replace(plan, wrong_clocks=rng.randint(1, 2), skew_ms=min(plan.skew_ms, 200))
         plan = replace(plan, ttl_share=max(plan.ttl_share, 0.3), exact_ttl_share=0.3)

@@ -62,7 +62,6 @@ class Day(LongRun):
 
     def __init__(self, seed: int, machines: int, events=EVENTS) -> None:
         super().__init__(seed, day_plan(machines), 0, events)
-        self.cluster.limits.overwrites = True  # the earlier release promises that too
         self.counts = Counter[str]()
         self._ranks = range(KEYS_PER_MACHINE * machines)
         self._weights = [*accumulate((rank + 1) ** -SKEW for rank in self._ranks)]

@@ -16,7 +16,6 @@ from dynamo_ray.core.client import locality
 from dynamo_ray.core.coordination import coordinator
 from dynamo_ray.core.exact import gc
 from dynamo_ray.core.exact.registers import Registers
-from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.messages.effects import Persist
 from dynamo_ray.core.messages.messages import Mint
 from dynamo_ray.core.node import features
@@ -48,6 +47,7 @@ from dynamo_ray.sim.faults.releases import restrict
 from dynamo_ray.sim.hosts import Hosts, NodeHost
 from dynamo_ray.sim.network import decode_mint
 from dynamo_ray.sim.outside.calls import OK, Put
+from dynamo_ray.sim.plan import RELEASE_BEFORE_LAST
 from dynamo_ray.sim.virtual.patching import Patches
 from dynamo_ray.sim.workloads.recorded_calls import outcome_of
 from dynamo_ray.storage.log import BorrowedLog
@@ -91,7 +91,8 @@ def install(patches: Patches, cluster: Hosts) -> None:
         patches.set(Store, open=staticmethod(partial(Store.open, segment_bytes=SEGMENT_BYTES)))
 
     def if_native(original: Any, *args: Any) -> Any:
-        return original(*args) if plan.native and cluster.current_level() == LATEST else None
+        is_recent = cluster.current_level() >= RELEASE_BEFORE_LAST
+        return original(*args) if plan.native and is_recent else None
 
     patches.wrap(nodes, "compiled_node")(if_native)
     patches.wrap(coordinators, "fast_path_for")(if_native)

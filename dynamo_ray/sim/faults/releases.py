@@ -7,9 +7,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, get_args
 
-from dynamo_ray.core.membership.levels import REVISIONS, Level
+from dynamo_ray.core.coordination.node_conditions import NodeConditions
+from dynamo_ray.core.coordination.put import Put
+from dynamo_ray.core.membership.levels import LATEST, REVISIONS, Level
 from dynamo_ray.core.membership.membership import MemberRecord
 from dynamo_ray.core.membership.missed_copies import MissedCopies
+from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.encoding import to_fields, unknown_kind
 from dynamo_ray.core.messages.exact import ClientExact, FetchExact, Kind, Operate, level_of
@@ -29,7 +32,11 @@ from dynamo_ray.core.messages.ranges import ClientRange, Range
 from dynamo_ray.core.messages.repair import Confirm
 from dynamo_ray.core.messages.unions import HealingRequest
 from dynamo_ray.core.messages.watches import ClientPoll, Poll
+from dynamo_ray.core.node.log_wait import LogWait
+from dynamo_ray.core.node.node import Node
+from dynamo_ray.core.replica.hints import Hints
 from dynamo_ray.core.replica.replica import Replica
+from dynamo_ray.server.coordinator.server import CoordinatorServer
 from dynamo_ray.server.feature_levels import FeatureNegotiation
 from dynamo_ray.server.member import Member, reply_to
 from dynamo_ray.server.node import server as nodes
@@ -37,10 +44,14 @@ from dynamo_ray.server.node import storage
 from dynamo_ray.server.node.disk_check import DiskCheckDriver
 from dynamo_ray.server.node.requests import BLOCK_KINDS
 from dynamo_ray.server.node.server import NodeServer
+from dynamo_ray.server.view_replies import ViewReplies
 from dynamo_ray.sim.network import message_of
+from dynamo_ray.sim.plan import CURRENT
 from dynamo_ray.sim.virtual.patching import Patches
 from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage.disk import Disk
+from dynamo_ray.wire.connections import Connection
+from dynamo_ray.wire.handshake import ConnectingHandshake
 
 _FOR_EXACT_KEYS = ClientExact, Operate, Vote, RecoverRegisters, TransferRegisters, Forget
 MIN_LEVELS: Mapping[int, Level] = {
@@ -58,6 +69,7 @@ MIN_LEVELS: Mapping[int, Level] = {
     HOLDINGS: Level.DRAINED,
 }
 ROWS = 10, 3, 4, 2  # field counts of a membership record, slot, transfer request and removal
+FIELDS_OF_0_9 = "records", "backups", "unlisted", "is_needed"
 NO_FOLDER = "none"  # a dummy folder for the exact-key files of releases that have no exact keys
 UNKNOWN_FIELD = Refused(Code.BAD_REQUEST, "the request has a field that this release does not know")
 
@@ -77,8 +89,9 @@ def refusal(level: int, kind: int, fields: Sequence[Any]) -> Refused | None:
         message = message_of(kind, fields)
         if message is not None and level < level_of(message.kinds):
             return Refused(Code.BAD_REQUEST, "this release does not know one of the operations")
-    if level < Level.DRAINED and kind == Confirm.KIND:
-        if getattr(message_of(kind, fields), "unlisted", ()):
+    if level < Level.DRAINED and kind in (Confirm.KIND, Merge.KIND):
+        message = message_of(kind, fields)
+        if any(getattr(message, name, None) for name in FIELDS_OF_0_9):
             return UNKNOWN_FIELD
     if level < Level.DIGESTS and kind in (Mint.KIND, Fetch.KIND):
         if getattr(message_of(kind, fields), "digest_above", 0):
@@ -103,6 +116,8 @@ def restrict(patches: Patches, get_level: Callable[[], int]) -> None:
 
     `get_level` returns the feature level of the simulated process that is currently running.
     """
+    _restrict_to_0_9(patches, lambda: get_level() < CURRENT)
+    _restrict_to_0_8(patches, lambda: get_level() < Level.DRAINED)
 
     @patches.wrap(Member, "handle")
     def handle(original: Any, self: Member, sender: Any, call: int, kind: int, fields: Any) -> None:
@@ -113,7 +128,7 @@ def restrict(patches: Patches, get_level: Callable[[], int]) -> None:
             reply_to(sender, call, Refused.KIND, to_fields(refused))
 
     def publish(original: Any, self: Member, record: MemberRecord) -> None:
-        shown = get_level() if get_level() >= Level.PUBLISHED else 0
+        shown = min(get_level(), LATEST) if get_level() >= Level.PUBLISHED else 0
         original(self, replace(record, revision=shown * REVISIONS + record.revision % REVISIONS))
 
     patches.wrap(Member, "join")(publish)
@@ -177,3 +192,54 @@ def restrict(patches: Patches, get_level: Callable[[], int]) -> None:
     def registers_of(original: Any, data_dir: str, *args: Any) -> Any:
         has_one = get_level() >= Level.EXACT
         return original(data_dir if has_one else f"{data_dir}/{NO_FOLDER}", *args)
+
+
+def _restrict_to_0_9(patches: Patches, is_old: Callable[[], bool]) -> None:
+    """Take away what this release has added, while `is_old()`."""
+
+    @patches.wrap(CoordinatorServer, "on_open")
+    def on_open(original: Any, self: CoordinatorServer, connection: Connection) -> None:
+        original(self, connection)
+        if is_old():  # so that requests reach the C code only after `refusal` has seen them
+            connection.interceptor = None
+
+
+def _restrict_to_0_8(patches: Patches, is_old: Callable[[], bool]) -> None:
+    """Take away what release 0.9 has added, while `is_old()`."""
+
+    def instead(where: type, name: str, old: Callable[..., Any]) -> None:
+        patches.wrap(where, name)(lambda new, *args: (old if is_old() else new)(*args))
+
+    # Nodes report no condition, wait for a stuck log, and give any copy all the room for hints.
+    instead(Node, "condition", lambda _: 0)
+    instead(LogWait, "on_tick", lambda *_: None)
+    instead(Hints, "admit_beyond_w", Hints.has_room)
+    # Coordinators ignore conditions, and count a stand-in as an owner, so no put is `degraded`.
+    instead(NodeConditions, "on_reported", lambda *_: False)
+    instead(NodeConditions, "on_tick", lambda *_: None)
+    instead(Put, "_has_owners", lambda *_: True)
+    instead(Put, "_send_needed", lambda _: [])
+
+    @patches.wrap(Put, "_stand_in_for")
+    def stand_in_for(original: Any, self: Put, owner: bytes) -> Any:
+        if is_old():  # it asks the next stand-in, even if one had no room
+            self._full = ()
+        return original(self, owner)
+
+    drained = Ring.drained.func  # such a node is a stand-in
+    patches.set(Ring, drained=property(lambda ring: frozenset() if is_old() else drained(ring)))
+
+    @patches.wrap(ViewReplies, "reply")
+    def view_reply(original: Any, self: ViewReplies, request: Sequence[Any], *more: Any) -> Any:
+        return original(self, request[:1] if is_old() else request, *more)
+
+    @patches.wrap(ConnectingHandshake, "__init__")
+    def connect(original: Any, self: ConnectingHandshake, *args: Any, **named: Any) -> None:
+        original(self, *args, **named)
+        if is_old():  # it does not ask for `PutDone.degraded`
+            self.hello = self.hello[:-1]
+
+    @patches.wrap(CoordinatorServer, "on_open")
+    def on_open(original: Any, self: CoordinatorServer, connection: Connection) -> None:
+        connection.knows_degraded_puts &= not is_old()
+        original(self, connection)

@@ -107,8 +107,8 @@ def draw_clocks_and_backups(plan: Plan, rng: Random) -> tuple[Fault, ...]:
     span_us = plan.operations * plan.think_us * 2
     backups = rng.randint(0, 2) if plan.reaps else 0
     found = [Fault("backup", "", rng.randint(0, span_us)) for _ in range(backups)]
-    # Earlier releases go by their own clocks. `draw_wrong_clocks` covers the other runs.
-    is_covered = plan.nodes > 2 and not (plan.exact_clients or plan.is_mixed or plan.changes)
+    # Older releases go by their own clocks. `draw_wrong_clocks` covers the other runs.
+    is_covered = plan.nodes > 2 and plan.is_recent and not (plan.exact_clients or plan.changes)
     if plan.ttl_share and is_covered:
         host = rng.choice((f"n{rng.randint(1, plan.nodes)}",) * 3 + ("c1",))
         error_s = rng.choice((-7200, -5, 5, 7200))
@@ -258,7 +258,8 @@ def draw_old_disks(plan: Plan, rng: Random, others: Sequence[Fault]) -> tuple[Fa
 def draw_upgrade(plan: Plan, rng: Random) -> tuple[Fault, ...]:
     if not plan.is_mixed:
         return ()
-    span_us = plan.operations * plan.think_us * 2
+    work_us = plan.operations * plan.think_us
+    span_us = work_us // 3 if plan.is_recent else work_us * 2
     at_us = sorted(rng.randint(0, span_us) for _ in range(3))
     kinds = ("upgrade", "take back", "upgrade")[: rng.choice((1, 3))]
     return tuple(Fault(kind, "n1", at) for kind, at in zip(kinds, at_us, strict=False))

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.membership.membership import COORDINATOR_ROLE, NODE_ROLE
 from dynamo_ray.core.membership.rolling import (
     MemberState,
@@ -15,6 +14,7 @@ from dynamo_ray.core.membership.rolling import (
 )
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.sim.hosts import Host, Hosts, NodeHost
+from dynamo_ray.sim.plan import CURRENT
 
 POLL_S = 0.2
 
@@ -33,15 +33,15 @@ class RollingUpgrade:
 
     @property
     def is_latest(self) -> bool:
-        return self._cluster.installed == LATEST
+        return self._cluster.installed == CURRENT
 
     def begin(self) -> None:
-        self._install(LATEST)
+        self._install(CURRENT)
 
     def roll_back(self) -> bool:
         """Start rolling back an unfinished upgrade. Return False if no upgrade is in progress."""
         nodes = [host for host in self._members() if isinstance(host, NodeHost)]
-        if not self.is_latest or all(node.level == LATEST for node in nodes):
+        if not self.is_latest or all(node.level == CURRENT for node in nodes):
             return False
         self._install(self._earlier)
         return True

@@ -17,6 +17,7 @@ from dynamo_ray.client.results import Written
 from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.client.timeouts import DefaultTimeout
+from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.errors import (
     ClusterNotFoundError,
@@ -136,8 +137,8 @@ class Worker:
         write.error = repr(result) if isinstance(result, DynamoError) else ""
         if not isinstance(result, DynamoError):
             write.outcome, write.token = OK, result.context
-            # A coordinator of an earlier release does not say that.
-            write.degraded = None if self.cluster.plan.is_mixed else result.degraded
+            # A coordinator before release 0.9 does not say that.
+            write.degraded = result.degraded if self.cluster.plan.release >= Level.DRAINED else None
             self.cluster.on_acknowledged(write)
         elif isinstance(result, OperationTimeoutError) and result.maybe_applied:
             write.outcome = UNKNOWN

@@ -5,16 +5,16 @@ from __future__ import annotations
 from dataclasses import replace
 from random import Random
 
-from dynamo_ray.core.membership.levels import LATEST, Level
+from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.sim.faults.schedule import Fault, draw_exact_points, draw_schedule
-from dynamo_ray.sim.plan import CHANGES, DISK_FAULTS, FAULTS, Plan
+from dynamo_ray.sim.plan import CHANGES, DISK_FAULTS, FAULTS, Plan, draw_release
 from dynamo_ray.sim.virtual.network import LinkQuality
 from dynamo_ray.sim.virtual.times import MILLISECOND
 from dynamo_ray.storage.markers import FOLDER
 
 # The fault "point" waits for messages about ordinary keys. `draw_exact_points` replaces it.
 COMMON_FAULTS = (*(kind for kind in FAULTS if kind != "point"), "power", "crowded")
-EARLIER_RELEASES = (
+OLDER_RELEASES = (
     Level.BULK_ROUNDS,
     Level.EARLY_REMOVAL,
     Level.CUTOFFS,
@@ -22,7 +22,6 @@ EARLIER_RELEASES = (
     Level.SURVIVORS,
     Level.MORE_EXACT,
     Level.EXACT,
-    Level.DIGESTS,
 )
 # The fraction of seeds with each of the faults that make a run more expensive.
 DAMAGE_SHARE, CHANGE_SHARE, UPGRADE_SHARE = 0.2, 0.1, 0.06
@@ -78,7 +77,7 @@ def draw_exact_plan(rng: Random) -> Plan:
         plan = replace(plan, faults=plan.faults | {change}, think_us=130 * MILLISECOND)
         plan = replace(plan, nodes=n + 1) if change == "leave" else replace(plan, newcomers=1)
     if rng.random() < UPGRADE_SHARE:  # the clients must outlast the upgrade
-        release = rng.choice(EARLIER_RELEASES)
+        release = draw_release(rng, OLDER_RELEASES)
         plan = replace(plan, release=release, operations=18, think_us=200 * MILLISECOND)
     return plan
 
@@ -102,7 +101,7 @@ def draw_exact_faults(plan: Plan, rng: Random) -> tuple[Fault, ...]:
     if "power" in plan.faults:  # a vote that was not fsynced is lost only if several nodes fail
         after = "c1", "ExactDone", rng.randint(1, plan.operations)
         faults += [Fault("power", node, for_us=20 * MILLISECOND, after=after) for node in nodes]
-    if plan.release < LATEST:
+    if plan.is_mixed:
         faults.append(Fault("upgrade", "n1"))
         if rng.random() < 0.25:
             at_us = rng.randint(0, span_us // 3)

@@ -10,12 +10,11 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 
-from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.membership.plan import rebalance_moves
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.sim.checkers.history import OK
 from dynamo_ray.sim.faults.schedule import Fault
-from dynamo_ray.sim.plan import FAULTS, Plan, draw_plan
+from dynamo_ray.sim.plan import CURRENT, FAULTS, Plan, draw_plan
 from dynamo_ray.sim.ray import GIVE_UP_S, REPLACE_AFTER_S, SimRay
 from dynamo_ray.sim.run import Result, Run
 from dynamo_ray.sim.virtual.times import MILLISECOND, SECOND
@@ -167,7 +166,7 @@ def following_plan(seed: int) -> Plan:
         slow_return=False,
         cut_off_oust=False,
         real_storage=False,
-        release=LATEST,
+        release=CURRENT,
         clients=2,
         exact_clients=2,
         redis_clients=0,
