@@ -40,12 +40,15 @@ REDIS_SHARE = 0.5  # of the seeds with exact keys
 PREFIX_SHARE = 0.35
 EMBEDDED_SHARE = 0.25
 MIXED_SHARE = 0.15
+GROUP_SHARE = 0.6  # of the upgrades without episodes
 SPREAD_SHARE = 0.25
 OLD_DISK_SHARE = 0.2
 SESSION_SHARE = 0.5
 LATE_SHARE = 0.25
 CUT_OFF_SHARE = 0.4  # of the seeds in which tombstones are removed
 STALE_RING_SHARE = 0.25  # of the seeds without episodes
+HINT_SHARE = 0.2  # of the seeds with other settings than the shipped ones
+READER_SHARE = 0.3
 CLOCK_SHARE = 0.25
 STALL_SHARE = SIDES_SHARE = 0.2
 EPISODE_SHARE = 0.7  # of the seeds with the shipped settings
@@ -157,6 +160,12 @@ class Plan:
     """If True, log segments end often, so that appends wait for fsyncs at any durability."""
     stale_rings: bool = False
     """If True, nodes change while the coordinators' links are slow, with requests under way."""
+    readers: int = 0
+    """The number of callers in one client that read the same keys at once."""
+    group_restarts: bool = False
+    """If True, an upgrade restarts up to half of the members together, however few they are."""
+    undelivered_hints: bool = False
+    """If True, stand-ins keep old values while backups and removals run (faults/hints.py)."""
 
     @property
     def machines(self) -> dict[str, str]:
@@ -259,6 +268,14 @@ def draw_mixed_plan(world: World) -> Plan:
     is_suited = plan.n > 2 and plan.is_recent and not (plan.episodes or plan.reaps)
     if is_suited and world.stream("stale rings").random() < STALE_RING_SHARE:
         plan = _with_stale_rings(plan)
+    elif not has_shipped_settings(world.seed) and not plan.is_mixed:
+        if (hints := world.stream("hints")).random() < HINT_SHARE:
+            plan = _with_undelivered_hints(plan, hints)
+    if plan.is_mixed and not plan.episodes and world.stream("groups").random() < GROUP_SHARE:
+        plan = _with_group_restarts(plan)
+    routes_by_key = plan.spread and plan.busy_rate < BUSY_RATE
+    if (readers := world.stream("readers")).random() < READER_SHARE or routes_by_key:
+        plan = replace(plan, readers=readers.randint(4, 8))
     if plan.is_mixed and plan.is_recent:
         plan = _with_busy_upgrade(plan, world.stream("old clients"))
     return plan
@@ -275,6 +292,41 @@ def _with_busy_upgrade(plan: Plan, rng: Random) -> Plan:
     think_us = RESTART_US * (plan.nodes + plan.coordinators) // plan.operations
     old_clients = rng.choice(((), ("client1", "app1", "sessions"), ("client2", "app2")))
     return replace(plan, think_us=max(plan.think_us, think_us), old_clients=old_clients)
+
+
+def _with_group_restarts(plan: Plan) -> Plan:
+    """Return a plan in which some nodes share no partition, if a few nodes allow that."""
+    nodes = max(plan.nodes, 2 * plan.n) if plan.n <= 3 else plan.nodes
+    plan = replace(plan, group_restarts=True, nodes=nodes, partitions=2, coordinators=4)
+    # With so many members, a long run would be expensive.
+    return replace(_with_steady_links(plan), operations=min(plan.operations, 15))
+
+
+def _with_steady_links(plan: Plan) -> Plan:
+    return replace(plan, link_quality=replace(plan.link_quality, slow_share=0.0, loss=0.0))
+
+
+def _with_undelivered_hints(plan: Plan, rng: Random) -> Plan:
+    n = rng.choice((2, 3))
+    # Other faults often stop the removal, or let the hints through.
+    faults = plan.faults if rng.random() < 0.3 else frozenset()
+    return replace(
+        with_tombstone_removal(_with_steady_links(plan), rng),
+        undelivered_hints=True,
+        nodes=n + 2,
+        coordinators=min(plan.coordinators, 2),
+        n=n,
+        r=n - 1,
+        w=2,
+        operations=min(plan.operations, 15),
+        suspect_s=0.3,
+        heartbeat_s=0.1,
+        hint_bytes=Limits().hint_bytes,
+        skew_ms=min(plan.skew_ms, 50),
+        faults=faults,
+        slow_return=False,
+        cut_off_oust=False,
+    )
 
 
 def _with_stale_rings(plan: Plan) -> Plan:

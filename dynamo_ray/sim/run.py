@@ -23,6 +23,7 @@ from dynamo_ray.sim.checkers.prefix_checks import check_prefixes
 from dynamo_ray.sim.checkers.witness import witness_of
 from dynamo_ray.sim.cluster import SimCluster
 from dynamo_ray.sim.faults.episodes import draw_episodes
+from dynamo_ray.sim.faults.hints import HINTED_KEY, draw_undelivered_hints
 from dynamo_ray.sim.faults.nemesis import Nemesis
 from dynamo_ray.sim.faults.schedule import (
     Fault,
@@ -47,8 +48,11 @@ from dynamo_ray.sim.plan import Plan, draw_mixed_plan
 from dynamo_ray.sim.virtual.times import SECOND
 from dynamo_ray.sim.virtual.world import World
 from dynamo_ray.sim.workloads.applications import Applications
+from dynamo_ray.sim.workloads.backups import add_backups_to
 from dynamo_ray.sim.workloads.clients import Worker
 from dynamo_ray.sim.workloads.exact import NO_COUNTS, ExactCounts, ExactWorkload
+from dynamo_ray.sim.workloads.hinted_keys import HintedKeys
+from dynamo_ray.sim.workloads.hot_keys import HotKeys
 from dynamo_ray.sim.workloads.ordinary_keys import Workload, draw_keys
 from dynamo_ray.sim.workloads.prefixes import PrefixWorkload
 
@@ -120,6 +124,7 @@ class Run(ExitStack):
         super().__init__()
         self.seed, self.world = seed, World(seed)
         self.plan = plan = draw_mixed_plan(self.world) if plan is None else plan
+        self.cluster = SimCluster(self.world, plan)
         if schedule is None:
             schedule = draw_schedule(plan, self.world.stream("crash"))
             schedule += draw_exact_points(plan, self.world.stream("exact tape"))
@@ -135,9 +140,10 @@ class Run(ExitStack):
             schedule += draw_late_links(plan, self.world.stream("late tape"))
             schedule += draw_slow_return(plan, self.world.stream("return tape"))
             schedule += draw_episodes(plan, self.world.stream("episode tape"))
+            nodes = self.cluster.preference_list(HINTED_KEY)
+            schedule += draw_undelivered_hints(plan, self.world.stream("hint tape"), nodes)
         self.schedule = tuple(schedule)
         self.keys = draw_keys(plan, self.world.stream("settings"))
-        self.cluster = SimCluster(self.world, plan)
         self.history: History = self.cluster.history
         if trace:
             self.cluster.trace = []
@@ -148,6 +154,8 @@ class Run(ExitStack):
         self.applications = Applications(self.cluster)
         self.add_ons = AddOns(self.cluster, self.exact)
         self.keys = [*self.add_ons.ordinary_keys, *self.keys, *self.workload.session_keys]
+        self._hot, self._hinted = HotKeys(self.workload), HintedKeys(self.workload)
+        self.keys += self._hot.keys + self._hinted.keys
         self.clients: list[Worker] = []
         self.nemesis: Nemesis
 
@@ -185,6 +193,13 @@ class Run(ExitStack):
         if self.workload.session_keys:
             self.clients.append(client := Worker(self.cluster, "sessions"))
             client.start(self.workload.run_sessions(client))
+        if self._hot.keys:
+            self.clients.append(client := Worker(self.cluster, "readers"))
+            client.is_embedded = self.plan.embedded > 1
+            client.start(self._hot.run(client))
+        if self._hinted.keys:
+            self.clients.append(client := Worker(self.cluster, "hints"))
+            client.start(self._hinted.run(client, self.cluster.now_us))
         self.exact.begin()
         for add_on in self.add_ons.all:
             add_on.begin()
@@ -268,6 +283,7 @@ class Run(ExitStack):
         calls = calls_in(self.history, self.add_ons.ordinary_keys)
         self.add_ons.shared.add_calls_to(calls)
         self.applications.add_calls_to(calls)
+        add_backups_to(calls, self.history)
         return calls
 
     def inner_verdicts(self) -> tuple[Verdict, ...]:
@@ -382,7 +398,8 @@ def run_seed(
     if "faults" in changes:
         changes["faults"] = frozenset(changes["faults"])
         # These fields cause faults too, which the caller has not named.
-        off = dict.fromkeys(("slow_return", "cut_off_oust", "stale_rings"), False)
+        flags = "slow_return", "cut_off_oust", "stale_rings", "undelivered_hints"
+        off = dict.fromkeys(flags, False)
         changes = {**off, "wrong_clocks": 0, "late_links": 0, "episodes": (), **changes}
     if changes:
         plan = replace(plan or draw_mixed_plan(World(seed)), **changes)

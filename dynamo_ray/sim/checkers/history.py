@@ -120,6 +120,15 @@ class ReapEvent(NamedTuple):
         return [v for v in old if not left.covers(v.dot) and not is_expired(v, self.limit_ms)]
 
 
+class Backup(NamedTuple):
+    """A finished backup. `missing` counts the nodes that it has reported as unreadable."""
+
+    began: int
+    ended: int
+    missing: int
+    states: dict[bytes, bytes]
+
+
 class Violation(NamedTuple):
     rule: str
     at: int
@@ -154,8 +163,7 @@ class History:
     reaped: dict[bytes, list[ReapEvent]] = field(default_factory=dict)
     left_behind: dict[bytes, set[Dot]] = field(default_factory=dict)
     """For each key, the versions on nodes that were removed without a transfer."""
-    backups: list[tuple[int, dict[bytes, bytes]]] = field(default_factory=list)
-    """When each finished backup began, and its states."""
+    backups: list[Backup] = field(default_factory=list)
     has_settled: bool = True
     has_all_mints: bool = True
     """False if the mints are inferred from replies, which may have shown only one duplicate."""

@@ -16,6 +16,7 @@ from dynamo_ray.core.client import locality
 from dynamo_ray.core.coordination import coordinator
 from dynamo_ray.core.exact import gc
 from dynamo_ray.core.exact.registers import Registers
+from dynamo_ray.core.membership import rolling
 from dynamo_ray.core.messages.effects import Persist
 from dynamo_ray.core.messages.messages import Mint
 from dynamo_ray.core.node import features
@@ -85,6 +86,8 @@ def install(patches: Patches, cluster: Hosts) -> None:
     # Without the files' overhead, snapshots also start on a nearly full disk, and then fail.
     patches.set(register_store, snapshot_bytes=lambda maps, data_bytes: data_bytes)
     patches.set(locality, BUSY_RATE=plan.busy_rate)
+    if plan.group_restarts:
+        patches.set(rolling, GROUPS=2, GROUPS_FROM=1)
     if plan.append_us > SLOW_US:
         patches.set(log_driver, INLINE_BYTES=0)
     if plan.real_storage or plan.short_segments:

@@ -339,7 +339,7 @@ def backups_harmless(oracle: Oracle) -> Iterable[str]:
     """Check rule backup-grace: merging a backup younger than `grace_s` would revive no value."""
     config = oracle.history.config
     young_us = config.grace_us - (2 * config.skew_ms + config.slack_ms + 1) * MILLISECOND
-    for began, saved in oracle.history.backups:
+    for began, *_, saved in oracle.history.backups:
         for key, state in saved.items():
             of = oracle.of(key)
             for reaped in of.reaped:

@@ -27,7 +27,10 @@ def draw_episodes(plan: Plan, rng: Random) -> tuple[Fault, ...]:
     for name in plan.episodes:
         faults = _DRAWS[name](plan, rng)
         found += (one if one.after else replace(one, at_us=at_us + one.at_us) for one in faults)
-        at_us += max(one.at_us + one.for_us for one in faults) + HEALTHY_US
+        at_us += max(one.at_us + one.for_us for one in faults)
+        if name == "sides" and plan.batch_keys:  # only stand-ins have some of the writes now
+            found.append(Fault("backup", "", at_us - TURN_US, 0))
+        at_us += HEALTHY_US
     return tuple(found)
 
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from dynamo_ray.core.membership.membership import COORDINATOR_ROLE, NODE_ROLE
+from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.membership.rolling import (
     MemberState,
     restart_blockers,
@@ -65,10 +66,20 @@ class RollingUpgrade:
         if due and self._may_restart(members):
             view = self._cluster.view()
             ring = placed(self._cluster.config, view).ring
-            for name in restart_group(due, ring, view, self._proven):
+            group = restart_group(due, ring, view, self._proven)
+            self._check_group(group, ring)
+            for name in group:
                 members[name].restart(0.05 + 0.45 * self._rng.random())
             self._proven.add(due[0].role)
         self._cluster.world.after(POLL_S, None, self._poll)
+
+    def _check_group(self, group: Sequence[str], ring: Ring) -> None:
+        """Record a violation if two members of a group own the same partition."""
+        cluster = self._cluster
+        owners = ({cluster.directory[one].name for one in row} for row in ring.route_owners)
+        if any(len(names.intersection(group)) > 1 for names in owners):
+            text = f"{', '.join(group)} restart together, although they share a partition"
+            cluster.history.violation("group", cluster.now_us, text)
 
     def _may_restart(self, members: dict[str, Host]) -> bool:
         # Do not wait for permanently lost votes. Their loss is accepted at the end of the run.

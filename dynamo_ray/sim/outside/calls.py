@@ -70,6 +70,17 @@ class Get(Call):
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
+class BackedUp(Get):
+    """What a backup has of one key. It has said that it could not read `missing` nodes."""
+
+    missing: int = 0
+
+    @property
+    def verb(self) -> str:
+        return "copy"
+
+
+@dataclass(slots=True, eq=False, kw_only=True)
 class Change(Call):
     """A change of a shared value. It removes the items that `removes` accepts, then adds some.
 

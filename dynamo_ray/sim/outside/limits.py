@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import chain
 
-from dynamo_ray.sim.outside.calls import FOREVER, OK, SECOND, Call, Change, Get, Put
+from dynamo_ray.sim.outside.calls import FOREVER, OK, SECOND, BackedUp, Call, Change, Get, Put
 
 HEDGE_US = 10_000  # guide.md: a call "is also sent to another after ... at least 10 ms"
 MISDATED = "the value may expire early"
@@ -145,6 +145,8 @@ class Limits:
         """
         if write.outcome != OK or write.ended > read.began:
             return False
+        if isinstance(read, BackedUp) and self._must_contain(read, write):
+            return True
         if read.is_final and read.r == self.n:
             return self._copies(write, read.ended) > 0
         if isinstance(read, Get) and read.degraded is not None:
@@ -166,6 +168,14 @@ class Limits:
         if write.degraded and self._lost_between(earlier, write):
             return False  # without stand-ins too, it need not wait for an owner that has its data
         return self._is_strict(write) and self._meets(earlier, write, quorum)
+
+    def _must_contain(self, backup: BackedUp, write: Call) -> bool:
+        """Return whether a backup has read some node that kept the write, owner or stand-in.
+
+        backup.md: "A backup contains every write acknowledged before it started".
+        """
+        lost = {one.member for one in self._lost_between(write, backup)}
+        return write.w - len(lost) - self._replaced_during(write) > backup.missing
 
     def _is_strict(self, write: Call) -> bool:
         """Return whether W owners must have taken a write.

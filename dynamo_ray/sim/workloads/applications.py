@@ -36,7 +36,8 @@ class Applications:
     def begin(self, schedule: Sequence[Fault]) -> None:
         if not self._plan.batch_keys or not self._plan.clients:
             return
-        steps = list(self._draw_steps([one for one in schedule if one.after is None]).items())
+        faults = [one for one in schedule if one.after is None and one.kind != "backup"]
+        steps = list(self._draw_steps(faults).items())
         self._rng.shuffle(steps)
         for i in range(2):
             self.clients.append(worker := Worker(self._cluster, f"app{i + 1}"))

@@ -1,12 +1,17 @@
-"""Reads a simulated cluster as a backup does, so the checkers know what a restore would merge."""
+"""Reads a simulated cluster as a backup does, so that the checkers can judge its contents."""
 
 from __future__ import annotations
 
 from contextlib import suppress
 
 from dynamo_ray.admin.scan import open_reader
+from dynamo_ray.core.versions.duplicate_puts import visible_state
+from dynamo_ray.core.versions.version import values
 from dynamo_ray.errors import UnavailableError
+from dynamo_ray.sim.checkers.history import Backup, History, decode
+from dynamo_ray.sim.checkers.ordinary_keys import ms
 from dynamo_ray.sim.cluster import SimCluster
+from dynamo_ray.sim.outside.calls import OK, BackedUp, Calls, by_key
 from dynamo_ray.sim.workloads.clients import Worker
 from dynamo_ray.wire.keys import client_credentials, client_token
 
@@ -24,5 +29,18 @@ async def _back_up(cluster: SimCluster, worker: Worker) -> None:
             for partition in range(cluster.plan.partitions):
                 async for rows in reader.states(partition):
                     saved.update(zip(rows.keys, rows.states, strict=True))
-        cluster.history.backups.append((began, saved))
+        cluster.history.backups.append(Backup(began, cluster.now_us, len(reader.missing), saved))
     worker.client.session.close()
+
+
+def add_backups_to(calls: Calls, history: History) -> None:
+    """Add what each backup has of each key that was put, as a read."""
+    keys = by_key(calls.puts)
+    # Even a partial backup has read this many owners.
+    r = history.config.n - history.config.w + 1
+    for began, ended, missing, states in history.backups:
+        for key in keys:
+            read = BackedUp("the backup", key, began, ended, OK, r=r, missing=missing)
+            if key in states:
+                read.values = frozenset(values(decode(visible_state(states[key], ms(ended)))))
+            calls.gets.append(read)
