@@ -440,8 +440,8 @@ class Witness:
 
         That is allowed only after a downgrade that the sender's recent views do not show yet.
         """
-        is_unlisted = isinstance(message, Confirm) and message.unlisted
-        level = Level.DRAINED if is_unlisted else MIN_LEVELS.get(kind, Level.FIRST)
+        is_new = isinstance(message, Confirm) and (message.unlisted or message.records)
+        level = Level.DRAINED if is_new else MIN_LEVELS.get(kind, Level.FIRST)
         if receiver.level >= level:
             return
         records = [view.nodes().get(receiver.id) for view in self.recent_views]

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, get_args
 
+from dynamo_ray.core.client.coordinators import Coordinators
 from dynamo_ray.core.coordination.node_conditions import NodeConditions
 from dynamo_ray.core.coordination.put import Put
 from dynamo_ray.core.membership.levels import LATEST, REVISIONS, Level
@@ -89,6 +90,9 @@ def refusal(level: int, kind: int, fields: Sequence[Any]) -> Refused | None:
         message = message_of(kind, fields)
         if message is not None and level < level_of(message.kinds):
             return Refused(Code.BAD_REQUEST, "this release does not know one of the operations")
+    if level < CURRENT and kind == ClientPut.KIND:
+        if (message := message_of(kind, fields)) is not None and message.options.mint_by_ms:
+            return UNKNOWN_FIELD
     if level < Level.DRAINED and kind in (Confirm.KIND, Merge.KIND):
         message = message_of(kind, fields)
         if any(getattr(message, name, None) for name in FIELDS_OF_0_9):
@@ -196,6 +200,10 @@ def restrict(patches: Patches, get_level: Callable[[], int]) -> None:
 
 def _restrict_to_0_9(patches: Patches, is_old: Callable[[], bool]) -> None:
     """Take away what this release has added, while `is_old()`."""
+
+    @patches.wrap(Coordinators, "window_s")
+    def window_s(original: Any, *args: Any) -> Any:
+        return 0.0 if is_old() else original(*args)
 
     @patches.wrap(CoordinatorServer, "on_open")
     def on_open(original: Any, self: CoordinatorServer, connection: Connection) -> None:
