@@ -48,7 +48,7 @@ LATE_SHARE = 0.25
 CUT_OFF_SHARE = 0.4  # of the seeds in which tombstones are removed
 STALE_RING_SHARE = 0.25  # of the seeds without episodes
 HINT_SHARE = 0.2  # of the seeds with other settings than the shipped ones
-READER_SHARE = 0.3
+READER_SHARE = 0.25  # of the seeds without episodes, which allow no further slow link
 CLOCK_SHARE = 0.25
 STALL_SHARE = SIDES_SHARE = 0.2
 EPISODE_SHARE = 0.7  # of the seeds with the shipped settings
@@ -273,8 +273,8 @@ def draw_mixed_plan(world: World) -> Plan:
             plan = _with_undelivered_hints(plan, hints)
     if plan.is_mixed and not plan.episodes and world.stream("groups").random() < GROUP_SHARE:
         plan = _with_group_restarts(plan)
-    routes_by_key = plan.spread and plan.busy_rate < BUSY_RATE
-    if (readers := world.stream("readers")).random() < READER_SHARE or routes_by_key:
+    readers, routes_by_key = world.stream("readers"), plan.spread and plan.busy_rate < BUSY_RATE
+    if (readers.random() < READER_SHARE or routes_by_key) and not plan.episodes:
         plan = replace(plan, readers=readers.randint(4, 8))
     if plan.is_mixed and plan.is_recent:
         plan = _with_busy_upgrade(plan, world.stream("old clients"))

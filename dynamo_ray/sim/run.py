@@ -154,7 +154,8 @@ class Run(ExitStack):
         self.applications = Applications(self.cluster)
         self.add_ons = AddOns(self.cluster, self.exact)
         self.keys = [*self.add_ons.ordinary_keys, *self.keys, *self.workload.session_keys]
-        self._hot, self._hinted = HotKeys(self.workload), HintedKeys(self.workload)
+        self._hot = HotKeys(self.cluster, self.workload)
+        self._hinted = HintedKeys(self.cluster, self.workload)
         self.keys += self._hot.keys + self._hinted.keys
         self.clients: list[Worker] = []
         self.nemesis: Nemesis
@@ -193,13 +194,7 @@ class Run(ExitStack):
         if self.workload.session_keys:
             self.clients.append(client := Worker(self.cluster, "sessions"))
             client.start(self.workload.run_sessions(client))
-        if self._hot.keys:
-            self.clients.append(client := Worker(self.cluster, "readers"))
-            client.is_embedded = self.plan.embedded > 1
-            client.start(self._hot.run(client))
-        if self._hinted.keys:
-            self.clients.append(client := Worker(self.cluster, "hints"))
-            client.start(self._hinted.run(client, self.cluster.now_us))
+        self.clients += self._hot.begin() + self._hinted.begin()
         self.exact.begin()
         for add_on in self.add_ons.all:
             add_on.begin()

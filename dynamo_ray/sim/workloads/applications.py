@@ -15,7 +15,7 @@ from dynamo_ray.sim.checkers.history import UNRECORDED
 from dynamo_ray.sim.cluster import SimCluster
 from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.outside.calls import Calls
-from dynamo_ray.sim.virtual.times import MILLISECOND, SECOND
+from dynamo_ray.sim.virtual.times import MILLISECOND
 from dynamo_ray.sim.workloads.clients import Worker
 from dynamo_ray.sim.workloads.default_calls import DefaultCalls
 from dynamo_ray.sim.workloads.recorded_calls import RecordedCalls
@@ -65,7 +65,7 @@ class Applications:
         await asyncio.gather(*(self._step(worker, began + at, count) for at, count in steps))
 
     async def _step(self, worker: Worker, at_us: int, count: int) -> None:
-        await asyncio.sleep(max(0, at_us - worker.now_us) / SECOND)
+        await worker.wait_until(at_us)
         programs, rng = self._programs, self._rng
         batch = partial(rng.choice((programs.load, programs.load, programs.serve)), count=count)
         session = partial(programs.keep_session, ttls_s=TTLS_S)

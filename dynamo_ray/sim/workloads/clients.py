@@ -102,6 +102,9 @@ class Worker:
     async def think(self) -> None:
         await asyncio.sleep(self.rng.random() * 2 * self.think_s)
 
+    async def wait_until(self, at_us: int) -> None:
+        await asyncio.sleep(max(0, at_us - self.now_us) / SECOND)
+
     async def put(self, writes: Sequence[Write]) -> None:
         first = writes[0]
         for write in writes:
