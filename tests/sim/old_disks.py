@@ -11,14 +11,14 @@ from dataclasses import replace
 from typing import Any
 from unittest import mock
 
-from dynamo_ray.core.membership.levels import LATEST, Level
+from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.node.disk_check import ALONE_MS
 from dynamo_ray.core.repair.rounds import RepairSchedule
 from dynamo_ray.errors import DynamoError
 from dynamo_ray.server.node.storage import opening_of
 from dynamo_ray.sim.faults.old_disk import VolumeSnapshot
 from dynamo_ray.sim.hosts import NodeHost
-from dynamo_ray.sim.plan import Plan
+from dynamo_ray.sim.plan import CURRENT, Plan
 from dynamo_ray.sim.run import Run
 from dynamo_ray.sim.workloads.clients import Worker
 from dynamo_ray.storage.log import list_segments, segment_path
@@ -396,7 +396,7 @@ def snapshot_from_before_the_upgrade_is_recognised_after_a_change_of_disks() -> 
     with story(release=Level.BULK_ROUNDS) as s:
         s.put()
         snapshot = VolumeSnapshot(s.nodes[1])
-        _install(s, LATEST, s.nodes)
+        _install(s, CURRENT, s.nodes)
         s.nodes[1].stop()
         s.nodes[1].damage("wipe", "")
         s.start()
@@ -447,7 +447,7 @@ def rollback_is_no_alarm_but_a_snapshot_from_before_the_upgrade_is() -> None:
     with story(release=Level.BULK_ROUNDS) as s:
         s.put()
         snapshot = VolumeSnapshot(s.nodes[1])
-        for level in LATEST, Level.BULK_ROUNDS, LATEST:
+        for level in CURRENT, Level.BULK_ROUNDS, CURRENT:
             _install(s, level, s.nodes)
         s.delete_for_good()
         snapshot.restore()

@@ -9,7 +9,18 @@ from __future__ import annotations
 import pytest
 
 from dynamo_ray.core.client.misdated_puts import MISDATED
-from dynamo_ray.sim.outside.calls import FAILED, OK, SECOND, UNKNOWN, Calls, Change, Get, Lock, Put
+from dynamo_ray.sim.outside.calls import (
+    FAILED,
+    OK,
+    SECOND,
+    UNKNOWN,
+    BackedUp,
+    Calls,
+    Change,
+    Get,
+    Lock,
+    Put,
+)
 from dynamo_ray.sim.outside.limits import EVERY_MEMBER, Limits, Loss, Span
 from dynamo_ray.sim.outside.promises import judge
 
@@ -24,6 +35,10 @@ def call(kind, at, took=0.001, outcome=OK, **fields):
 
 def put(at, value, context=None, ttl=0, **more):
     return call(Put, at, value=value.encode(), context=context, ttl_us=us(ttl), **more)
+
+
+def backup(at, values="", **more):
+    return call(BackedUp, at, values=frozenset(one.encode() for one in values), **more)
 
 
 def delete(at, context=None, **more):
@@ -63,7 +78,8 @@ def faulty(*members, at=0, until=50, **more):
 def broken_rules(*history):
     """Judge calls, and a `Limits` if there is one. With changes, gets read a shared value."""
     of = {
-        kind: [x for x in history if type(x) is kind] for kind in (Put, Get, Change, Lock, Limits)
+        kind: [x for x in history if isinstance(x, kind)]
+        for kind in (Put, Get, Change, Lock, Limits)
     }
     calls = Calls(puts=of[Put], changes=of[Change], locks=of[Lock])
     (calls.shared_reads if of[Change] else calls.gets).extend(of[Get])
@@ -127,6 +143,11 @@ RIGHT = {
     "a sloppy delete misses a value": (A, delete(2, strict=False), last_get("a")),
     "small quorums miss each other": (put(1, "a", w=1), delete(2), last_get("a")),
     "an earlier release keeps a value": (A, delete(2), get(3, "a"), Limits(overwrites=False)),
+    "a partial backup misses a sloppy put": (put(1, "a", strict=False), backup(2, missing=2)),
+    "a backup misses a put whose other copy was lost": (
+        *(put(1, "a", strict=False), backup(3, missing=1)),
+        faulty(EVERY_MEMBER, losses=[Loss("n1", us(2), us(2))]),
+    ),
     "a read with R=1 is stale": (A, get(2, r=1)),
     "a degraded read is stale": (A, get(2, strict=False, degraded=True)),
     "a replaced node answers alone": (put(1, "a", w=3), get(2, r=1), STILL_RUNS),
@@ -160,6 +181,8 @@ WRONG = {
         "a freeze was over": (*HIT_SIBLING, faulty("n1", freezes=[Span("n1", 0, us(0.9))])),
         "an upgrade was over": (*HIT_SIBLING, faulty("c1", upgraded_at=us(0.9))),
         "a freeze lets a delete hit a later put": (delete(0.5, took=0.1), A, get(2), FROZEN),
+        "a whole backup misses a sloppy put": (put(1, "a", strict=False), backup(2, missing=1)),
+        "a partial backup misses a strict put": (A, backup(2, missing=2)),
         "a resent delete hits a default put": (
             delete(0.5, took=0.1, **BY_OWNERS),
             put(1, "a", **BY_OWNERS),

@@ -8,9 +8,15 @@ from random import Random
 import pytest
 
 from dynamo_ray import native
-from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.native.bulk_rules import CompiledBulkRules
-from dynamo_ray.sim.plan import CHANGES, DISK_FAULTS, FAULTS, Plan
+from dynamo_ray.sim.plan import (
+    CHANGES,
+    DISK_FAULTS,
+    FAULTS,
+    LAST_RELEASE,
+    RELEASE_BEFORE_LAST,
+    Plan,
+)
 from dynamo_ray.sim.soak import soak
 from dynamo_ray.sim.virtual.world import World
 from dynamo_ray.sim.workloads.exact_only import run_exact
@@ -40,7 +46,7 @@ def test_random_simulations_cover_each_expected_fault_and_the_previous_protocol_
     kinds = {fault.kind for plan in plans for fault in draw_exact_faults(plan, rng)}
     others = "power", "crowded", "upgrade", "take back"
     assert kinds == {*FAULTS, *DISK_FAULTS, *CHANGES, *others} - {"point"}
-    assert LATEST - 1 in {plan.release for plan in plans}
+    assert {LAST_RELEASE, RELEASE_BEFORE_LAST} <= {plan.release for plan in plans}
 
 
 @pytest.mark.parametrize("threshold", [0, Plan().busy_operations], ids=["busy", "idle"])
