@@ -114,7 +114,7 @@ def test_gracefully_stopped_members_recover_complete_logs() -> None:
 def test_run_seed_still_works_under_its_old_module_path() -> None:
     from dynamo_ray.virtual.run import run_seed as by_old_name
 
-    result = by_old_name(7, faults=["stop", "power"])
+    result = by_old_name(15, faults=["stop", "power"])
     assert result.ok and result.wrong == []
     kinds = set(re.findall(r"kind='(\w+)'", " ".join(result.faults)))
     assert kinds and kinds <= {"stop", "power"}

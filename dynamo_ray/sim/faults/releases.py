@@ -73,6 +73,7 @@ ROWS = 10, 3, 4, 2  # field counts of a membership record, slot, transfer reques
 FIELDS_OF_0_9 = "records", "backups", "unlisted", "is_needed"
 NO_FOLDER = "none"  # a dummy folder for the exact-key files of releases that have no exact keys
 UNKNOWN_FIELD = Refused(Code.BAD_REQUEST, "the request has a field that this release does not know")
+UNKNOWN_OPTION = Refused(Code.BAD_REQUEST, "the put has an option that this release does not know")
 
 
 class OldReleaseError(Exception):
@@ -92,7 +93,7 @@ def refusal(level: int, kind: int, fields: Sequence[Any]) -> Refused | None:
             return Refused(Code.BAD_REQUEST, "this release does not know one of the operations")
     if level < CURRENT and kind == ClientPut.KIND:
         if (message := message_of(kind, fields)) is not None and message.options.mint_by_ms:
-            return UNKNOWN_FIELD
+            return UNKNOWN_OPTION
     if level < Level.DRAINED and kind in (Confirm.KIND, Merge.KIND):
         message = message_of(kind, fields)
         if any(getattr(message, name, None) for name in FIELDS_OF_0_9):
@@ -234,7 +235,7 @@ def _restrict_to_0_8(patches: Patches, is_old: Callable[[], bool]) -> None:
             self._full = ()
         return original(self, owner)
 
-    drained = Ring.drained.func  # such a node is a stand-in
+    drained = vars(Ring)["drained"].func  # such a node is a stand-in
     patches.set(Ring, drained=property(lambda ring: frozenset() if is_old() else drained(ring)))
 
     @patches.wrap(ViewReplies, "reply")
