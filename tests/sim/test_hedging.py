@@ -209,7 +209,7 @@ def calls_to(monkeypatch, cls, name):
     return calls
 
 
-def put_during_stall(run, hosts, seconds, calls, keys_each):
+def put_during_stall(run, hosts, seconds, calls, keys_each, context=None):
     """Make a sudden load after a light one, while `hosts` do not get to run."""
     caller = Caller(run)
     caller.time(Caller.put, 2)
@@ -219,7 +219,8 @@ def put_during_stall(run, hosts, seconds, calls, keys_each):
 
     async def put(call):
         await asyncio.sleep(call / 10_000)
-        await caller.worker.client.put_many({f"{call}:{n}": b"v" for n in range(keys_each)})
+        items = {f"{call}:{n}": b"v" for n in range(keys_each)}
+        await caller.worker.client.put_many(items, contexts=dict.fromkeys(items, context))
 
     async def put_all():
         await asyncio.gather(*map(put, range(calls)))

@@ -164,7 +164,9 @@ class Attempt(Generic[C]):
         """Let the next windows allow for this attempt's round trip."""
         if is_lapsed or not self.is_traced:
             took_s = max(now - self.sent_at, self.window_s if is_lapsed else 0.0)
-            self.coordinators.on_round_trip(self.coordinator, took_s, now, size_of(self.message))
+            self.coordinators.on_round_trip(
+                self.coordinator, took_s, now, size_of(self.message), len(self.rows)
+            )
 
     def on_reply(self, now: float) -> None:
         """Report this attempt's duration to the record of the coordinators."""

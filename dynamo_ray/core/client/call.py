@@ -513,11 +513,12 @@ class Call(Generic[C]):
         return attempt
 
     def _window_s(self, to: C, message: ClientRequest, now: float) -> float:
-        """Return the window of an attempt. `window_s` in native/client/sender.c repeats this."""
+        """Return the window of an attempt. native/client/sender.c repeats this for single keys."""
         size = size_of(message)
         if not (usual_s := self.coordinators.window_s(to, size, now)):
             return 0.0
         usual_s += transfer_s(size + self.timeouts.window.in_flight)
+        usual_s += self.coordinators.sudden_load_s(len(message.keys))
         return min(self._left_s(now) + ROUNDING_S, max(usual_s, self._resends.least_window_s))
 
     # ---- the answer

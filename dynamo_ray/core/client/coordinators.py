@@ -20,8 +20,8 @@ from itertools import islice
 from math import inf
 from typing import Generic, Protocol, TypeVar
 
-from dynamo_ray.core.client.mint_windows import RoundTrips
-from dynamo_ray.core.lateness import FACTOR, MIN_LATE_S, HedgeBudget, Lateness, load_s
+from dynamo_ray.core.client.mint_windows import HALF_LIFE_S, Peak, RoundTrips
+from dynamo_ray.core.lateness import FACTOR, MIN_LATE_S, OVERDUE_S, HedgeBudget, Lateness, load_s
 from dynamo_ray.core.membership.pool import try_order
 
 BURST = 64  # keys
@@ -74,6 +74,7 @@ class Coordinators(Generic[C]):
         self._near: list[C] = []
         self._far: list[C] = []
         self._has_answers = False
+        self._measured_keys = Peak(HALF_LIFE_S)  # in progress while round trips were measured
 
     def use(self, near: Iterable[C], far: Iterable[C] = (), extra: Iterable[C] = ()) -> None:
         """Follow a new choice of coordinators (locality.py), and forget the others."""
@@ -96,9 +97,12 @@ class Coordinators(Generic[C]):
         self._has_answers, health = True, self._of(coordinator)
         health.quickest_s, health.answers = min(health.quickest_s, least_s), health.answers + count
 
-    def on_round_trip(self, coordinator: C, took_s: float, now: float, size: int = 0) -> None:
+    def on_round_trip(
+        self, coordinator: C, took_s: float, now: float, size: int = 0, keys: int = 1
+    ) -> None:
         """Let the windows of puts allow for a request of `size` bytes that has taken `took_s`."""
-        self._of(coordinator).round_trips.peak_for(size).on_round_trip(took_s, now)
+        self._of(coordinator).round_trips.peak_for(size).on_sample(took_s, now)
+        self._measured_keys.on_sample(sum(self.load.values()) + keys, now)
 
     def on_lacking_windows(self, coordinator: C, now: float) -> None:
         self._of(coordinator).lacks_windows_until = now + NO_WINDOWS_S
@@ -172,6 +176,11 @@ class Coordinators(Generic[C]):
         if now < health.lacks_windows_until:
             return 0.0
         return health.round_trips.window_s(self.lateness.late_s(coordinator), size)
+
+    def sudden_load_s(self, keys: int) -> float:
+        """Return the delay that no round trip shows yet, once a further `keys` are in progress."""
+        new_keys = sum(self.load.values()) + keys - int(self._measured_keys.most)
+        return min(OVERDUE_S, load_s(new_keys))
 
     def hedge_after_s(self, coordinator: C) -> float:
         """Return how long to wait for the answer to that ping."""

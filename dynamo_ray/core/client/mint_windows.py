@@ -25,6 +25,7 @@ from dynamo_ray.core.lateness import (
 from dynamo_ray.core.messages.messages import ClientPut
 from dynamo_ray.core.messages.sizes import KEY_COST
 
+HALF_LIFE_S = 0.5
 GROWTH = 4  # of the window, after a lapse
 LARGE_BYTES = MAX_KEYS * KEY_COST
 FIRST_LARGE_S = 0.35  # a guess; a large batch leaves a hung coordinator only after 0.4 s anyway
@@ -38,30 +39,30 @@ def needs_window(message: Any) -> bool:
 
 @dataclass(slots=True)
 class Peak:
-    """The slowest recent round trip, `took_s`. Only further ones lower it, the last one `at`."""
+    """The highest recent sample, `most`. Only further samples lower it, the last one `at`."""
 
     half_life_s: float
-    took_s: float = 0.0
+    most: float = 0.0
     at: float | None = None
 
-    def on_round_trip(self, took_s: float, now: float) -> None:
+    def on_sample(self, sample: float, now: float) -> None:
         halvings = inf if self.at is None else min(0.5, abs(now - self.at) / self.half_life_s)
-        self.took_s, self.at = max(took_s, self.took_s * exp2(-halvings)), now
+        self.most, self.at = max(sample, self.most * exp2(-halvings)), now
 
 
 @dataclass(slots=True)
 class RoundTrips:
     """The peaks at one coordinator. Large requests are rarer, and small ones say little of them."""
 
-    small: Peak = field(default_factory=lambda: Peak(0.5))
-    large: Peak = field(default_factory=lambda: Peak(5.0, FIRST_LARGE_S))
+    small: Peak = field(default_factory=lambda: Peak(HALF_LIFE_S))
+    large: Peak = field(default_factory=lambda: Peak(10 * HALF_LIFE_S, FIRST_LARGE_S))
 
     def peak_for(self, size: int) -> Peak:
         return self.large if size > LARGE_BYTES else self.small
 
     def window_s(self, late_s: float, size: int) -> float:
         """Return the window of a request of `size` bytes, apart from the time for those bytes."""
-        return FACTOR * max(late_s, self.peak_for(size).took_s)
+        return FACTOR * max(late_s, self.peak_for(size).most)
 
 
 def transfer_s(size: int) -> float:

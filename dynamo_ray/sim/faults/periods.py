@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.sim.faults.operator import Operator
 from dynamo_ray.sim.hosts import Host, Hosts, NodeHost
 from dynamo_ray.sim.outside.calls import FOREVER
 from dynamo_ray.sim.outside.limits import EVERY_MEMBER, HEDGE_US, Span
+from dynamo_ray.sim.plan import CURRENT
 from dynamo_ray.sim.virtual.network import no_delay
 from dynamo_ray.sim.virtual.times import MILLISECOND, SECOND
 
@@ -80,7 +80,8 @@ class FaultPeriods:
         # The whole period counts, because the others must read the member's clock anew.
         frozen = (self._open[one.name, ""] for one in hosts if one.is_frozen)
         limits.freezes += (span for span in frozen if span not in limits.freezes)
-        if any(host.level < LATEST for host in hosts):
+        limits.old_clients = cluster.plan.old_clients if cluster.plan.is_mixed else ()
+        if any(host.level < CURRENT for host in hosts):
             limits.upgraded_at = FOREVER
         else:
             limits.upgraded_at = min(limits.upgraded_at, cluster.now_us)

@@ -63,6 +63,8 @@ class Limits:
     """Those of `faults` in which a member's machine stopped together with its monotonic clock."""
     upgraded_at: int = -1
     """Until this time, a member ran an earlier release."""
+    old_clients: tuple[str, ...] = ()
+    """The clients that keep running an earlier release."""
     changes: list[Span] = field(default_factory=list)
     """When slots were moving, so that stand-ins took writes although nothing was faulty."""
     healthy: list[int] = field(default_factory=list)
@@ -129,7 +131,7 @@ class Limits:
         After a success, that takes a machine that "freezes together with its monotonic clock", or
         "a release before 0.10".
         """
-        if put.outcome != OK or put.began <= self.upgraded_at:
+        if put.outcome != OK or put.began <= self.upgraded_at or put.client in self.old_clients:
             return True
         return any(one.overlaps(put) for one in self.freezes)
 

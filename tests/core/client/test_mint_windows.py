@@ -1,6 +1,7 @@
 """Tests of the windows of a client's puts without a context (rule no-late-mints)."""
 
 from dataclasses import replace
+from itertools import pairwise
 
 import pytest
 
@@ -123,9 +124,7 @@ def test_lapsed_rows_go_to_the_same_coordinator_with_ever_longer_windows():
         assert (resent.coordinator, resent.message.keys, resent.pause_s) == ("c1", [b"l"], 0)
         windows_s.append(call.pending[-1].window_s)
         reply = TOO_LATE
-    assert all(
-        4 * one <= following for one, following in zip(windows_s, windows_s[1:], strict=False)
-    )
+    assert all(4 * one <= following for one, following in pairwise(windows_s))
     assert call.on_reply(PutDone([b"L"])) == [Answer(BOTH_DONE)]
     assert not call.call.coordinators.avoided
 
@@ -153,6 +152,16 @@ def test_window_follows_the_round_trips_and_the_size():
     assert started()[1].window_s == pytest.approx(0.02, abs=0.001)
     assert 0.2 <= started(round_trip_s=0.1)[1].window_s <= 0.41
     assert started(replace(PUT, values=[bytes(1_000_000)]))[1].window_s > 0.1
+
+
+def test_window_allows_for_a_load_only_until_round_trips_were_measured_under_it():
+    call, first = started()
+    coordinators = call.call.coordinators
+    coordinators.load[first.coordinator] = 57
+    assert coordinators.sudden_load_s(1) == pytest.approx(0.1)
+    assert coordinators.sudden_load_s(10_000) == 0.3
+    call.on_reply(DONE)
+    assert coordinators.sudden_load_s(1) == 0
 
 
 @pytest.mark.parametrize("size", [1, 1_000_000])

@@ -9,7 +9,7 @@ from unittest import mock
 
 import pytest
 
-from dynamo_ray.core.membership.levels import LATEST, Level
+from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.membership.plan import rebalance_moves
 from dynamo_ray.core.node.disk_check import DiskCheck
 from dynamo_ray.core.node.node import Node
@@ -18,6 +18,7 @@ from dynamo_ray.server.node.disk_check import DiskCheckDriver
 from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.sim.faults.old_disk import VolumeSnapshot
 from dynamo_ray.sim.hosts import NodeHost
+from dynamo_ray.sim.plan import CURRENT
 from dynamo_ray.sim.workloads.backups import start_backup
 from tests.sim.old_disks import KEY, Story, _install, story
 from tests.support.guards import Patch
@@ -106,7 +107,7 @@ def test_drained_node_is_no_stand_in_and_no_backup_misses_it(caplog: Any) -> Non
 def test_drained_node_is_waited_for_while_an_earlier_release_runs() -> None:
     with story(nodes=4, release=Level.DIGESTS) as s:
         old, drained = s.nodes[2:]
-        _install(s, LATEST, s.nodes)
+        _install(s, CURRENT, s.nodes)
         weigh(s, drained, 0)
         assert old.placement.empty
         _install(s, Level.DIGESTS, [old])
