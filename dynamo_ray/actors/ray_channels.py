@@ -27,6 +27,7 @@ READ_S = 2.0
 FIND_S = 0.1
 # Clocks drift apart, which would prolong the windows of puts. A slow reading would shorten them.
 REREAD_S, QUICK_S = 5.0, 0.02
+MAX_DRIFT = 1e-4  # of two clocks without a time service
 
 
 class RayChannel(Channel):
@@ -98,6 +99,10 @@ class RayChannel(Channel):
         if not self._reading_ms:
             return 0
         return self._reading_ms + int((time.monotonic() - self._reading_at) * 1000) + timeout_ms
+
+    def earliest_remote_ms(self) -> int:
+        # Only calls renew the reading, so it may be days old.
+        return self.remote_expiry(-int((time.monotonic() - self._reading_at) * 1000 * MAX_DRIFT))
 
     def take_reading(self, reading_ms: int) -> None:
         self._reading_ms, self._reading_at = reading_ms, time.monotonic()

@@ -43,7 +43,7 @@ class Deadlines(Generic[T]):
     def pop_due(self, now: float, most: float = inf) -> list[T]:
         """Remove and return up to `most` items that are due, earliest first."""
         due: list[T] = []
-        while len(due) < most and self.earliest <= now:
+        while self._entries and len(due) < most and self.earliest <= now:
             due.append(heappop(self._heap)[2])
             del self._entries[due[-1]]
         return due

@@ -9,7 +9,7 @@ from dynamo_ray.core.messages.messages import LAPSED, Code, Mint, PutDone, Refus
 from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.frames import HEADER_BYTES
-from tests.native.coordinator_paths import Cluster, compiled, counted, puts
+from tests.native.coordinator_paths import NODES, Cluster, compiled, counted, puts
 from tests.native.coordinator_paths import clock as clock  # a fixture
 from tests.native.node_paths import NOW_MS
 
@@ -79,20 +79,42 @@ def test_success_is_held_for_the_mint_on_a_lost_connection(clock, with_fast_path
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize("is_answered", [False, True])
-def test_put_whose_minter_is_suspected_during_its_fallback_is_not_minted_again(clock, is_answered):
+def suspect_during_fallback(cluster, nodes):
+    """Change the routing as an earlier fallback among the same results may."""
+    fast_path = cluster.server._fast_path
+    fast_path._compiled.fall_back()
+    results = fast_path._compiled.end()
+    cluster.suspect(frozenset(nodes))
+    fast_path._finish(results)
+    cluster.gather_all()
+
+
+def test_answered_put_is_not_minted_again_if_its_minter_is_suspected_during_its_fallback(clock):
     async def scenario():
         cluster = Cluster(clock, True)
         cluster.ask_by_wire([(0, put_within(30))])
-        while is_answered and not cluster.answers:
+        while not cluster.answers:
             cluster.pass_on([0], "")
-        minter, fast_path = frozenset(mints_of(cluster)), cluster.server._fast_path
-        fast_path._compiled.fall_back()
-        results = fast_path._compiled.end()
-        cluster.suspect(minter)  # as an earlier fallback in these results may cause
-        fast_path._finish(results)
-        cluster.gather_all()
-        assert len(mints_of(cluster)) == len(cluster.answers) == 1
-        assert is_answered or cluster.answers[0][1] == Refused(Code.UNKNOWN, LAPSED)
+        suspect_during_fallback(cluster, mints_of(cluster))
+        assert cluster.left == len(mints_of(cluster)) == len(cluster.answers) == 1
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("is_minter_suspected", [False, True])
+def test_mint_in_flight_still_counts_if_nodes_are_suspected_during_the_fallback(
+    clock, is_minter_suspected
+):
+    async def scenario():
+        cluster = Cluster(clock, True)
+        cluster.ask_by_wire([(0, put_within(30))])
+        (minter,) = mints_of(cluster)
+        suspect_during_fallback(cluster, {minter} if is_minter_suspected else {*NODES} - {minter})
+        while due := [at for at, (node, *_) in enumerate(cluster.waiting) if node != minter]:
+            cluster.pass_on(due[:1], "")
+        assert not cluster.answers
+        for _ in range(32):
+            cluster.pass_a_millisecond()
+        assert [one.failures for _, one in cluster.answers] == [[]] * is_minter_suspected
 
     asyncio.run(scenario())

@@ -152,7 +152,7 @@ def _with_window(attempt: Attempt[Channel]) -> Any:
     if not attempt.window_s:
         return message
     # The clocks are read in this order so that a pause of the process cannot prolong the window.
-    remote_ms = attempt.coordinator.remote_expiry(0)
+    remote_ms = attempt.coordinator.earliest_remote_ms()
     left_ms = floor((attempt.mint_by - asyncio.get_running_loop().time()) * 1000)
     return replace(
         message, options=message.options._replace(mint_by_ms=max(1, remote_ms + left_ms))

@@ -22,6 +22,7 @@ from dynamo_ray.core.coordination.fallback_to_python import (
     Allowance,
     FastPathRequest,
     InlineTotals,
+    SentCall,
     SentCalls,
 )
 from dynamo_ray.core.coordination.get import Get
@@ -45,6 +46,7 @@ from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import Done, GetOutcome, OperationEffect, PutOutcome, Send
 from dynamo_ray.core.messages.exact import ClientExact
 from dynamo_ray.core.messages.messages import (
+    LAPSED,
     ClientGet,
     ClientPut,
     Code,
@@ -150,12 +152,27 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         if is_answered and isinstance(request.message, ClientGet):
             self.missed.reads -= len(request.message.keys)
 
-    def can_replay(self, routed_by: RoutingContext, sent: SentCalls) -> bool:
-        """Return whether a put that C has routed earlier would still ask the same nodes to mint."""
-        suspected = self.routing.suspected
-        if routed_by.ring is not self.routing.ring or not suspected >= routed_by.suspected:
-            return False
-        return suspected.isdisjoint(node for node, kind, _ in sent if kind == Mint.KIND)
+    def take_over_as_routed(
+        self,
+        routed_by: RoutingContext,
+        request: FastPathRequest,
+        is_answered: bool,
+        sent: SentCalls,
+        now: float,
+        wall_ms: int,
+    ) -> tuple[list[CoordinatorEffect], list[tuple[ToNode, SentCall]]]:
+        """Take over a request under the routing that C has used, then apply what has changed."""
+        present = self.routing
+        if routed_by.ring is present.ring and routed_by.suspected == present.suspected:
+            return self.take_over(request, is_answered, sent, now, wall_ms)
+        # A replay under the present routing could overlook a mint in flight, or send another after
+        # the answer (rules known-outcomes and no-late-mints).
+        self.routing = replace(present, ring=routed_by.ring, suspected=routed_by.suspected)
+        out, awaited = self.take_over(request, is_answered, sent, now, wall_ms)
+        if routed_by.ring is not present.ring:
+            out += self.on_ring(present.ring, now, wall_ms)
+        new = present.suspected - routed_by.suspected
+        return out + self.on_suspected(present.suspected, new, now, wall_ms), awaited
 
     def on_stale_reads(self, keys: Sequence[tuple[bytes, int]], missed_ms: Sequence[int]) -> None:
         """Schedule read repairs and update staleness metrics for gets that C code has served.
@@ -233,6 +250,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             put = operation.state_machine
             if isinstance(put, Put) and put.has_deferred:
                 self._perform(operation, put.retry_deferred())
+        self._release_held()
         for keys in self.delayed_repairs.on_tick():
             self._read_for_repair(keys)
         return out + self._effects()
@@ -243,9 +261,12 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
 
     def on_wake(self, now: float, wall_ms: int, silence_s: SilenceOf) -> list[CoordinatorEffect]:
         out = super().on_wake(now, wall_ms, silence_s)
-        for request, results in self._held.pop_due(now):
-            self._answer_if_done(request, results)
+        self._release_held()
         return out + self._effects()
+
+    def _release_held(self) -> None:
+        for request, results in self._held.pop_due(self._now):
+            self._answer_if_done(request, results)
 
     def _read_for_repair(self, keys: Sequence[bytes]) -> None:
         get, deadline = ClientGet(keys), self._now + self._times.linger_s
@@ -279,6 +300,10 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         if results.left:
             return
         if isinstance(results, PutRequest):
+            if self._now == inf and results.hold_until > -inf:  # it is closing, and cannot wait
+                self._awaited.discard(results)
+                self._out.append(ToClient(request.to, Refused(Code.UNKNOWN, LAPSED)))
+                return
             results.open_mints.is_held = self._now < (until := results.hold_until)
             if results.open_mints.is_held:
                 self._held.set((request, results), until)

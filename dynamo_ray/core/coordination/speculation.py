@@ -22,7 +22,7 @@ SilenceOf = Callable[[bytes], float]
 
 
 class _Call(NamedTuple):
-    """An open call. It is not hedged before `hedge_from`, because its node could still begin it."""
+    """An open call. It is not hedged before `hedge_from`, until which its answer would be held."""
 
     node: bytes
     sent_at: float

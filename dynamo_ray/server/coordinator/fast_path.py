@@ -36,7 +36,6 @@ from dynamo_ray.core.coordination.routing import Route, stand_ins_of
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
 from dynamo_ray.core.messages.exact import READS, ClientExact, ExactDone, Operate
 from dynamo_ray.core.messages.messages import (
-    LAPSED,
     ClientGet,
     ClientPut,
     Code,
@@ -293,7 +292,9 @@ class CoordinatorFastPath:
     def _finish(self, results: tuple[list[Any], list[Any]]) -> None:
         answers, left = results
         now = runtime.monotonic()
-        for act, some in ((partial(self._fall_back, self._routing), left), (self._answer, answers)):
+        # One fallback may change the routing and the connections that the later ones have used.
+        fall_back = partial(self._fall_back, self._routing, [*self._connections] if left else [])
+        for act, some in ((fall_back, left), (self._answer, answers)):
             for one in some:
                 try:
                     act(now, *one)
@@ -306,6 +307,7 @@ class CoordinatorFastPath:
     def _fall_back(
         self,
         routed_by: RoutingContext,
+        connections: list[Connection | None],
         now: float,
         begun: FastPathRequest,
         is_answered: bool,
@@ -327,17 +329,12 @@ class CoordinatorFastPath:
             # copies in flight. Continue as with a client's retry (rule known-outcomes).
             assert isinstance(message, ClientExact)
             begun, sent = replace(begun, message=replace(message, again=True), began=now), {}
-        elif begun.kind == ClientPut.KIND and not server.coordinator.can_replay(routed_by, sent):
-            # A replay would ask another node to mint, perhaps after the answer (no-late-mints).
-            if not is_answered:
-                answer(Refused(Code.UNKNOWN, LAPSED))
-            runner.perform(runner.machine.on_room(now, server.time.wall_ms()))
-            return
-        out, awaited = runner.machine.take_over(
-            begun, is_answered, sent, now, self._server.time.wall_ms()
-        )
+        take_over = runner.machine.take_over
+        if runner is server.ordinary:
+            take_over = partial(server.coordinator.take_over_as_routed, routed_by)
+        out, awaited = take_over(begun, is_answered, sent, now, self._server.time.wall_ms())
         for effect, call in awaited:
-            connection = self._connections[self._indexes[effect.node]]
+            connection = connections[self._indexes[effect.node]]
             assert connection is not None
             left_s = max(0.0, effect.timeout_s - (now - begun.began))
             runner.await_call(connection, call.call, effect, left_s)

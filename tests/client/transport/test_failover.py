@@ -48,6 +48,9 @@ class Coordinator:
     def remote_expiry(self, timeout_ms: int) -> int:
         return timeout_ms
 
+    def earliest_remote_ms(self) -> int:
+        return 0
+
 
 def traffic_to(*some):
     return FlowControl(Session([], None, {f"c{at}": one for at, one in enumerate(some)}))

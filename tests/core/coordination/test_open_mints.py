@@ -61,6 +61,15 @@ def test_success_is_held_until_an_abandoned_mint_has_expired(how, mint_by_ms):
     assert type(done) is PutDone and not done.failures
 
 
+def test_coordinator_that_closes_leaves_a_held_answer_to_the_client():
+    at = coordinator()
+    (first,) = ask(at, put_until(30))
+    (second,) = at.on_failure(first.call, True, 0.001, WALL)
+    assert finish(at, second, 0.002) == []
+    assert to_client(at.on_tick(inf, WALL)) == [Refused(Code.UNKNOWN, LAPSED)]
+    assert to_client(at.on_tick(inf, WALL)) == [] and at.in_flight == at.load == 0
+
+
 def test_mint_that_was_never_sent_delays_nothing():
     at = coordinator()
     (first,) = ask(at, put_until(30))
