@@ -13,6 +13,7 @@ import pytest
 from dynamo_ray.client.transport import failover
 from dynamo_ray.core.client import call as client_call
 from dynamo_ray.core.coordination.coordinator import Coordinator
+from dynamo_ray.core.coordination.open_mints import OpenMints
 from dynamo_ray.core.coordination.speculation import Speculation
 from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.repair.rebuild import Rebuild
@@ -213,6 +214,24 @@ def test_delayed_attempt_replaces_nothing_that_was_written_after_the_call(
         assert len(second_puts) == 1
         expected = {b"first", b"later"} if later == "beside it" else {b"later"}
         assert set(program.values(r=3)) == expected
+
+
+@PATHS
+@pytest.mark.parametrize("holds_answers", [True, False])
+def test_mint_on_a_broken_connection_does_not_follow_the_answer(native, holds_answers, monkeypatch):
+    if not holds_answers:
+        monkeypatch.setattr(OpenMints, "on_sent", lambda *_: None)
+    with started(native, coordinators=1) as (run, owners):
+        program, (coordinator,) = Program(run, "program"), run.cluster.coordinators
+        release = hold(coordinator, owners[0])
+        put = program.start("put", "k", b"first")
+        run.world.run(0.001)
+        coordinator.call_inside(coordinator.server.peers[owners[0].id].connection.close)
+        program.result(put)
+        run.world.after(0.001, None, release)  # the node still has the mint in its socket
+        run.world.run(1)
+        verdicts = run.cluster.mints.verdicts(run.cluster.limits)
+        assert all(one.ok for one in verdicts) == holds_answers
 
 
 @PATHS
