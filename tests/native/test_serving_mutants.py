@@ -176,7 +176,7 @@ CAUGHT_BY: dict[str, list[Mutant]] = {
         (SENDER, "PyTuple_GET_ITEM(row, ROW_CONDITION)", "Py_None"),
         (SENDER, "(row, `ROW_TTL`)", "ROW_SETTLED"),
         (SENDER, "(row, `ROW_SETTLED`)", "ROW_TTL"),
-        (SENDER, "put_bool(out, `false`)", "true"),
+        (SENDER, "ROW_SETTLED)));\n    put_bool(out, `false`)", "true"),
     ],
     SENDING + "c_extension_leaves_retried_oversized_or_invalid_writes_to_python": [
         (SENDER, "PyObject_IsTrue(PyTuple_GET_ITEM(request, i))", "0"),

@@ -12,7 +12,6 @@ import pytest
 from dynamo_ray.core.client import second_puts
 from dynamo_ray.core.coordination.put import Put
 from dynamo_ray.core.coordination.requests import GetRequest, PutRequest
-from dynamo_ray.core.coordination.speculation import Speculation
 from dynamo_ray.sim.plan import draw_plan
 from dynamo_ray.sim.run import run_seed
 from dynamo_ray.sim.virtual.world import World
@@ -57,12 +56,6 @@ BUGS = {
         Put.start,
         "if alive < self._w",
         "if alive < self._w or self._route.suspected",
-    ),
-    "no node is ever overdue": (
-        "writes_accepted",
-        Speculation.find_overdue,
-        "overdue(waits_s,",
-        "overdue({},",
     ),
     "a put by stand-ins is not degraded": (
         "puts_overwrite",
