@@ -84,8 +84,8 @@ class RayChannel(Channel):
         began = time.monotonic()
         with contextlib.suppress(ray.exceptions.RayError, TimeoutError):
             reading_ms = await _reading_of(handle)
-            is_better = reading_ms >= self.remote_expiry(0) or time.monotonic() < began + QUICK_S
-            if is_better and self._handle is handle:
+            is_quick = time.monotonic() < began + QUICK_S
+            if (is_quick or reading_ms >= self.earliest_remote_ms()) and self._handle is handle:
                 self.take_reading(reading_ms)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:

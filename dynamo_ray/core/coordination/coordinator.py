@@ -168,11 +168,14 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         # A replay under the present routing could overlook a mint in flight, or send another after
         # the answer (rules known-outcomes and no-late-mints).
         self.routing = replace(present, ring=routed_by.ring, suspected=routed_by.suspected)
-        out, awaited = self.take_over(request, is_answered, sent, now, wall_ms)
-        if routed_by.ring is not present.ring:
-            out += self.on_ring(present.ring, now, wall_ms)
-        new = present.suspected - routed_by.suspected
-        return out + self.on_suspected(present.suspected, new, now, wall_ms), awaited
+        try:
+            out, awaited = self.take_over(request, is_answered, sent, now, wall_ms)
+            if routed_by.ring is not present.ring:
+                out += self.on_ring(present.ring, now, wall_ms)
+            new = present.suspected - routed_by.suspected
+            return out + self.on_suspected(present.suspected, new, now, wall_ms), awaited
+        finally:
+            self.routing = present
 
     def on_stale_reads(self, keys: Sequence[tuple[bytes, int]], missed_ms: Sequence[int]) -> None:
         """Schedule read repairs and update staleness metrics for gets that C code has served.
@@ -300,15 +303,15 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         if results.left:
             return
         if isinstance(results, PutRequest):
-            if self._now == inf and results.hold_until > -inf:  # it is closing, and cannot wait
-                self._awaited.discard(results)
-                self._out.append(ToClient(request.to, Refused(Code.UNKNOWN, LAPSED)))
-                return
             results.open_mints.is_held = self._now < (until := results.hold_until)
             if results.open_mints.is_held:
                 self._held.set((request, results), until)
                 return
             self._held.discard((request, results))
+            if self._now == inf and until > -inf:  # it is closing, and cannot wait
+                self._awaited.discard(results)
+                self._out.append(ToClient(request.to, Refused(Code.UNKNOWN, LAPSED)))
+                return
         self._awaited.discard(results)
         super()._answer_if_done(request, results)
 
