@@ -47,6 +47,7 @@ class Checkout:
         for name in (*REAL, *FAKE):
             (self.root / name).parent.mkdir(parents=True, exist_ok=True)
             text = (ROOT / name).read_text() if name in REAL else PROGRAM
+            text = text.replace(", preexec_fn=lower_priority", "")  # or a busy machine starves it
             # One batch of seeds instead of half an hour.
             (self.root / name).write_text(text.replace("SECONDS < until", "next == first"))
             (self.root / name).chmod(0o755)

@@ -47,6 +47,7 @@ def test_status_shows_encryption_and_certificate_expiry(
     monkeypatch.setenv(ENVIRONMENT, str(tmp_path))
     with Threaded(tmp_path / "sealed") as threaded:
         known_as("sealed", threaded)
+        threaded.run(threaded.cluster.healthy())
         assert "written   encrypted until 2099-12-24   HEALTHY" in dr("status").out.decode()
 
 
