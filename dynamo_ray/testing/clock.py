@@ -10,11 +10,18 @@ from contextlib import contextmanager
 from typing import Any
 from unittest.mock import patch
 
+from dynamo_ray.core.messages.encoding import to_fields
+from dynamo_ray.core.messages.messages import ClientPut, ClientTraced
+from dynamo_ray.core.messages.options import NO_OPTIONS
 from dynamo_ray.process import runtime
 from dynamo_ray.process.worker_thread import WorkerThread
 from dynamo_ray.server.coordinator.server import CoordinatorServer
 from dynamo_ray.testing import unmocked
 from dynamo_ray.wire.connections import Connection
+
+_FIELDS_WITH_WINDOW = len(
+    to_fields(ClientPut((), (), (), (), (), NO_OPTIONS._replace(mint_by_ms=1)))
+)
 
 
 class _Thread(threading.local):
@@ -43,6 +50,14 @@ def use_members_time() -> None:
     asyncio.get_running_loop().set_default_executor(threads)
 
 
+def _later(kind: int, body: list[Any], by_ms: int) -> list[Any]:
+    """Return the fields of a request, with the end of its window moved if it has one."""
+    if kind == ClientTraced.KIND:
+        return [body[0], _later(body[0], body[1], by_ms)]
+    has_window = kind == ClientPut.KIND and len(body) == _FIELDS_WITH_WINDOW
+    return [*body[:-1], body[-1] + by_ms] if has_window else body
+
+
 class Clock:
     """Runs `ahead_s` ahead of the system's clocks.
 
@@ -57,11 +72,12 @@ class Clock:
         self.ahead_s = 0.0
 
     def translate_deadlines(self, coordinator: CoordinatorServer) -> None:
-        """Make `coordinator` convert each request's deadline to the members' monotonic time."""
+        """Make `coordinator` convert each request's deadline and window to the members' time."""
         handle = coordinator.on_message
 
         def on_message(connection: Any, call: int, kind: int, fields: list[Any]) -> None:
-            handle(connection, call, kind, [fields[0] + int(self.ahead_s * 1000), *fields[1:]])
+            ahead_ms, (expires_ms, *body) = int(self.ahead_s * 1000), fields
+            handle(connection, call, kind, [expires_ms + ahead_ms, *_later(kind, body, ahead_ms)])
 
         # An interceptor would take the requests before `on_message` sees them.
         vars(coordinator).update(on_message=on_message, interceptor_for=lambda _: None)

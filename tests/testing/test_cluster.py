@@ -100,6 +100,14 @@ def test_ping_from_before_a_jump_expires_no_request(cluster):
         assert peer.remote_expiry(60_000) > runtime.monotonic() * 1000
 
 
+def test_traced_put_keeps_its_window_after_a_jump(cluster):
+    traces = []
+    client = connect("shop").with_options(trace=traces.append)
+    cluster.advance(3600)
+    client.put("a", b"1")
+    assert client.get("a").value == b"1" and traces
+
+
 def test_jump_uses_up_no_time_out(cluster, monkeypatch):
     members, client = cluster._members(), connect("shop")
     coordinator = members.coordinators["c1"]

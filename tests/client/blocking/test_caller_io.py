@@ -96,7 +96,7 @@ def test_most_blocking_calls_bypass_the_event_loop_and_all_appear_in_request_cou
         waits += setup.adopted(lambda key=key, found=found: found.append(setup.client.get(key)))
         assert found[0].value == value
     assert waits < 200
-    assert setup.requests_counted() == before + 400
+    assert 400 <= setup.requests_counted() - before <= 405  # a stall makes a put lapse
     wait(lambda: setup.server.in_flight == 0)
     assert all(setup.state(name, b"19") for name in setup.owners(b"19"))
 
