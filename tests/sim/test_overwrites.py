@@ -249,7 +249,7 @@ def test_concurrent_puts_at_different_owners_do_not_replace_each_other_to_nothin
 
 @PATHS
 def test_healthy_puts_need_no_second_put_even_for_a_contended_key(native, second_puts, monkeypatch):
-    with started(native) as (run, _):
+    with started(native, link_quality=replace(PLAN.link_quality, split_share=0)) as (run, _):
         programs = [Program(run, f"p{number}") for number in range(4)]
         in_python = []
         for cls, name in (Coordinator, "take_over"), (Replica, "on_merge"):
@@ -260,7 +260,7 @@ def test_healthy_puts_need_no_second_put_even_for_a_contended_key(native, second
             for task in tasks:
                 programs[0].result(task)
         assert len(programs[0].values(r=3)) == 1
-    assert not second_puts and not (native and len(in_python) > 4)  # of 120 puts and 240 copies
+    assert not second_puts and not (native and in_python)
 
 
 def test_write_whose_second_put_fails_has_an_unknown_outcome(monkeypatch):

@@ -96,7 +96,8 @@ def test_write_leaves_a_coordinator_that_answers_pings_but_has_stalled_links_to_
         caller = Caller(run)
         caller.time(write, 0.4)
         delay(run, run.cluster.coordinators[0], 1.5, run.cluster.nodes)
-        assert 0.6 < max(caller.time(write, 4, 0.02)) < 1.2
+        least_s = 2 / 3 if is_exact else 0.6  # a put without a context lapses before it is overdue
+        assert least_s < max(caller.time(write, 4, 0.02)) < 1.2
         for key in KEYS:  # the delayed attempts have arrived by now, and changed nothing
             run.world.call(caller.worker.process, caller.add(key) if is_exact else caller.put(key))
 
