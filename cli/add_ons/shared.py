@@ -108,7 +108,7 @@ def _name_for_json(name: Any) -> str:
 
 
 class Checked(NamedTuple):
-    """What the read before a put or delete has shown."""
+    """The result of the read that precedes a put or delete."""
 
     was_there: bool | None = None  # None if that is unknown
     degraded: bool = False  # too few owners answered, so the key may have held a shared value

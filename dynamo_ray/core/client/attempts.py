@@ -161,7 +161,7 @@ class Attempt(Generic[C]):
         return size > 0 and is_overdue and all_.try_hedge(one, len(self.rows), now)
 
     def on_minted_or_lapsed(self, is_lapsed: bool, now: float) -> None:
-        """Let the next windows allow for this attempt's round trip."""
+        """Record this attempt's round trip, from which later windows are computed."""
         if is_lapsed or not self.is_traced:
             took_s = max(now - self.sent_at, self.window_s if is_lapsed else 0.0)
             self.coordinators.on_round_trip(

@@ -111,7 +111,7 @@ Effects = list[Attempt[C] | Ping[C] | Answer]
 
 
 class State(Enum):
-    """What a call waits for.
+    """The state of a call. Each value names what the call then waits for.
 
     NEW ──► WAITING ◄──► PAUSED
                └──no row is open──► HOLDING ──no window is open──► ANSWERED

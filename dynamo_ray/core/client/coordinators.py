@@ -100,7 +100,7 @@ class Coordinators(Generic[C]):
     def on_round_trip(
         self, coordinator: C, took_s: float, now: float, size: int = 0, keys: int = 1
     ) -> None:
-        """Let the windows of puts allow for a request of `size` bytes that has taken `took_s`."""
+        """Record the round trip of a request of `size` bytes, for the windows of later puts."""
         self._of(coordinator).round_trips.peak_for(size).on_sample(took_s, now)
         self._measured_keys.on_sample(sum(self.load.values()) + keys, now)
 

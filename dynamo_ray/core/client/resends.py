@@ -1,4 +1,4 @@
-"""Where a client's call (call.py) sends keys again, after what pause, and with which options."""
+"""Chooses the coordinator, the pause and the options of a call's next attempt (call.py)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ TO_THE_SAME = Reason.FLAG, Reason.FEWER_OPTIONS, Reason.LAPSED
 
 @dataclass(slots=True, eq=False)
 class Resends(Generic[C]):
-    """What a call's attempts so far mean for the next one."""
+    """The record of a call's attempts so far, from which the next one is chosen."""
 
     tried: list[C] = field(default_factory=list)  # since the call last began anew
     ended: Attempt[C] = field(init=False)  # the attempt that has ended last

@@ -71,7 +71,7 @@ class Get(Call):
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class BackedUp(Get):
-    """What a backup has of one key. It has said that it could not read `missing` nodes."""
+    """A backup's read of one key. The backup has reported `missing` nodes as unreadable."""
 
     missing: int = 0
 

@@ -60,7 +60,7 @@ class Limits:
     faults: list[Span] = field(default_factory=list)
     """When members or links were faulty in any way, until the cluster had noticed the end."""
     freezes: list[Span] = field(default_factory=list)
-    """Those of `faults` in which a member's machine stopped together with its monotonic clock."""
+    """The `faults` in which a member's machine stopped together with its monotonic clock."""
     upgraded_at: int = -1
     """Until this time, a member ran an earlier release."""
     old_clients: tuple[str, ...] = ()

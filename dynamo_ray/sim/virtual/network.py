@@ -88,7 +88,7 @@ class Network:
             self._release(link)
 
     def _release(self, link: tuple[str, str]) -> None:
-        """Let each held connection of a link resume at its own moment, as TCP's timers do."""
+        """Resume each held connection of a link at its own moment, as TCP's timers do."""
         if link not in self._held:
             return
         for stream in list(self._streams):

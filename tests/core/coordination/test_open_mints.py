@@ -30,7 +30,7 @@ def put_until(mint_by_ms, **columns):
 
 
 def finish(at, mint, now):
-    """Let a node mint, and a quorum store its version. Return what the client gets."""
+    """Answer a mint and a quorum's merges. Return what the client gets."""
     merges = [one for one in reply(at, mint, MINTED, now) if isinstance(one.message, Merge)]
     return [done for one in merges[::-1][:2] for done in to_client(reply(at, one, Merged(), now))]
 
