@@ -320,6 +320,17 @@ def _report(session: pytest.Session, lines: list[str]) -> None:
 
 
 @pytest.fixture(autouse=True)
+def _same_cluster_afterwards() -> Iterator[None]:
+    """Restore the variables that choose a cluster, which would fail unrelated tests much later."""
+    before = {name: os.environ.get(name) for name in ("DYNAMO_RAY_CLUSTER", "DYNAMO_RAY_TOKEN")}
+    yield
+    for name, value in before.items():
+        os.environ.pop(name, None)
+        if value is not None:
+            os.environ[name] = value
+
+
+@pytest.fixture(autouse=True)
 def _patient_in_real_time(request: pytest.FixtureRequest) -> Iterator[None]:
     """Keep a busy test machine from causing hedges, except in simulations and on Ray."""
     from dynamo_ray.core.lateness import Lateness

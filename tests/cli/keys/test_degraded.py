@@ -22,14 +22,15 @@ def hidden_cart(request, monkeypatch):
             monkeypatch.setattr(AsyncClient, "get", get)  # `heal` reads too
             cluster.heal()
 
-    with InProcessCluster() as cluster, connect() as client:
+    # The cluster resets the variable when it ends, so the patch must be undone before that.
+    with InProcessCluster() as cluster, connect() as client, monkeypatch.context() as patch:
         if request.param == "deleted":
             client.delete("cart", w=3)
         cluster.split()
         client.shared_set("cart").add("tea")
         cluster.switch_side()
         monkeypatch.setattr(AsyncClient, "get", get_and_heal)
-        monkeypatch.setenv("DYNAMO_RAY_TOKEN", cluster.token)
+        patch.setenv("DYNAMO_RAY_TOKEN", cluster.token)
         yield "--address", cluster.address
 
 
