@@ -114,7 +114,7 @@ class Cluster:
     def _count(self) -> None:
         """Wrap the coordinator to count the requests that start in C, and those that fall back."""
         machine: Any = self.server.coordinator
-        on_begun, take_over = machine.on_begun, machine.take_over
+        on_begun, take_over = machine.on_begun, machine._catch_up
 
         def begun(info: Any) -> Any:
             self.begun += 1
@@ -127,11 +127,11 @@ class Cluster:
             self.doubted += RING.partitions - 1 in partitions_of(
                 begun.message.keys, RING.partitions
             )
-            effects = take_over(begun, is_answered, info, *when)
+            awaited = take_over(begun, is_answered, info, *when)
             assert not info, "the fallback should consume all calls and replies"
-            return effects
+            return awaited
 
-        machine.on_begun, machine.take_over = begun, left
+        machine.on_begun, machine._catch_up = begun, left
 
     def connect(self, node: bytes) -> None:
         info = Welcome(Identity(bytes(16), node, bytes(14)), NOW_MS, 1, 1 << 26)

@@ -5,11 +5,13 @@ from dataclasses import replace
 
 import pytest
 
-from dynamo_ray.core.messages.messages import LAPSED, Code, Mint, PutDone, Refused
+from dynamo_ray.core.coordination.get import Get
+from dynamo_ray.core.membership.ring import reclaim
+from dynamo_ray.core.messages.messages import LAPSED, ClientGet, Code, Merge, Mint, PutDone, Refused
 from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.frames import HEADER_BYTES
-from tests.native.coordinator_paths import NODES, Cluster, compiled, counted, puts
+from tests.native.coordinator_paths import MEMBERS, NODES, RING, Cluster, compiled, counted, puts
 from tests.native.coordinator_paths import clock as clock  # a fixture
 from tests.native.node_paths import NOW_MS
 
@@ -116,5 +118,41 @@ def test_mint_in_flight_still_counts_if_nodes_are_suspected_during_the_fallback(
         for _ in range(32):
             cluster.pass_a_millisecond()
         assert [one.failures for _, one in cluster.answers] == [[]] * is_minter_suspected
+
+    asyncio.run(scenario())
+
+
+def test_copy_at_a_node_that_is_removed_during_the_fallback_does_not_count(clock):
+    async def scenario():
+        cluster = Cluster(clock, True)
+        cluster.ask_by_wire([(0, put_within(30))])
+        cluster.pass_on([0], "")
+        (minter,), fast_path = mints_of(cluster), cluster.server._fast_path
+        fast_path._compiled.fall_back()
+        results = fast_path._compiled.end()
+        ring = reclaim(RING, [member for member in MEMBERS if member.node != minter])
+        cluster.server.ordinary.on_ring(ring)
+        fast_path._finish(results)
+        cluster.gather_all()
+        copies = [
+            node for node, said, *_ in cluster.waiting if said[HEADER_BYTES + 1] == Merge.KIND
+        ]
+        assert mints_of(cluster) == [minter] and sorted(copies) == sorted({*NODES} - {minter})
+        cluster.pass_on([0], "")
+        assert not cluster.answers
+
+    asyncio.run(scenario())
+
+
+def test_changes_during_a_fallback_are_not_told_again_to_other_requests(clock, monkeypatch):
+    async def scenario():
+        cluster, told = Cluster(clock, True), []
+        fast_path, cluster.server._fast_path = cluster.server._fast_path, None
+        cluster.ask(1, ClientGet(puts(3).keys, RequestOptions(3, False)))
+        cluster.server._fast_path = fast_path
+        cluster.ask_by_wire([(0, put_within(30))])
+        monkeypatch.setattr(Get, "on_suspected", lambda get, node: told.append(node) or [])
+        suspect_during_fallback(cluster, minters := mints_of(cluster))
+        assert told == minters
 
     asyncio.run(scenario())

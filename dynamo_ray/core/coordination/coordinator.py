@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Mapping, Sequence, Set
 from dataclasses import replace
+from itertools import takewhile
 from math import inf
 
 from dynamo_ray.core.coordination.combined_reply import CallResult, Failed
@@ -167,15 +168,20 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             return self.take_over(request, is_answered, sent, now, wall_ms)
         # A replay under the present routing could overlook a mint in flight, or send another after
         # the answer (rules known-outcomes and no-late-mints).
-        self.routing = replace(present, ring=routed_by.ring, suspected=routed_by.suspected)
+        removed = self._removed
+        gone = removed.intersection(member.node for member in routed_by.ring.members)
+        self.routing, self._removed = routed_by, removed - gone
         try:
-            out, awaited = self.take_over(request, is_answered, sent, now, wall_ms)
-            if routed_by.ring is not present.ring:
-                out += self.on_ring(present.ring, now, wall_ms)
-            new = present.suspected - routed_by.suspected
-            return out + self.on_suspected(present.suspected, new, now, wall_ms), awaited
+            awaited = self._catch_up(request, is_answered, sent, now, wall_ms)
         finally:
-            self.routing = present
+            self.routing, self._removed = present, removed
+        # Its groups are the newest. The others have been told of these changes already.
+        groups = list(takewhile(lambda one: one.request.to is request.to, reversed(self._groups)))
+        for operation in groups if gone else ():
+            self._perform(operation, operation.state_machine.on_removed(gone))
+        for operation in groups:
+            self._suspect(operation, present.suspected - routed_by.suspected)
+        return self._effects(), awaited
 
     def on_stale_reads(self, keys: Sequence[tuple[bytes, int]], missed_ms: Sequence[int]) -> None:
         """Schedule read repairs and update staleness metrics for gets that C code has served.

@@ -226,11 +226,14 @@ class BaseCoordinator(ABC, Generic[G, S]):
         for node in new:
             self.speculation.lateness.on_disconnected(node)
         for group in list(self._groups) if new else ():
-            if group.request.steps is not None:
-                group.request.steps.on_suspected(new, now)
-            if silent := [sent for sent in group.calls.values() if sent.node in new]:
-                self._on_silent(group, silent)
+            self._suspect(group, new)
         return self._effects()
+
+    def _suspect(self, group: G, new: frozenset[bytes]) -> None:
+        if group.request.steps is not None:
+            group.request.steps.on_suspected(new, self._now)
+        if silent := [sent for sent in group.calls.values() if sent.node in new]:
+            self._on_silent(group, silent)
 
     def on_tick(self, now: float, wall_ms: int) -> list[CoordinatorEffect]:
         self._now, self._wall_ms = now, wall_ms
@@ -310,6 +313,13 @@ class BaseCoordinator(ABC, Generic[G, S]):
         `sent` holds the calls to nodes that the fast path has made. `is_answered` is True if the
         client already has its answer. Returns (effects to perform, calls that still await a reply).
         """
+        awaited = self._catch_up(request, is_answered, sent, now, wall_ms)
+        return self._effects(), awaited
+
+    def _catch_up(
+        self, request: FastPathRequest, is_answered: bool, sent: SentCalls, now: float, wall_ms: int
+    ) -> list[tuple[ToNode, SentCall]]:
+        """Bring a request to where C has left it, and return the calls that await a reply."""
         # The state machines replay the request from the start. A call in `sent` is not sent again,
         # but is paired with the slow-path call that matches it.
         effects = deque(self._replay(request, sent))
@@ -327,7 +337,7 @@ class BaseCoordinator(ABC, Generic[G, S]):
             elif not (is_answered and isinstance(effect, ToClient)):
                 out.append(effect)
         self._now, self._wall_ms, self._out = now, wall_ms, out
-        return self._effects(), awaited
+        return awaited
 
     def _replay(self, request: FastPathRequest, sent: SentCalls) -> list[CoordinatorEffect]:
         assert request.message is not None
