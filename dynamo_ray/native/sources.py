@@ -96,6 +96,7 @@ def formats_header() -> str:
         "MIN_PATIENCE_S": attempts.MIN_PATIENCE_S,
         "MAX_PATIENCE_S": attempts.MAX_PATIENCE_S,
         "MIN_TIMEOUT_S": call.MIN_TIMEOUT_S,
+        "LAPSE_COST": mint_windows.LAPSE_COST,
         "LARGE_REQUEST_BYTES": mint_windows.LARGE_BYTES,
         "ROUNDING_S": lateness.ROUNDING_S,
         "PING_SHARE": coordinators.SHARE,

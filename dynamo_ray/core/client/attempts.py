@@ -10,6 +10,8 @@ attempt is SILENT if a ping has no answer within `max_patience_s`. A call's firs
 - LATE, if it is small (up to MAX_KEYS), and only other coordinators answer a ping in the usual
   time. Where answers take under 5 ms, the ping leaves after 7.5 ms, and the hedge after 15 ms.
 - OVERDUE, if it has used much of its time-out: the coordinator's links to the nodes may be stalled.
+
+A put with a long window is SILENT or OVERDUE only once half of that is over.
 """
 
 from __future__ import annotations
@@ -113,9 +115,13 @@ class Attempt(Generic[C]):
         if now > due + waited_s:  # the event loop was blocked, and may have unread replies
             return None
         if late in heard:
-            if not self._try_overdue_hedge(now):
+            if self._is_early(now) or not self._try_overdue_hedge(now):
                 return None
             reason = Reason.OVERDUE
+        elif waited_s == most_s and self._is_early(now):
+            self.coordinators.on_silent(late, due - waited_s)
+            self._ping(now)
+            return None
         elif waited_s == most_s or self._try_hedge(bool(heard) or not compared, waited_s, now):
             self.coordinators.on_silent(late, due - waited_s)
             reason = Reason.SILENT if waited_s == most_s else Reason.LATE
@@ -125,6 +131,10 @@ class Attempt(Generic[C]):
             return None
         self.is_first, self.is_given_up = False, True
         return reason
+
+    def _is_early(self, now: float) -> bool:
+        """Return whether a hedge would only add load, since its answer must wait for the window."""
+        return now < self.sent_at + self.window_s / 2 and {*self.message.contexts} == {None}
 
     def _ping(self, now: float) -> None:
         all_, one, size = self.coordinators, self.coordinator, small_size(self.message)

@@ -52,13 +52,18 @@ from dynamo_ray.core.client import replies
 from dynamo_ray.core.client.attempts import MAX_PATIENCE_S, Attempt, Reason
 from dynamo_ray.core.client.coordinators import C, Coordinators
 from dynamo_ray.core.client.exact import OUTCOME_UNKNOWN
-from dynamo_ray.core.client.mint_windows import OpenWindows, after_lapse_s, needs_window, transfer_s
+from dynamo_ray.core.client.mint_windows import (
+    OpenWindows,
+    after_lapse_s,
+    needs_window,
+    transfer_s,
+    within_s,
+)
 from dynamo_ray.core.client.misdated_puts import without_misdated
 from dynamo_ray.core.client.resends import ANEW, PAUSE_S, Resends
 from dynamo_ray.core.client.resends import ROUNDS as ROUNDS
 from dynamo_ray.core.client.second_puts import UNFINISHED, finished, second_put
-from dynamo_ray.core.client.timeouts import GRACE_S, Deadline, Timeouts
-from dynamo_ray.core.lateness import ROUNDING_S
+from dynamo_ray.core.client.timeouts import GRACE_S, Deadline, Timeouts, overall_s
 from dynamo_ray.core.messages.encoding import too_old_for
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone
 from dynamo_ray.core.messages.messages import (
@@ -519,7 +524,8 @@ class Call(Generic[C]):
             return 0.0
         usual_s += transfer_s(size + self.timeouts.window.in_flight)
         usual_s += self.coordinators.sudden_load_s(len(message.keys))
-        return min(self._left_s(now) + ROUNDING_S, max(usual_s, self._resends.least_window_s))
+        is_final = overall_s(self.timeout_s) is not None
+        return within_s(max(usual_s, self._resends.least_window_s), self._left_s(now), is_final)
 
     # ---- the answer
 

@@ -28,6 +28,7 @@ from dynamo_ray.core.messages.sizes import KEY_COST
 HALF_LIFE_S = 0.5
 GROWTH = 4  # of the window, after a lapse
 LARGE_BYTES = MAX_KEYS * KEY_COST
+LAPSE_COST = 3  # in windows: its own, and as long again for each of the resend's mint and copies
 FIRST_LARGE_S = 0.35  # a guess; a large batch leaves a hung coordinator only after 0.4 s anyway
 # The node's clock, the client's clock and its timer may each round to milliseconds.
 MARGIN_S = 3 * ROUNDING_S
@@ -74,6 +75,12 @@ def after_lapse_s(took_s: float) -> float:
     """Return the least window after an attempt has lapsed, which has used `took_s` for nothing."""
     # A rising load would outgrow a small step, and each lapse is a further wait in its queues.
     return max(MAX_LATE_S, GROWTH * took_s)
+
+
+def within_s(window_s: float, left_s: float, is_final: bool) -> float:
+    """Fit a window into the time left. If that `is_final`, and too short for a lapse, take all."""
+    is_short = is_final and LAPSE_COST * window_s > left_s
+    return min(inf if is_short else window_s, left_s + ROUNDING_S)
 
 
 class _Window(NamedTuple):

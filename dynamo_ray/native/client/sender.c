@@ -36,8 +36,10 @@ static double window_s(const Sender *sender, const Operation *operation) {
     double size = size_of(operation), in_flight = (double)sender->waiting * KEY_COST;
     double usual_s = size > LARGE_REQUEST_BYTES ? sender->large_window_s : sender->window_s;
     if (!(usual_s > 0)) return 0;
-    return fmin((double)operation->timeout_ms / 1000 + ROUNDING_S,
-                usual_s + (size + in_flight) * LATE_S_PER_BYTE);
+    usual_s += (size + in_flight) * LATE_S_PER_BYTE;
+    double left_s = (double)operation->timeout_ms / 1000;
+    bool is_short = !operation->has_default_timeout && LAPSE_COST * usual_s > left_s;
+    return fmin(is_short ? INFINITY : usual_s, left_s + ROUNDING_S);
 }
 
 /* Return how long an operation waits for its reply before a ping, as Attempt._ping does. */
@@ -218,7 +220,8 @@ int read_operation(const Sender *sender, PyObject *row, PyObject *options, bool 
                              .options = options,
                              .kind = kind,
                              .timeout_ms = (uint64_t)(fmax(timeout_s, MIN_TIMEOUT_S) * 1000 + 0.5),
-                             .is_strict = PyTuple_GET_ITEM(request, 1) == Py_True};
+                             .is_strict = PyTuple_GET_ITEM(request, 1) == Py_True,
+                             .has_default_timeout = is_default};
     operation->quorum = (uint32_t)PyLong_AsUnsignedLong(PyTuple_GET_ITEM(request, 0));
     if (kind == CLIENT_PUT && !PyErr_Occurred())
         operation->ttl_ms = PyLong_AsUnsignedLongLong(PyTuple_GET_ITEM(row, 4));

@@ -17,7 +17,7 @@ typedef struct {
     uint64_t call;   /* set by `encode_request` */
     double window_s; /* likewise; 0 for none */
     uint32_t quorum;
-    bool is_strict;
+    bool is_strict, has_default_timeout;
 } Operation;
 
 /* An operation in flight. */

@@ -139,6 +139,21 @@ def test_only_writes_without_a_context_have_a_window_which_grows_after_a_lapse(i
 
 
 @ways
+def test_window_of_a_large_put_is_all_of_a_short_timeout_unless_that_is_the_default(is_fast):
+    async def scenario() -> None:
+        async with connected(is_fast) as (one, client):
+            for timeout_s in 1.5, None:  # the default is 2 s, and a first window over 0.7 s
+                await client.put("key", bytes(100_000), timeout_s=timeout_s)
+            rests_ms = [
+                expires_ms - put.options.mint_by_ms
+                for put, expires_ms in zip(one.asked, one.expires_ms[-2:], strict=True)
+            ]
+            assert rests_ms[0] <= 0 < rests_ms[1]
+
+    run_scenario(scenario)
+
+
+@ways
 def test_put_returns_only_after_the_window_of_an_attempt_with_an_unknown_outcome(is_fast):
     async def scenario() -> None:
         async with connected(is_fast) as (one, client):

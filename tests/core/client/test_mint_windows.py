@@ -136,6 +136,16 @@ def test_attempt_after_a_lapse_is_hedged_as_quickly_as_a_first_one():
     assert hedge.coordinator == "c2" and call.now < 0.05
 
 
+@pytest.mark.parametrize("context, hedge_s", [(None, 1.0), (b"", 0.4)])
+def test_long_window_postpones_the_hedge_unless_a_row_with_a_context_would_wait(context, hedge_s):
+    keys = [b"%d" % number for number in range(100)]
+    large = ClientPut(keys, keys, [None, context] * 50, keys, [0] * 100)
+    call, first = started(large, timeout_s=2.0)
+    (hedge,) = call.on_silence("c1") or call.on_silence("c1") or call.on_silence("c1")
+    assert first.window_s >= 2 and call.now == pytest.approx(hedge_s, abs=0.21)
+    assert hedge.coordinator == "c2"
+
+
 @pytest.mark.parametrize(
     "timeout_s, lefts_s", [(DefaultTimeout(2), [2, 2, 1.5]), (2.0, [1.5, 1, 0.5])]
 )
@@ -152,6 +162,13 @@ def test_window_follows_the_round_trips_and_the_size():
     assert started()[1].window_s == pytest.approx(0.02, abs=0.001)
     assert 0.2 <= started(round_trip_s=0.1)[1].window_s <= 0.41
     assert started(replace(PUT, values=[bytes(1_000_000)]))[1].window_s > 0.1
+
+
+@pytest.mark.parametrize(
+    "timeout_s, window_s", [(0.05, 0.051), (0.07, 0.02), (DefaultTimeout(0.05), 0.02)], ids=str
+)
+def test_window_is_all_of_a_users_timeout_that_leaves_no_time_for_a_lapse(timeout_s, window_s):
+    assert started(timeout_s=timeout_s)[1].window_s == pytest.approx(window_s, abs=0.0005)
 
 
 def test_window_allows_for_a_load_only_until_round_trips_were_measured_under_it():
