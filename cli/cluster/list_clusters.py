@@ -6,18 +6,20 @@ import asyncio
 import os
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from dynamo_ray.core.cluster_state import Act, InRay, Record, State
 from dynamo_ray.errors import BadRequestError
-from dynamo_ray.profiles.files import Profile, load_profile
-from dynamo_ray.profiles.locks import is_held, under_way
+from dynamo_ray.profiles.locks import under_way
 from dynamo_ray.profiles.lookup import data_dir_of, is_kept, known_clusters, mount_missing
 from dynamo_ray.profiles.other_machines import other_machine
 
 from .. import render
 from ..options import JSON
 
-ANSWER_S = 2.0
+if TYPE_CHECKING:
+    from dynamo_ray.cluster.finding.signs import Seen
+
 RUNNING, SILENT, STOPPED = "running", "silent", "stopped"
 STARTING, STOPPING, UNMOUNTED = "starting", "stopping", "unmounted"
 
@@ -41,23 +43,21 @@ def _size(count: int | None) -> str:
 
 
 async def _row(name: str, changing: str | None) -> dict[str, Any]:
-    profile = None
-    with suppress(BadRequestError):  # commands that need the profile report what is wrong with it
-        profile = load_profile(name)
-    current = await _answering(profile) if profile else None
-    is_up, profile = current is not None, current or profile
+    seen = await asyncio.to_thread(_look, name)
+    profile, is_up = seen.record, seen.signs.answers
     folder = Path(profile.data_dir) if is_up and profile and profile.data_dir else data_dir_of(name)
-    state = changing or (RUNNING if is_up else STOPPED if is_kept(name) else SILENT)
-    if state == STOPPED:  # its nodes may be running without a profile, so check the directory lock
-        state = SILENT if is_held(folder) else STOPPED
-    host = "" if is_up else await asyncio.to_thread(other_machine, name)
-    if host:
+    is_stopped = seen.does.start is not Act.JOINS and not seen.signs.is_held
+    is_stopped &= seen.state is not State.UNKNOWN and is_kept(name)
+    state = changing or (RUNNING if is_up else STOPPED if is_stopped else SILENT)
+    if seen.state is State.ELSEWHERE:
+        host = await asyncio.to_thread(other_machine, name)
         state, advice = changing or RUNNING, f"on machine {host}: dynamo-ray status -c {name}"
     elif state == SILENT and (mount := await asyncio.to_thread(mount_missing, name)):
         state = UNMOUNTED
         advice = f"mount the disk with its data at {mount}"
     else:
-        advice = f"dynamo-ray {_next_command(state, profile is None)} {name}"
+        has_profile = seen.signs.record is Record.RUNNING
+        advice = f"dynamo-ray {_next_command(state, not has_profile)} {name}"
     is_here = state != UNMOUNTED and folder.is_dir()
     return {
         "name": name,
@@ -75,14 +75,18 @@ def _next_command(state: str, is_unfinished: bool) -> str:
     return "stop" if state == SILENT and is_unfinished else "status -c"
 
 
-async def _answering(profile: Profile) -> Profile | None:
-    """Return the profile with addresses at which the cluster answers, or None."""
-    from dynamo_ray.cluster.finding import in_ray
+def _look(name: str) -> Seen:
+    """Return the signs of a cluster. Ray is asked only about one that fails to answer."""
+    from dynamo_ray.cluster.finding.signs import Seen, look, members_signs
 
-    if await in_ray.answers(profile, ANSWER_S):
-        return profile
-    found, _ = await asyncio.to_thread(in_ray.search, profile)
-    return found if found and await in_ray.answers(found, ANSWER_S) else None
+    try:
+        seen = look(name, sees_commands=False)
+    except BadRequestError:  # commands that need the profile report what is wrong with it
+        return Seen(name, members_signs(name, Record.STOPPED, None, data_dir_of(name)))
+    if seen.signs.record is not Record.RUNNING or (seen := seen.with_members()).signs.answers:
+        return seen
+    found = seen.with_ray()
+    return found.with_members() if found.signs.in_ray is InRay.SERVING else found
 
 
 def size_of(folder: Path) -> int:

@@ -16,6 +16,7 @@ from dynamo_ray.profiles.files import (
     Profile,
     cluster_in,
     home,
+    is_start_unfinished,
     keeping_data_dir,
     load_profile,
     load_stopped,
@@ -97,9 +98,10 @@ def _name_to_start(folder: Path | None) -> str:
 def _start(request: Request, ray_address: str | None, change: Change, as_json: bool) -> None:
     from dynamo_ray.cluster import lifecycle, start_plan
     from dynamo_ray.cluster.choice import token_variable
+    from dynamo_ray.cluster.running import end_leftover_ray
 
     name, old = request.choice.name, load_profile(request.choice.name)
-    if request.arguments.adjusts or request.to_spread():
+    if request.arguments.adjusts or request.to_spread() or is_start_unfinished(name):
         request = replace(request, exist_ok=True)
     request = start_plan.located(request, old, ray_address)
     with_token = token_variable(request.choice.token)  # only Ray may know the cluster
@@ -126,6 +128,8 @@ def _start(request: Request, ray_address: str | None, change: Change, as_json: b
     else:
         # Ray's tasks would inherit the token, and keep it after a change of the secret.
         with signals_interrupt(), keeping_data_dir(name), token_variable(None):
+            if plan.clears:
+                end_leftover_ray(name)
             _start_with_ray(request, old or load_stopped(name))
     if request.exist_ok and request.ray_address and load_profile(name) in (None, old):
         from dynamo_ray.cluster import launch

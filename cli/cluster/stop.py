@@ -6,13 +6,14 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from dynamo_ray.core.cluster_state import Act, Record
 from dynamo_ray.errors import ClusterNotFoundError, DynamoError
+from dynamo_ray.profiles import stop_marks
 from dynamo_ray.profiles.files import (
     Profile,
     existing_ray,
-    last_record,
     remove_profile,
 )
 from dynamo_ray.profiles.locks import is_held, stopping, under_way
@@ -27,28 +28,36 @@ from ..exits import CommandError, Exit
 from ..monitor.status_warnings import lost_files
 from ..options import JSON, NAME, Change, Target
 
+if TYPE_CHECKING:
+    from dynamo_ray.cluster.finding.signs import Seen
+
 
 def stop(target: Target, change: Change, name: str | None = NAME, as_json: bool = JSON) -> None:
     """Stop a cluster, and its Ray instance if `start` launched one. The data is kept."""
-    from dynamo_ray.cluster.running import clear_abandoned, clusters_sharing, profile_of_running
+    from dynamo_ray.cluster.finding.signs import look
+    from dynamo_ray.cluster.running import clear_abandoned, clusters_sharing, is_connected
 
     try:
         name = managed(target, name, default_name=_name_to_stop).name
     except _NothingToStopError:
         return _report_stopped("", nothing_runs(), as_json)
-    profile = profile_of_running(name)
-    is_stopped = profile is None and _is_stopped(name)
+    # With RAY_ADDRESS, this process joins that Ray below, and need not ask it before.
+    seen = look(name) if existing_ray() else look(name).confirmed()
+    profile, is_stopped = seen.profile, seen.does.stop is Act.NOTHING and not existing_ray()
     if is_stopped or (is_out_of_reach(name) and (profile or not existing_ray())):
         _check_is_here(name, profile)
     if is_stopped:
-        if not change.dry_run:
-            _remove_leftovers(name)
-        return _report_stopped(name, f"{name} is stopped already{_data_location(name)}", as_json)
+        return _stop_stopped(seen, change, as_json)
     instance = profile.ray if profile and profile.ray.get("started_here") else {}
     others = [one.name for one in clusters_sharing(name, instance)] if instance else []
     check_known(name, profile)  # before the user is asked
     if profile is None:
-        _attached_or_silent(name, None)
+        try:
+            _attached_or_silent(name, None)
+        except ClusterNotFoundError:
+            if not is_connected() or (seen := seen.confirmed()).does.stop is not Act.NOTHING:
+                raise
+            return _stop_stopped(seen, change, as_json)
     elif other_ray(profile):  # refuse another cluster of that name before the user is asked
         with suppress(ClusterNotFoundError):
             attached_to(name, profile)
@@ -133,19 +142,34 @@ def _lost_files(name: str, profile: Profile | None) -> list[str]:
     return []
 
 
-def _is_stopped(name: str) -> bool:
-    is_known = name in known_clusters() and name not in under_way()
-    return is_known and not existing_ray() and not is_held(data_dir_of(name))
-
-
-def _remove_leftovers(name: str) -> None:
+def _stop_stopped(seen: Seen, change: Change, as_json: bool) -> None:
+    """Remove what is left of a cluster that does not run, and report success."""
     from dynamo_ray.cluster import running
 
-    left = last_record(name)
-    if left and left.ray.get("started_here"):
-        running.end(left.ray)
-    running.clear_abandoned()
-    remove_profile(name)
+    name, left = seen.name, seen.record
+    if not change.dry_run:
+        if left and left.ray.get("started_here"):
+            running.end(left.ray)
+        if left and seen.signs.record is not Record.STOPPED:
+            _keep_stopped(left)
+        running.clear_abandoned()
+        remove_profile(name)
+    _report_stopped(name, f"{name} is stopped already{_data_location(name)}", as_json)
+
+
+def _keep_stopped(profile: Profile) -> None:
+    """Keep the members from coming back with the head of a Ray that could not be told to stop."""
+    from dynamo_ray.cluster.finding.ports import is_on_this_machine
+
+    if not profile.can_move:
+        return
+    is_marked = bool(profile.data_dir) and stop_marks.write(Path(profile.data_dir))
+    if not (is_marked and is_on_this_machine(profile)):
+        render.log(
+            f"! if Ray's head at {profile.ray_address} comes back with its tables, it may restart"
+            " the members; repeat this command then",
+            "yellow",
+        )
 
 
 def _attached_or_silent(name: str, profile: Profile | None) -> Callable[[], None]:
@@ -162,7 +186,13 @@ def _attached_or_silent(name: str, profile: Profile | None) -> Callable[[], None
 
 def _stop(name: str, profile: Profile | None, instance: dict[str, Any], others: list[str]) -> None:
     from dynamo_ray.cluster.finding import in_ray
-    from dynamo_ray.cluster.running import any_listening, is_alive, is_ray_mismatch, neighbours
+    from dynamo_ray.cluster.running import (
+        any_listening,
+        is_alive,
+        is_connected,
+        is_ray_mismatch,
+        neighbours,
+    )
 
     if not instance or is_alive(instance):
         try:
@@ -188,6 +218,8 @@ def _stop(name: str, profile: Profile | None, instance: dict[str, Any], others: 
                 and (not any_listening(profile.addresses) or in_ray.has_ended(profile))
             ):
                 render.log(f"the cluster does not run any more ({error})", "dim")
+                if not is_connected():
+                    _keep_stopped(profile)
             else:
                 raise
     if instance:

@@ -96,7 +96,7 @@ async def _lost_head(known: Status) -> str:
     except TimeoutError:  # inconclusive: the head may be slow or behind a firewall
         return ""
     except OSError:
-        moved, _ = await asyncio.to_thread(in_ray.search, profile)
+        moved = (await asyncio.to_thread(in_ray.search, profile)).profile
         return "" if moved else profile.ray_address
     writer.close()
     return ""

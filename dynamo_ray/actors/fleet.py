@@ -30,6 +30,7 @@ from dynamo_ray.actors.ray_cluster.job_environment import members_environment
 from dynamo_ray.actors.release_check import installed
 from dynamo_ray.actors.replies import replies
 from dynamo_ray.actors.scheduling import NAMESPACE, Environment, Where
+from dynamo_ray.core.cluster_state import InRay, State, refusal
 from dynamo_ray.core.keeper.observation import KEEPER_ACTOR
 from dynamo_ray.core.membership.cluster_config import ClusterConfig, config_from
 from dynamo_ray.core.membership.health import grouped_advice
@@ -198,7 +199,8 @@ def create(info: ClusterInfo, role: str, name: str, where: Where, *args: Any) ->
     """
     entry = roster.Entry(info.config.name, role, name, os.urandom(8).hex())
     environment = members_environment() if info.environment is None else info.environment
-    if (handle := _start(entry, roster.Life(entry.key, where, environment), *args)) is None:
+    life = roster.Life(entry.key, where, environment, entered_ms=time.time_ns() // 1_000_000)
+    if (handle := _start(entry, life, *args)) is None:
         raise ClusterExistsError(
             f"{role} {name!r} of cluster {entry.cluster!r} exists already, perhaps because another"
             " process has just started it; use `attach` to get the running cluster"
@@ -278,6 +280,41 @@ def member_names(cluster: str, role: str) -> list[str]:
     return sorted(name for *where, name in _members(cluster) if where == [cluster, role])
 
 
+def presence(cluster: str) -> InRay:
+    """Return what this Ray has of a cluster. Whether its members answer, only `locate` shows."""
+    if not (names := member_names(cluster, NODE) + member_names(cluster, COORDINATOR)):
+        return InRay.NOTHING
+    if not actor_names(cluster) or roster.has_dead_start(cluster):
+        return InRay.REMAINS
+    has_stopped = _have_stopped(cluster, names[:2]) and _have_stopped(cluster, names[2:])
+    return InRay.REMAINS if has_stopped else InRay.WAITING
+
+
+def _have_stopped(cluster: str, names: Sequence[str]) -> bool:
+    """Return whether these members have closed their servers, and only wait to be killed."""
+    actors = actor_names(cluster)
+    with contextlib.suppress(KeyError, ValueError, ray.exceptions.RayError):  # one has died
+        calls = [scheduling.named_actor(actors[name]).describe.remote() for name in names]
+        while calls:
+            done, calls = ray.wait(calls, timeout=POLL_S)
+            if not done or ray.get(done[0])["state"] != "ending":
+                return False
+        return True
+    return False
+
+
+def why_down(cluster: str) -> dict[str, str]:
+    """Return why members on the roster have no actor or a failed one, as far as Ray knows."""
+    found = {}
+    for entry in roster.entries(cluster):
+        ended = roster.ended(entry)
+        if life := ended.life if ended else roster.last_life(entry):
+            found[entry.member] = life.cause
+    for name, one in describe(members(cluster), HEDGE_S).items():
+        found[name] = one.get("problem") or found.get(name, "")
+    return {name: why for name, why in sorted(found.items()) if why}
+
+
 def _members(cluster: str = "") -> list[list[str]]:
     """Return [cluster, role, name] of the members that have an actor, or are about to get one."""
     names = {*_actor_names()}
@@ -317,7 +354,7 @@ def locate(cluster: str, first: Collection[str] = ()) -> ClusterInfo:
             try:
                 calls.append(find(cluster, role, name).introduce.remote())
             except ClusterNotFoundError:  # it has just left, or is about to be restarted
-                if name in member_names(cluster, role):
+                if name in member_names(cluster, role) and actor_names(cluster):
                     members.append((role, name))
                     time.sleep(GONE_POLL_S)
         wait_s = min(left_s, HEDGE_S) if members else left_s
@@ -330,6 +367,10 @@ def locate(cluster: str, first: Collection[str] = ()) -> ClusterInfo:
                     return info
     if info:
         return info
+    if (found := presence(cluster)) is not InRay.NOTHING:
+        state = State.ABANDONED if found is InRay.REMAINS else State.RESTARTING
+        why = next((f"{name}: {why}" for name, why in why_down(cluster).items()), "")
+        raise ClusterNotFoundError(refusal(cluster, state, why))
     raise ClusterNotFoundError(
         f"no cluster {cluster!r} answers in the Ray cluster at "
         f"{attaching.ray_address()}; start it, or check RAY_ADDRESS"
@@ -504,6 +545,14 @@ def end_all(cluster: str, but: str = "") -> None:
         # After an interruption, no member may go on serving while nobody would restart it.
         stop(handles, lambda: roster.forget(f"{cluster}/"))
     _end_keeper_actor(cluster)
+
+
+def end_remains(cluster: str) -> None:
+    """Stop what is left of a cluster, and wait until the names of its actors are free."""
+    end_all(cluster)
+    deadline = time.monotonic() + GONE_S
+    while actor_names(cluster) and time.monotonic() < deadline:
+        time.sleep(GONE_POLL_S)
 
 
 def ids_on_roster(cluster: str) -> set[str]:

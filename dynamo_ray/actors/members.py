@@ -55,6 +55,7 @@ from dynamo_ray.core.membership.ring import Member as RingMember
 from dynamo_ray.core.setting_changes import needing_restart
 from dynamo_ray.core.settings import Durability
 from dynamo_ray.errors import ClusterNotFoundError
+from dynamo_ray.profiles import stop_marks
 from dynamo_ray.profiles.restarts import SETTLED_S, CrashHistory
 from dynamo_ray.server.allocator import keep_large_buffers
 from dynamo_ray.server.host import ENVIRONMENT
@@ -258,9 +259,12 @@ class MemberActor:
             return
         nodes = fleet.describe(fleet.members(self.config.name, fleet.NODE), ANSWER_S).values()
         if not any(one["state"] in fleet.SERVING for one in nodes):  # or it is an offline command
-            _log.warning("the cluster stops on this machine, because %s", error)
-            fleet.end_all(self.config.name, but=self.name)
-            fleet.end_own_actor()
+            self._end_cluster(str(error))
+
+    def _end_cluster(self, why: str) -> None:
+        _log.warning("the cluster stops on this machine, because %s", why)
+        fleet.end_all(self.config.name, but=self.name)
+        fleet.end_own_actor()
 
     def _ask_ray_soon(self, server: Member) -> None:
         """Get the members' records through Ray, since gossip may have no way to bring them."""
@@ -407,6 +411,10 @@ class NodeActor(MemberActor):
         from dynamo_ray.storage.ownership import LOCK
         from dynamo_ray.storage.views import read_view
 
+        if stop_marks.is_stopped_since(Path(self.data_dir).parent, self._life.entered_ms):
+            why = "it was stopped while Ray's head was down"
+            await asyncio.to_thread(self._end_cluster, why)
+            raise ConnectionError(f"the node does not start, because {why}")
         if spread_dir := self.founding.get("spread_dir"):
             disk_names.check(Path(spread_dir), self.member.machine)
         view, saved = self._view(), read_view(Path(self.data_dir))

@@ -95,6 +95,10 @@ def own_environment() -> dict[str, Any]:
     return {name: one for name, one in ray.get_runtime_context().runtime_env.items() if one}
 
 
+def own_job() -> str:
+    return str(ray.get_runtime_context().get_job_id())
+
+
 def named_actor(name: str) -> Any:
     """Return the handle of one of our actors. Raises ValueError if no live actor has that name."""
     try:

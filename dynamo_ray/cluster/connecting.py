@@ -49,6 +49,7 @@ from dynamo_ray.cluster.choice import Choice, choose, parse_address, wrong_token
 from dynamo_ray.cluster.choice import credentials_of as credentials_of
 from dynamo_ray.cluster.redirection import Redirection
 from dynamo_ray.codecs import CodecName
+from dynamo_ray.core.cluster_state import shows_members
 from dynamo_ray.core.membership.cluster_config import config_from
 from dynamo_ray.core.membership.membership import view_from
 from dynamo_ray.core.membership.pool import serving
@@ -596,9 +597,13 @@ def locations_of(
 def _moved(arguments: ConnectArguments) -> Iterator[Location]:
     """Ask Ray where the cluster of a profile is now, after its saved addresses have failed."""
     saved = load_profile(arguments.name) if arguments.name else None
-    if saved and (found := address_lookup.search(saved).profile):
-        if arguments.origin in (None, (found.name, found.cluster_id)):
-            yield Location(found.addresses, found.token, cluster_id=found.cluster_id)
+    if saved is None or arguments.origin not in (None, (saved.name, saved.cluster_id)):
+        return
+    search = address_lookup.search(saved)
+    if found := search.profile:
+        yield Location(found.addresses, found.token, cluster_id=found.cluster_id)
+    elif shows_members(search.problem):
+        raise ClusterNotFoundError(search.problem)
 
 
 def _is_in(known: Profile, ray_address: str) -> bool:

@@ -14,6 +14,7 @@ import shutil
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from functools import reduce
 from itertools import chain
 from pathlib import Path
@@ -26,8 +27,10 @@ from dynamo_ray.cluster import directory
 from dynamo_ray.cluster.choice import choose
 from dynamo_ray.cluster.directory import StoredCluster, cluster_of, node_folders, read_stored
 from dynamo_ray.cluster.finding import on_disks
+from dynamo_ray.cluster.finding.signs import Seen, look
 from dynamo_ray.cluster.redirection import check_may_manage
-from dynamo_ray.cluster.running import clear_abandoned, end_leftover_ray, profile_of_running
+from dynamo_ray.cluster.running import clear_abandoned, end_leftover_ray
+from dynamo_ray.core.cluster_state import Act, refusal
 from dynamo_ray.core.leases import holders_among
 from dynamo_ray.core.membership.cluster_config import data_id
 from dynamo_ray.core.membership.membership import View, merge_views, view_from
@@ -39,7 +42,7 @@ from dynamo_ray.errors import (
     DataDirectoryError,
 )
 from dynamo_ray.profiles.copies import delete_copy
-from dynamo_ray.profiles.files import check_name, forget, remove_profile
+from dynamo_ray.profiles.files import Profile, check_name, existing_ray, forget, remove_profile
 from dynamo_ray.profiles.locks import is_held, starting
 from dynamo_ray.profiles.lookup import is_kept, missing, mount_missing, unused_default
 from dynamo_ray.profiles.other_machines import check_not_elsewhere
@@ -68,7 +71,7 @@ def delete_cluster(
     Raises ClusterExistsError if the cluster is running, ClusterNotFoundError if it does not exist,
     UnavailableError if a machine does not answer, and DataDirectoryError.
     """
-    stopped = find_stopped(name, data_dir, ray_address)
+    stopped = _find(name, data_dir, ray_address)
     with starting(name, name), starting(str(stopped.folder), name):
         find_stopped(name, data_dir, ray_address)  # it may have been started since
         if stopped.machines:
@@ -106,6 +109,26 @@ def find_stopped(
 
     Raises ClusterExistsError if the cluster is running, and ClusterNotFoundError if there is none.
     """
+    stored = _find(name, data_dir, ray_address)
+    if stored.machines and not ray_selection.needs_new_ray(ray_address):
+        ray_selection.ensure(ray_address)
+    seen = look(name, stored.folder)
+    # The directory may be another than the last one, and this machine may never have started it.
+    record = seen.record or Profile(name, "", [], "", ray_address=existing_ray(ray_address))
+    record = replace(record, cluster_id=stored.config.cluster_id.hex())
+    _check_stopped(replace(seen, record=record).confirmed(ray_address))
+    return stored
+
+
+def _check_stopped(seen: Seen) -> None:
+    if seen.does.delete is not Act.RUNS:
+        raise ClusterExistsError(refusal(seen.name, seen.state))
+
+
+def _find(
+    name: str, data_dir: str | os.PathLike[str] | None, ray_address: str | None
+) -> StoredCluster:
+    """Return the cluster to delete, unless it is known to run without asking Ray."""
     check_may_manage()
     choice = choose(check_name(name), data_dir=data_dir)
     folder = choice.data_dir().absolute()
@@ -115,8 +138,7 @@ def find_stopped(
             " the directory to delete with --data-dir (data_dir=...)"
         )
     check_not_elsewhere(name, folder)
-    if is_held(folder) or profile_of_running(name) is not None:
-        raise ClusterExistsError(f"cluster {name!r} is running; stop it: `dynamo-ray stop {name}`")
+    _check_stopped(look(name, folder))
     stored = read_stored(folder)
     if stored is None and not ray_selection.needs_new_ray(ray_address):
         ray_selection.ensure(ray_address)

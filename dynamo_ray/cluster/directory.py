@@ -34,7 +34,7 @@ from dynamo_ray.core.membership.slots import Placement, placed
 from dynamo_ray.core.setting_changes import with_values
 from dynamo_ray.errors import DataDirectoryError, UnavailableError
 from dynamo_ray.leftovers import is_leftover
-from dynamo_ray.profiles import copies
+from dynamo_ray.profiles import copies, stop_marks
 from dynamo_ray.profiles.copies import Content
 from dynamo_ray.profiles.files import (
     CONFIG_FILE,
@@ -81,6 +81,7 @@ class StoredCluster:
     started_in: str = ""  # the real path of the directory at its last start, or "" if unknown
     first_machine: str = ""  # the name that its only machine got when it began to spread
     spreading: bool = False  # it has begun to spread from one machine, and has not finished
+    founding: bool = False  # its first start has not brought its nodes up
 
     @property
     def following(self) -> Following:
@@ -142,7 +143,9 @@ def save_defaults(started: StoredCluster) -> None:
 
 def _defaults(cluster: StoredCluster) -> dict[str, Any]:
     names = "node_memory", "encrypt", "redis_port", "follow_machines", "deleting", "ports"
-    return {name: getattr(cluster, name) for name in (*names, *SIZE_KEYS, *SPREADING_KEYS)}
+    return {
+        name: getattr(cluster, name) for name in (*names, *SIZE_KEYS, *SPREADING_KEYS, "founding")
+    }
 
 
 def keep_config(folder: Path, config: ClusterConfig) -> bool:
@@ -336,22 +339,45 @@ def undo(created: StoredCluster, do_on: Callable[..., Any] = do_here) -> None:
     Does nothing if a node is running or has accepted a write, or if its directory belongs to
     another cluster. `do_on` runs a function remotely.
     """
-    if not created.is_new:
+    if not (created.is_new and _remove_unused_nodes(created, do_on)):
         return
-    folders: dict[str, list[Path]] = {}
-    for member in created.config.members:
-        folders.setdefault(member.machine, []).append(created.folder / member.name)
-    if any(created.ask(do_on, machine, are_kept, nodes) for machine, nodes in folders.items()):
-        return
-    for machine, nodes in folders.items():
-        do_on(machine, remove, nodes)
     delete_record(created.folder)
-    for machine in folders if created.spread else ():
+    for machine in created.machines if created.spread else ():
         do_on(machine, delete_name, created.folder.absolute())
 
 
+def founded_anew(stored: StoredCluster, do_on: Callable[..., Any] = do_here) -> StoredCluster:
+    """Return a cluster as new if its first start was interrupted, and remove what that has left.
+
+    Its nodes would otherwise take their empty directories for lost data.
+    """
+    if stored.is_new or not stored.founding:
+        return stored
+    # An earlier release may have used the cluster since, and ignored the mark.
+    return replace(stored, is_new=_remove_unused_nodes(stored, do_on))
+
+
+def note_founded(started: StoredCluster) -> StoredCluster:
+    """Record durably that a new cluster's nodes are up, and may have data from now on."""
+    if started.founding:
+        save_defaults(replace(read_file(started.folder / CONFIG_FILE), founding=False))
+    return replace(started, founding=False)
+
+
+def _remove_unused_nodes(cluster: StoredCluster, do_on: Callable[..., Any]) -> bool:
+    """Remove the first nodes' directories, and return True, if none `are_kept`."""
+    folders: dict[str, list[Path]] = {}
+    for member in cluster.config.members:
+        folders.setdefault(member.machine, []).append(cluster.folder / member.name)
+    if any(cluster.ask(do_on, machine, are_kept, nodes) for machine, nodes in folders.items()):
+        return False
+    for machine, nodes in folders.items():
+        do_on(machine, remove, nodes)
+    return True
+
+
 def delete_record(folder: Path) -> None:
-    for name in (copies.COPY_FILE, KEPT_FILE, CONFIG_FILE):
+    for name in (copies.COPY_FILE, KEPT_FILE, stop_marks.FILE, CONFIG_FILE):
         (folder / name).unlink(missing_ok=True)
 
 
@@ -484,6 +510,7 @@ def read_file(path: Path, name: str = "", given: Content | None = None) -> Store
             ports,
         )
         stored = replace(stored, started_in=str(content.get("started_in", "")))
+        stored = replace(stored, founding=bool(content.get("founding")))
         first, spreading = str(content.get("first_machine", "")), bool(content.get("spreading"))
         if spread and not (machines or first):  # release 0.7 has rewritten the file
             first = name_in(path.parent) or "unnamed"

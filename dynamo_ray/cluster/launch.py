@@ -19,6 +19,7 @@ from dynamo_ray.actors import (
     pool_setting,
     rate_limits,
 )
+from dynamo_ray.actors.keeper import roster
 from dynamo_ray.actors.ray_cluster import attaching, head
 from dynamo_ray.actors.ray_cluster.signal_shield import uninterrupted
 from dynamo_ray.cluster import directory, following, preparing, spread_checks
@@ -181,11 +182,14 @@ def start_members(
     try:
         for m in present.ring.members:
             nodes[m.name] = fleet.create_node(place, m, str(folder / m.name), host, stored.is_new)
+            if len(nodes) == 1:  # no other `start` has been quicker
+                roster.note_start(config.name)
             if m.name in absent:
                 _log.warning("%s will start when its machine %s joins Ray", m.name, m.machine)
         pool_setting.set_automatic(config.cluster_id, False)  # until the pool is complete
         up = {name: handle for name, handle in nodes.items() if name not in absent}
         described = fleet.wait_until_up(up)
+        stored = directory.note_founded(stored)
         _log.info("the nodes are up; starting %d coordinator%s", len(homes), "s" * (len(homes) > 1))
         # The nodes' views may still list extra coordinators from an earlier start.
         view = fleet.merged(View(), described.values())
@@ -203,6 +207,7 @@ def start_members(
             saved = directory.saved_in(folder)
             version = max(saved.version + 1 if saved else 0, time.time_ns() // 1_000_000)
             directory.update_copies(folder, directory.content_for_copy(stored), version)
+        roster.note_end_of_start(config.name)
         for add_on in PORTS:
             add_on.wait_until_open(stored)
         if not absent:
@@ -210,6 +215,8 @@ def start_members(
     except BaseException:
         # Otherwise the keeper would restart the members of a cluster that is only half started.
         uninterrupted(fleet.end, config.name, *nodes, *(homes if coordinators else ()))
+        if nodes:
+            roster.note_end_of_start(config.name)
         raise
     place = replace(place, view=view)
     return Cluster(

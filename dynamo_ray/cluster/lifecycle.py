@@ -21,16 +21,18 @@ from dynamo_ray.cluster.add_ons import PORTS
 from dynamo_ray.cluster.arguments import wrong_type_text
 from dynamo_ray.cluster.choice import choose
 from dynamo_ray.cluster.finding import on_disks, originals
+from dynamo_ray.cluster.finding.signs import look
 from dynamo_ray.cluster.handle import Cluster
 from dynamo_ray.cluster.redirection import check_may_manage
-from dynamo_ray.cluster.running import clear_abandoned
+from dynamo_ray.cluster.running import clear_abandoned, end_leftover_ray
 from dynamo_ray.cluster.start_arguments import StartArguments, coordinator_pool
 from dynamo_ray.cluster.start_plan import Plan, Request, plan_members, plan_running, plan_start
 from dynamo_ray.cluster.start_rules import REFUSED, RULES, options_that_are
+from dynamo_ray.core.cluster_state import Act, State, refusal
 from dynamo_ray.core.membership.sites import SPILLING, UNKNOWN_ZONE
 from dynamo_ray.core.settings import Limits, Times, check_names
 from dynamo_ray.errors import ClusterExistsError, ClusterNotFoundError, WrongTypeError
-from dynamo_ray.profiles import files, locks, lookup
+from dynamo_ray.profiles import files, locks, lookup, stop_marks
 from dynamo_ray.profiles.other_machines import check_not_elsewhere, is_out_of_reach, other_machine
 from dynamo_ray.ray_compat.ray_options import AttachOptions, StartOptions
 
@@ -200,23 +202,48 @@ def _start(
 ) -> tuple[Cluster, Plan]:
     """Join or start Ray, make the plan, and carry it out up to the spreading."""
     name, owns_ray = request.choice.name, False
-    if not ray_selection.is_chosen(ray_address) and directory.is_running(request.choice.data_dir()):
-        request = replace(request, profile=files.load_profile(name))
+    if is_repeated := files.is_start_unfinished(name):
+        request = replace(request, exist_ok=True)
+    if not ray_selection.is_chosen(ray_address):
+        request = _with_profile(request)
     running = cache(partial(attach, name, **(options if request.profile else {})))
     if not request.profile:
         if ray_selection.needs_new_ray(ray_address):  # validate before starting a Ray cluster
-            plan_start(request, running)
+            if plan_start(request, running).clears:
+                end_leftover_ray(name)
         clear_abandoned()
         owns_ray = ray_selection.ensure(ray_address, options)
         from dynamo_ray.actors.ray_cluster import attaching
 
         request = replace(request, ray_address=attaching.ray_address())
     plan = plan_start(request, running)
+    if plan.clears:
+        _log.warning("cluster %r: %s", name, plan.summary)
+        actors.fleet.end_remains(name)
+        plan = plan_start(request, running)
+    if plan.clears:
+        raise ClusterExistsError(refusal(name, State.ABANDONED))
     if plan.is_running:
         adjust(plan)
+        if is_repeated:
+            from dynamo_ray.cluster import launch  # loads Ray
+
+            launch.save_profile(name)
         return running(), plan
     check_not_elsewhere(name, request.choice.data_dir(), takes_over=True)
     return _start_members(plan, owns_ray), plan
+
+
+def _with_profile(request: Request) -> Request:
+    """Add the profile if the cluster runs from this directory. Another may have the same name."""
+    name, folder = request.choice.name, request.choice.data_dir()
+    if directory.is_running(folder):  # it waits for nodes that are exiting with their program
+        return replace(request, profile=files.load_profile(name))
+    if (profile := files.load_profile(name)) and profile.data_dir == str(folder.absolute()):
+        seen = look(name, sees_commands=False).with_ray()
+        if seen.does.start is Act.JOINS:
+            return replace(request, profile=seen.record, state=seen.state)
+    return request
 
 
 def _start_members(plan: Plan, owns_ray: bool) -> Cluster:
@@ -241,6 +268,9 @@ def _start_members(plan: Plan, owns_ray: bool) -> Cluster:
     if leaves_ports and not arguments.redis_port:
         stored = originals.without_redis_port(stored)
     machines = [one for one in machines if one.name in stored.machines or not one.is_new]
+    if {*stored.machines} <= {*names}:  # the nodes of an absent machine may have data
+        stored = directory.founded_anew(stored, actors.placement.do_on)
+    stop_marks.remove(folder)
     for add_on in PORTS:
         stored = add_on.to_start_with(stored, arguments)
     stored = following.to_start_with(stored, arguments)

@@ -187,6 +187,7 @@ def create_or_read(folder: Path, name: str, arguments: StartArguments) -> Stored
     memory, encrypt = arguments.node_memory, arguments.encrypted("")
     created = StoredCluster(folder, config, [secret], True, memory, encrypt, arguments.redis(None))
     created = replace(created, spread=arguments.spread, ports=arguments.member_ports(""))
+    created = replace(created, founding=True)
     if write_stored(created, overwrite=False):
         return created
     stored = read_file(folder / CONFIG_FILE, name)

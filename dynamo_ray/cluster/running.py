@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import shutil
 import socket
-from collections.abc import Iterable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from dynamo_ray import actors
-from dynamo_ray.actors.ports import bind_error
 from dynamo_ray.actors.ray_cluster import local_ray, ray_processes, temporary_files
-from dynamo_ray.actors.ray_cluster.process_state import is_connected, parents_ray
+from dynamo_ray.actors.ray_cluster.process_state import is_connected as is_connected
+from dynamo_ray.actors.ray_cluster.process_state import parents_ray
 from dynamo_ray.admin.status import NodeStatus, is_local
+from dynamo_ray.cluster.finding.ports import any_listening as any_listening
+from dynamo_ray.cluster.finding.signs import has_ray as has_ray
+from dynamo_ray.cluster.finding.signs import is_alive as is_alive
+from dynamo_ray.cluster.finding.signs import look, members_signs
+from dynamo_ray.core.cluster_state import Record, State, state_of
 from dynamo_ray.errors import BadRequestError, ClusterNotFoundError
 from dynamo_ray.profiles.files import (
     Profile,
@@ -34,7 +37,6 @@ from dynamo_ray.profiles.other_machines import other_machine, silent_machine
 launch, use, leave, end = local_ray.launch, local_ray.use, local_ray.leave, local_ray.end
 is_temporary = temporary_files.is_temporary
 
-PROBE_S = 1.0
 RAYLET = "session_latest/sockets/raylet"
 
 
@@ -66,16 +68,8 @@ def unfinished_clusters() -> list[str]:
 
 
 def profile_of_running(name: str) -> Profile | None:
-    """Return the saved details of the cluster `name` if it is running, or else None."""
-    profile = load_profile(name)
-    if profile is None and name not in under_way():
-        left = load_stopped(name)
-        profile = left if left and (left.is_unfinished or has_ray(left)) else None
-    return profile if profile and (has_ray(profile) or not has_exited(profile)) else None
-
-
-def has_ray(profile: Profile) -> bool:
-    return bool(profile.ray.get("started_here")) and is_alive(profile.ray)
+    """Return the saved details of the cluster `name` if it may run. Does not ask Ray."""
+    return look(name).profile
 
 
 def clusters_sharing(name: str, instance: dict[str, Any]) -> list[Profile]:
@@ -122,12 +116,8 @@ def data_dirs_in_ray(name: str) -> list[Path]:
 
 
 def has_exited(profile: Profile) -> bool:
-    """Return whether all members of a cluster have exited."""
-    if (profile.data_dir and is_held(profile.data_dir)) or other_machine(profile.name):
-        return False
-    # Members on other machines may have restarted on other ports, so a closed port proves nothing.
-    is_here = all(map(_is_local_address, [*profile.addresses, profile.ray_address]))
-    return is_here and not any_listening(profile.addresses)
+    """Return whether no member of a cluster has a process. A keeper may yet restart them."""
+    return state_of(members_signs(profile.name, Record.RUNNING, profile)) is State.STOPPED
 
 
 def _clusters_in_ray() -> list[str]:
@@ -143,44 +133,6 @@ def is_on_roster(name: str, profile: Profile | None) -> bool:
 def end_silent(name: str) -> None:
     """Stop a cluster of which no member answers, so that none comes back later."""
     actors.fleet.end_all(name)
-
-
-def any_listening(addresses: Iterable[str]) -> bool:
-    """Return False if every address refuses a TCP connection, True if any accepts or times out."""
-    several = list(addresses)
-    with ThreadPoolExecutor(max(1, len(several))) as threads:
-        return any(threads.map(_accepts, several))
-
-
-def _host_and_port(address: str) -> tuple[str, int]:
-    host, _, port = address.rpartition(":")
-    return host.strip("[]").removeprefix("::ffff:"), int(port)
-
-
-def _is_local_address(address: str) -> bool:
-    try:
-        return not address or bind_error(_host_and_port(address)[0], 0) is None
-    except ValueError:
-        return False
-
-
-def _accepts(address: str) -> bool:
-    try:
-        socket.create_connection(_host_and_port(address), PROBE_S).close()
-    except (ConnectionRefusedError, ValueError):
-        return False
-    except OSError:
-        pass
-    return True
-
-
-def is_alive(instance: dict[str, Any]) -> bool:
-    folder = str(instance.get("temp_dir", "")).encode()  # guards against reused pids
-    for command in map(local_ray.command_of, instance.get("pids", ()) if folder else ()):
-        program, *_ = command.split(b"\0" if b"\0" in command else None) or [b""]
-        if folder in command and program.endswith(b"/raylet"):
-            return True
-    return False
 
 
 def clear_abandoned() -> None:

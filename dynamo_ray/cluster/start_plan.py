@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -19,18 +20,20 @@ from dynamo_ray.cluster import directory, following, preparing, running, site_wa
 from dynamo_ray.cluster.add_ons import PORTS
 from dynamo_ray.cluster.choice import Choice
 from dynamo_ray.cluster.directory import StoredCluster
-from dynamo_ray.cluster.finding import in_ray, on_disks, originals
+from dynamo_ray.cluster.finding import on_disks, originals
+from dynamo_ray.cluster.finding.signs import Seen, look
 from dynamo_ray.cluster.handle import Cluster
 from dynamo_ray.cluster.start_arguments import StartArguments, check_no_host
+from dynamo_ray.core.cluster_state import TABLE, Act, InRay, Record, Signs, State, state_of
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.machines import one_machine_notice
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.core.membership.spreading import too_few_machines
 from dynamo_ray.core.settings import SettingsError
-from dynamo_ray.errors import ClusterExistsError
+from dynamo_ray.errors import ClusterExistsError, ClusterNotFoundError
 from dynamo_ray.profiles.files import Profile, existing_ray
 from dynamo_ray.profiles.lookup import check_mounted
-from dynamo_ray.profiles.other_machines import check_not_elsewhere, is_out_of_reach, other_machine
+from dynamo_ray.profiles.other_machines import check_not_elsewhere, is_out_of_reach
 from dynamo_ray.wire.tls.certificates import WILDCARD_HOSTS
 
 LOOPBACK = "127.0.0.1"
@@ -47,6 +50,7 @@ class Request:
     dry_run: bool = False
     ray_address: str = ""  # the Ray that this process has joined, or "" if none
     profile: Profile | None = None  # of the cluster, if it is known to run without asking that Ray
+    state: State = State.RUNNING  # of the cluster, if it runs
 
     def to_spread(self) -> StoredCluster | None:
         if not self.arguments.spread:  # a running cluster's directory may be unreadable
@@ -74,49 +78,58 @@ class Plan:
     adjustments: Sequence[Adjustment] = ()
     rebuilt: on_disks.Rebuilt | None = None  # settings to take from the nodes' disks first
     spreads: StoredCluster | None = None
+    clears: bool = False  # remains of the cluster must be ended first
 
 
 def located(request: Request, old: Profile | None, ray_address: str | None) -> Request:
     """Add the profile of the cluster if it runs, or else join the Ray to start it in, if any."""
-    profile, wanted = _find_running(old, ray_address) if old else (None, ray_address)
+    seen, wanted = _find_running(old.name, ray_address) if old else (None, ray_address)
     address, spreads = existing_ray(wanted), request.to_spread()
     # Another Ray's machines can be checked before the cluster is stopped to move there.
     is_trial = spreads and request.dry_run and address
-    if profile and not is_trial:
+    if seen and (profile := seen.record) and not is_trial:
         if not (spreads and profile.ray.get("temp_dir")):  # the plan has better advice for that
             preparing.check_same_ray(profile, wanted)
-        return replace(request, profile=profile)
+        return replace(request, profile=profile, state=seen.state)
     if address:
         ray_selection.ensure(address)
     return replace(request, ray_address=address)
 
 
-def _find_running(old: Profile, given: str | None) -> tuple[Profile | None, str | None]:
-    """Return the current profile if its cluster runs, and the Ray address to use for `given`."""
-    if old.ray.get("started_here"):
-        return old if running.has_ray(old) else None, given
-    found, ray_address = in_ray.search(old, given)
-    if found:  # `auto` or a host name may stand for the saved address
-        return found, None if ray_address == given else given
-    if other_machine(old.name) and not in_ray.is_answering(old):
-        check_not_elsewhere(old.name)
-    if running.has_exited(old):
+def _find_running(name: str, given: str | None) -> tuple[Seen | None, str | None]:
+    """Return the signs of a cluster if it runs, and the Ray address to use for `given`."""
+
+    def thorough_look() -> Seen:
+        seen = look(name, sees_commands=False).with_ray(given)  # the lock of `start` sees those
+        return seen if seen.does.start is Act.JOINS else seen.with_members()
+
+    if (seen := thorough_look()).does.start is Act.REFUSES:
+        check_not_elsewhere(name)  # it waits in case that the leases expire
+        seen = thorough_look()
+    if seen.does.start is Act.JOINS:  # `auto` or a host name may stand for the saved address
+        return seen, None if seen.ray_address == given else given
+    if (old := seen.record) is None or not old.can_move:
         return None, given
-    if not old.can_move or in_ray.has_members(old):
-        return old, given
+    if seen.is_stopped and not seen.signs.may_listen:
+        return None, given
     # Its data may be on other machines, which a new local Ray would not have.
-    return None, given or existing_ray() or ray_address or old.ray_address
+    return None, given or existing_ray() or seen.ray_address or old.ray_address
 
 
 def plan_start(request: Request, attach: Callable[[], Cluster]) -> Plan:
     """Return the plan, or raise the reason to refuse. `attach` returns the cluster if it runs."""
     name, arguments = request.choice.name, request.arguments
-    nodes_in_ray = request.ray_address and actors.fleet.member_names(name, actors.fleet.NODE)
     if request.profile and is_out_of_reach(name):
         check_not_elsewhere(name)
-    if request.profile or nodes_in_ray:
-        return plan_running(request, attach)
+    state = request.state if request.profile else _state_to_start(request)
+    if TABLE[state].start is Act.JOINS:
+        return plan_running(replace(request, state=state), attach)
     folder = request.choice.data_dir()
+    if TABLE[state].start is Act.CLEARS:
+        preparing.check_token(request.choice, folder)
+        preparing.check_start(folder, name, arguments)
+        summary = "the remains of its last run end, and it starts anew"
+        return Plan(request, summary, clears=True)
     check_mounted(name, folder)
     check_not_elsewhere(name, folder)
     rebuilt = None
@@ -133,6 +146,21 @@ def plan_start(request: Request, attach: Callable[[], Cluster]) -> Plan:
         summary = f"its data and settings are in {folder} on Ray's machines"
         return Plan(request, summary, rebuilt=rebuilt)
     return plan_members(request)
+
+
+def _state_to_start(request: Request) -> State:
+    """Return the state of a cluster without a profile, in the Ray in which it is to start."""
+    name = request.choice.name
+    if not request.ray_address:
+        seen = look(name)
+        is_left = seen.state is State.ABANDONED and seen.signs.record is Record.STARTING
+        return seen.state if is_left else State.STOPPED
+    found = actors.fleet.presence(name)
+    if found is InRay.WAITING and not request.exist_ok:  # with it, a later step waits for a member
+        with suppress(ClusterNotFoundError):
+            actors.fleet.locate(name)
+            found = InRay.SERVING
+    return state_of(Signs(Record.STOPPED, in_ray=found))
 
 
 def plan_members(request: Request) -> Plan:
@@ -233,6 +261,11 @@ def plan_running(request: Request, attach: Callable[[], Cluster]) -> Plan:
     """Compare the options with the running cluster, and plan the changes that they ask for."""
     name, arguments, profile = request.choice.name, request.arguments, request.profile
     ray_address = profile.ray_address if profile else request.ray_address
+    if not request.exist_ok and request.state is State.RESTARTING:
+        raise ClusterExistsError(
+            f"cluster {name!r} is running already, on Ray at {ray_address}, but no member answers"
+            f" yet; {TABLE[request.state].advice.format(name=name)}"
+        )
     if not request.exist_ok:
         raise ClusterExistsError(
             f"cluster {name!r} is running already, on Ray at {ray_address}; pass --exist-ok"
@@ -253,9 +286,11 @@ def plan_running(request: Request, attach: Callable[[], Cluster]) -> Plan:
         preparing.check_same_dir(name, folder, used)
     preparing.check_same_host(name, request.host, (profile or attach()).addresses)
     plan = Plan(request, "running already", is_running=True)
-    if arguments.is_empty:  # so this works while Ray's head is lost
+    if arguments.is_empty and request.state is State.RUNNING:  # also while Ray's head is lost
         return plan
     cluster = attach()
+    if arguments.is_empty:
+        return plan
     info = actors.fleet.survey(name)[0]
     if stored and stored.config.cluster_id != cluster.config.cluster_id:
         raise ClusterExistsError(

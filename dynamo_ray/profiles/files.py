@@ -160,6 +160,12 @@ def note_start(profile: Profile) -> None:
         ) from error
 
 
+def is_start_unfinished(name: str) -> bool:
+    """Return whether the last start was interrupted. The cluster may run, but has no profile."""
+    left = None if load_profile(name) else load_stopped(name)
+    return left is not None and left.is_unfinished
+
+
 def last_record(name: str) -> Profile | None:
     """Return the record of a cluster's last start. Raises BadRequestError if it is unreadable."""
     return load_profile(name) or load_stopped(name)
@@ -250,6 +256,13 @@ def cluster_in(folder: str | os.PathLike[str]) -> str | None:
     with suppress(OSError, ValueError, LookupError, TypeError):
         return str(json.loads((Path(folder) / CONFIG_FILE).read_text())["name"])
     return None
+
+
+def is_founded(folder: Path) -> bool:
+    """Return False if the first start of the cluster in `folder` has not brought its nodes up."""
+    with suppress(OSError, ValueError, AttributeError):
+        return not json.loads((folder / CONFIG_FILE).read_text()).get("founding")
+    return True
 
 
 def _without_members(profile: Profile, ray: dict[str, Any]) -> Profile:

@@ -37,6 +37,10 @@ class StartStopLock(NamedTuple):
     is_stop: bool
     host: str = ""  # if the process is on another machine
 
+    @property
+    def is_own(self) -> bool:
+        return self.process == str(os.getpid()) and not self.host
+
     def __str__(self) -> str:
         act = "stopped" if self.is_stop else "started"
         who = f"on machine {self.host}" if self.host else f"by process {self.process}"
@@ -129,7 +133,8 @@ def under_way() -> dict[str, StartStopLock]:
     with suppress(OSError):
         for path in (home() / "starting").iterdir():
             if (holder := _holder(path)) and NAME_PATTERN.fullmatch(holder.name):
-                found[holder.name] = holder
+                if holder.name not in found or not holder.is_own:
+                    found[holder.name] = holder
     return found
 
 

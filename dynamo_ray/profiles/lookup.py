@@ -9,6 +9,7 @@ from contextlib import suppress
 from difflib import get_close_matches
 from pathlib import Path
 
+from dynamo_ray.core.cluster_state import State, refusal, shows_members
 from dynamo_ray.errors import DataDirectoryError
 from dynamo_ray.profiles.files import (
     CONFIG_FILE,
@@ -132,8 +133,10 @@ def missing(name: str, otherwise: str = "") -> str:
         return f"{holder}; wait for it to finish"
     if host := other_machine(name):
         return runs_on(name, host)
+    if shows_members(otherwise):
+        return otherwise
     if is_kept(name):
-        return f"cluster {name!r} is stopped; restart it with `dynamo-ray start {name}`"
+        return refusal(name, State.STOPPED)
     if mount := mount_missing(name):
         return f"cluster {name!r} is stopped, and the disk with its data is not mounted at {mount}"
     unknown = f"no cluster {name!r} is known here"

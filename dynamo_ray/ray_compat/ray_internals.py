@@ -373,6 +373,11 @@ def actor_record(actor: str) -> ActorRecord:
     )
 
 
+@_falls_back(False)  # `stop` then ends what an interrupted start has left
+def has_job_ended(job: str) -> bool:
+    return any(one["JobID"] == job and one["IsDead"] for one in _ray("_private.state").jobs())
+
+
 @_falls_back({}, "keep a job's setup hook from the members")
 def no_setup_hook() -> Mapping[str, str]:
     """Return the variables that keep a worker from running a job's `worker_process_setup_hook`."""

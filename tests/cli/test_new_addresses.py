@@ -10,7 +10,7 @@ import dynamo_ray
 from cli.attach import connect_ray
 from dynamo_ray.actors.ray_cluster import address_lookup
 from dynamo_ray.cluster import connecting, running
-from dynamo_ray.cluster.finding import in_ray
+from dynamo_ray.cluster.finding import in_ray, signs
 from dynamo_ray.profiles.files import Profile, load_profile, save_profile
 from tests.cli.fake_ray import kept
 
@@ -31,7 +31,8 @@ def answer(served, at_home, monkeypatch):
     monkeypatch.setattr(address_lookup, "_is_closed", lambda address: address == OLD_HEAD)
     monkeypatch.setattr("dynamo_ray.profiles.files._found", {})
     monkeypatch.setattr(connecting, "is_connected", lambda: False)
-    monkeypatch.setattr(running, "any_listening", lambda _: True)  # as when connections time out
+    for module in running, signs:  # as when connections time out
+        monkeypatch.setattr(module, "any_listening", lambda _: True)
     connect = connecting._session
 
     async def without_waiting(arguments, location, members_only):

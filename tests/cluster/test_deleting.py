@@ -90,7 +90,7 @@ def test_delete_cluster_checks_every_machine_before_it_deletes_anything(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from dynamo_ray.actors import placement
-    from dynamo_ray.actors.ray_cluster import attaching
+    from dynamo_ray.actors.ray_cluster import address_lookup, attaching
 
     machines = [Machine(name, "", f"192.0.2.{i}") for i, name in enumerate("xyz")]
     folder, asked = tmp_path / "far", []
@@ -104,7 +104,8 @@ def test_delete_cluster_checks_every_machine_before_it_deletes_anything(
             raise dynamo_ray.UnavailableError(1, 0, "away")
         return []
 
-    monkeypatch.setattr(attaching, "attach_ray", lambda address: None)
+    monkeypatch.setattr(attaching, "attach_ray", lambda *_: None)
+    monkeypatch.setattr(address_lookup, "_is_closed", lambda address: True)
     monkeypatch.setattr(placement, "do_on", do_on)
     monkeypatch.setattr(placement, "machines", list)
     away = "z"

@@ -13,7 +13,6 @@ import dynamo_ray
 from cli.cluster.start_options import SiteOptions, StartOptions
 from dynamo_ray.actors import fleet
 from dynamo_ray.cluster import following, lifecycle
-from dynamo_ray.cluster.finding import in_ray
 from dynamo_ray.cluster.start_rules import RULES
 from dynamo_ray.profiles.files import load_profile
 from dynamo_ray.ray_compat import ray_options
@@ -80,8 +79,6 @@ def flag(option, value):
 
 @pytest.fixture
 def command(cluster, dr, monkeypatch):  # noqa: F811
-    # The real search starts a process, which takes seconds.
-    monkeypatch.setattr(in_ray, "search", lambda profile, _: (profile, profile.ray_address))
     monkeypatch.setattr(ray_options, "_defaults", {})
     return lambda *flags: dr("start", NAME, *flags)
 

@@ -20,6 +20,7 @@ from dynamo_ray.cluster import launch
 from dynamo_ray.cluster import lifecycle as cluster
 from dynamo_ray.cluster.preparing import create_or_read
 from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.core.cluster_state import InRay
 from dynamo_ray.errors import BadRequestError, ClusterExistsError, DataDirectoryError
 from dynamo_ray.profiles import files as config
 from dynamo_ray.profiles import locks
@@ -156,13 +157,13 @@ def test_starting_a_cluster_from_python_is_refused_if_the_data_disk_is_not_mount
 
     It may still attach to the cluster if that already runs on a given Ray cluster.
     """
-    disk, running = tmp_path / "disk", ["n1"]
+    disk, running = tmp_path / "disk", [InRay.SERVING]
     stopped_on(disk, "carts")
     monkeypatch.setattr(ray_selection, "is_chosen", lambda _: is_chosen)
     monkeypatch.setattr(
         ray_selection, "ensure", lambda *_: not is_chosen and pytest.fail("Ray was started")
     )
-    monkeypatch.setattr(fleet, "member_names", lambda *_: running)
+    monkeypatch.setattr(fleet, "presence", lambda _: running[0])
     monkeypatch.setattr(
         launch, "_machines", lambda *_, **__: pytest.fail("a new cluster was created")
     )
@@ -172,7 +173,7 @@ def test_starting_a_cluster_from_python_is_refused_if_the_data_disk_is_not_mount
     monkeypatch.setattr("dynamo_ray.cluster.running.data_dirs_in_ray", lambda _: [])
     if is_chosen:
         assert dynamo_ray.start("carts", data_dir=disk / "carts", exist_ok=True) is handle
-        running.clear()
+        running[0] = InRay.NOTHING
     with pytest.raises(DataDirectoryError, match=f"no disk is mounted at {disk}"):
         dynamo_ray.start("carts", data_dir=disk / "carts", exist_ok=True)
     assert list(disk.iterdir()) == []

@@ -2,6 +2,7 @@
 
     CLUSTER/ROLE/MEMBER/ENTRY         the arguments of the member's actors
     CLUSTER/ROLE/MEMBER/ENTRY/ACTOR   a `Life`: how that actor was started
+    CLUSTER/start-JOB                 while a `start` in that job of Ray is creating the members
 
 ENTRY is random, and new whenever the member gets new arguments. A keeper adds no entry when it
 restarts a member, so one that was paused cannot bring back what a command has ended or changed.
@@ -38,6 +39,7 @@ class Life:
     failures: int = 0  # as in Death
     cause: str = ""  # why the actor before it ended, if Ray knows more than that it did
     is_moved: bool = False  # whether it was ended so that the next one starts at `where`
+    entered_ms: int = 0  # the Unix time of its entry, or 0 if an earlier release has made that
 
 
 def life_from(data: Mapping[str, Any]) -> Life:
@@ -127,9 +129,28 @@ def ended(entry: Entry) -> Ended | None:
     return Ended(entry, Death(entry.member, actor, end.was_killed, failures), life)
 
 
+def last_life(entry: Entry) -> Life | None:
+    """Return the life of one of an entry's actors. Keepers forget all but the latest."""
+    return _life_of(entry, entry.actors[-1]) if entry.actors else None
+
+
 def is_wanted(entry: Entry) -> bool:
     """Return whether the member of an entry runs, or is going to be restarted."""
     return not end.death.is_deliberate if (end := ended(entry)) else entry.key in _keys(entry.key)
+
+
+def note_start(cluster: str) -> None:
+    _put(f"{cluster}/start-{scheduling.own_job()}", True)
+
+
+def note_end_of_start(cluster: str) -> None:
+    forget(f"{cluster}/start-")
+
+
+def has_dead_start(cluster: str) -> bool:
+    """Return whether the program that was creating the members has ended before it had finished."""
+    jobs = [key.rpartition("-")[2] for key in _keys(f"{cluster}/start-")]
+    return bool(jobs) and all(scheduling.in_ray(ray_internals.has_job_ended, one) for one in jobs)
 
 
 def forget(prefix: str, but: str = "") -> None:

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgpack
 
 from dynamo_ray.actors.ray_cluster.ray_selection import attach_to_ray_of, is_chosen
+from dynamo_ray.core.cluster_state import InRay
 from dynamo_ray.errors import AuthenticationError, ClusterNotFoundError, DynamoError
 from dynamo_ray.process import subprocesses
 from dynamo_ray.profiles.files import Profile, existing_ray, load_profile, update_profile
@@ -35,25 +36,32 @@ class Search(NamedTuple):
 
     profile: Profile | None  # up to date, or None if the cluster was not found
     ray_address: str  # where it was found, or else the first Ray cluster that lacks it, or ""
+    in_ray: InRay = InRay.NO_RAY
+    problem: str = ""  # the error for a cluster that was found, but of which no member answers
 
 
 def search(profile: Profile, ray_address: str | None = None) -> Search:
     """Look for a cluster at `ray_address` or RAY_ADDRESS, in its last Ray, and on this machine."""
     if not profile.can_move:
         return Search(None, "")
-    wanted, answered = existing_ray(ray_address), ""
+    wanted, answered, otherwise = existing_ray(ray_address), "", InRay.NO_RAY
     may_be_here = not wanted and "127.0.0.1" not in profile.ray_address  # loopback never moves
+    may_be_here &= bool(profile.addresses)  # nor does a cluster that has stopped
     for address in dict.fromkeys([wanted, profile.ray_address, "auto" if may_be_here else ""]):
         if not address or _is_closed(address):
             continue
+        otherwise = otherwise if address == "auto" else InRay.SILENT
         with suppress(ClusterNotFoundError):
             result = _call(profile.name, address)
+            remains = InRay.REMAINS if result.get("has_remains") else None
             if result.get("charter", {}).get("cluster_id") == profile.cluster_id:
-                return Search(profile.moved_to(_save(result)), address)
-            if result.get("has_actors"):  # they may be waiting for their machines
-                return Search(None, "")
+                return Search(profile.moved_to(_save(result)), address, remains or InRay.SERVING)
+            # They may be waiting for their machines.
+            if result.get("has_actors") and {*result.get("ids", ())} <= {profile.cluster_id}:
+                problem = result.get("problem", "")
+                return Search(None, result["ray_address"], remains or InRay.WAITING, problem)
             answered = answered or result["ray_address"]
-    return Search(None, answered)
+    return Search(None, answered, InRay.NOTHING if answered else otherwise)
 
 
 def with_current_head(profile: Profile) -> Profile:
@@ -124,19 +132,22 @@ def answer(cluster: str, ray_address: str) -> None:
     signal.alarm(int(2 * ANSWER_S))  # exit even if the parent process has died
     output = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)  # send all other output to stderr
-    reached, has_actors = "", False
+    reached, found, ids = "", InRay.NOTHING, set[str]()
     try:
         from dynamo_ray.actors import fleet
         from dynamo_ray.actors.ray_cluster import attaching
 
         attaching.attach_ray(ray_address, ray_options.QUIET)
-        reached, has_actors = attaching.ray_address(), cluster in fleet.clusters()
+        found, ids = fleet.presence(cluster), fleet.ids_on_roster(cluster)
+        reached = attaching.ray_address()
         result = as_values(locate(cluster))
     except DynamoError as error:
         result = {"problem": str(error), "refused": isinstance(error, AuthenticationError)}
-        result["has_actors"] = has_actors
+        result |= {"has_actors": found is not InRay.NOTHING, "ids": [*ids]}
     with output:
-        output.write(msgpack.packb(result | {"ray_address": reached}))
+        output.write(
+            msgpack.packb(result | {"ray_address": reached, "has_remains": found is InRay.REMAINS})
+        )
     os._exit(0)  # disconnecting from Ray would take time
 
 

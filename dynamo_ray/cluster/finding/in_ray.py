@@ -6,6 +6,7 @@ from contextlib import suppress
 
 from dynamo_ray.actors.ray_cluster import address_lookup
 from dynamo_ray.cluster.connecting import ConnectArguments, admin_session, run_in_thread
+from dynamo_ray.core.cluster_state import InRay
 from dynamo_ray.errors import DynamoError
 from dynamo_ray.profiles.files import Profile
 from dynamo_ray.profiles.locks import is_held
@@ -38,5 +39,4 @@ def is_answering(profile: Profile) -> bool:
 
 def has_ended(profile: Profile) -> bool:
     """Return whether Ray answers and does not have the cluster, and no member answers either."""
-    found = search(profile)
-    return bool(found.ray_address) and found.profile is None and not has_members(profile)
+    return search(profile).in_ray is InRay.NOTHING and not has_members(profile)

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from cli.cluster import list_clusters
 from dynamo_ray.cluster import connecting
+from dynamo_ray.cluster.finding import in_ray
 from dynamo_ray.cluster.preparing import create_or_read
 from dynamo_ray.cluster.start_arguments import StartArguments
 from dynamo_ray.profiles.files import Profile, save_profile
@@ -37,7 +37,7 @@ def test_running_unresponsive_and_stopped_clusters_are_listed(
     save_profile(Profile("lost", "", ["127.0.0.1:1"], carts.cluster.token))
     save_profile(Profile("far", "", ["127.0.0.1:1"], carts.cluster.token))
     # Only the cluster that answers needs time for a busy machine.
-    monkeypatch.setattr(list_clusters, "ANSWER_S", 5)
+    monkeypatch.setattr(in_ray, "ANSWER_S", 5)
     session = connecting._session
 
     def impatient(arguments: Any, location: connecting.Location, *more: Any) -> Any:
