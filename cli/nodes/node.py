@@ -151,7 +151,7 @@ async def kill(target: Target, change: Change, node: str = NODE, as_json: bool =
         raise CommandError(
             Exit.REFUSED,
             f"cannot kill {node}, because its process id is unknown (the node is {found.state}); "
-            "try again when `dynamo-ray status` shows that it is up",
+            f"wait until it is up, or if it is frozen, run `dynamo-ray restart {node}`",
         )
     if problem := running.kill_error(found):
         raise CommandError(Exit.REFUSED, problem)

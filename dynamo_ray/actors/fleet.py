@@ -60,6 +60,7 @@ HEDGE_S = 1.0
 # How long startup may go without progress. Reading data during recovery counts as progress.
 START_S = 60.0
 POLL_S = 2.0
+TRY_VARIABLE = "DYNAMO_RAY_TRY"
 GONE_S, GONE_POLL_S = 30.0, 0.05
 _log = logging.getLogger("dynamo_ray.start")
 _advised: set[str] = set()
@@ -227,6 +228,10 @@ def _start(entry: roster.Entry, life: roster.Life, founding: Mapping[str, Any], 
     # of a series of failed starts tries those of the keeper.
     if life.failures and life.failures % 3 == 0 and life.cause != roster.NO_MEMORY:
         environment = scheduling.own_environment() | {"env_vars": environment.get("env_vars", {})}
+    # Ray remembers a failed environment for ten minutes or more, so each try gets a new one.
+    if environment.keys() - {"env_vars"}:
+        variables = {**environment.get("env_vars", {}), TRY_VARIABLE: os.urandom(4).hex()}
+        environment = {**environment, "env_vars": variables}
     handle = scheduling.create_actor(CLASSES[entry.role], options, args, environment)
     if handle is not None and not roster.record(life, ray_internals.actor_id(handle), args):
         ray.kill(handle)

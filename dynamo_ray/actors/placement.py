@@ -9,8 +9,10 @@ cluster can be created only while Ray's head is the only machine, so all its mem
 from __future__ import annotations
 
 import logging
+import os
 import random
 import re
+import signal
 import socket
 import time
 from collections import Counter
@@ -54,7 +56,7 @@ TASK_S = 20.0
 INSPECT_S = 60.0  # an ordinary Ray cluster may be so busy that a worker is slow to start
 SHORT_INSPECT_S = 15.0
 CONNECT_S = 3.0
-REPROBE_S = 60.0
+REPROBE_S, MAX_REPROBE_S = 60.0, 900.0
 CONCURRENCY = 64
 _log = logging.getLogger("dynamo_ray.start")
 
@@ -111,6 +113,27 @@ _planned: dict[str, list[Machine]] = {}
 _inspect_s = ContextVar("inspect_s", default=INSPECT_S)
 _FAILED = "a Ray task failed or timed out there; check its load, and that it has dynamo-ray"
 _SLOW = Disk(problem=_FAILED)  # no answer after a short wait, so a longer one is still worth trying
+
+
+_used: set[str] = set()  # in a keeper that leads, the machines that have nodes
+_first_probes: dict[str, float] = {}  # by the id of the Ray node
+
+
+def note_used(machines: Collection[str]) -> None:
+    """Probe all other Ray nodes ever more rarely, or the autoscaler would never find them idle."""
+    if _used and not _used.issuperset(machines):  # a command may have named a disk
+        _disks.clear()
+        _probes.clear()
+    _used.clear()
+    _used.update(machines)
+
+
+def _is_due(ray_node: str, probed_at: float, machine: str | None) -> bool:
+    """Return whether to probe a Ray node again. `machine` is None unless it has answered."""
+    now = time.monotonic()
+    age_s = probed_at - _first_probes.setdefault(ray_node, now)
+    is_idle = bool(_used) and machine is not None and machine not in _used - {""}
+    return now - probed_at > max(REPROBE_S, min(age_s, MAX_REPROBE_S) if is_idle else 0.0)
 
 
 @contextmanager
@@ -200,11 +223,16 @@ def inspected(folder: str) -> list[RayNode]:
     """Return the Ray nodes that answer, each with what it has in the data directory `folder`."""
     nodes, before = _alive(), _disks.get(folder, {})
     known = _disks[folder] = {n["NodeID"]: before.get(n["NodeID"], (-inf, None)) for n in nodes}
-    since, draining = time.monotonic() - REPROBE_S, draining_nodes()
+    draining = draining_nodes()
     nodes = [one for one in nodes if one["NodeID"] not in draining]
     can_wait = _inspect_s.get() == INSPECT_S
-    last = ((one, *known[one["NodeID"]]) for one in nodes)
-    if due := [one for one, at, disk in last if at < since or (can_wait and disk is _SLOW)]:
+
+    def is_due(ray_node: str) -> bool:
+        at, disk = known[ray_node]
+        machine = disk.name if disk and disk.problem != _FAILED else None
+        return _is_due(ray_node, at, machine) or (can_wait and disk is _SLOW)
+
+    if due := [one for one in nodes if is_due(one["NodeID"])]:
         answers = _inspect(folder, dict.fromkeys(_reachable_ids(due), ""))
         known |= {one["NodeID"]: (time.monotonic(), answers.get(one["NodeID"])) for one in due}
     return [
@@ -276,9 +304,12 @@ _logged: set[str] = set()  # the unresponsive Ray nodes that have been logged
 
 def _responsive(nodes: Sequence[dict[str, Any]]) -> dict[str, int]:
     """Return {Ray node id: number of cores} for those of `nodes` that answered a recent probe."""
-    since = time.monotonic() - REPROBE_S
-    due = [one for one in nodes if _probes.get(one["NodeID"], (-inf, 0))[0] < since]
-    if due:
+
+    def is_due(node: dict[str, Any]) -> bool:
+        at, cores = _probes.get(node["NodeID"], (-inf, 0))
+        return _is_due(node["NodeID"], at, node["Labels"].get(MACHINE) if cores else None)
+
+    if due := [*filter(is_due, nodes)]:
         cores = _run_probes(_reachable_ids(due))
         now = time.monotonic()
         _probes.update((node["NodeID"], (now, cores.get(node["NodeID"], 0))) for node in due)
@@ -443,6 +474,14 @@ def do_on_each(act: Callable[..., Any], *args: Any) -> list[Any]:
     """Call `act(*args)` on each Ray node that can run a task; return the results that arrive."""
     ids = reachable_among(alive_ids() - draining_nodes())
     return [*replies({one: _on_ray_node(one, act).remote(*args) for one in ids}, TASK_S).values()]
+
+
+def kill_process(record: ActorRecord) -> None:
+    """Send SIGKILL to a live actor's process, which `ray.kill` may only ask to exit."""
+    if record.ray_node and record.pid:
+        call = _on_ray_node(record.ray_node, os.kill).remote(record.pid, signal.SIGKILL)
+        if not ray.wait([call], timeout=TASK_S)[0]:
+            ray.cancel(call, force=True)  # later, the pid could be another process's
 
 
 def _on_ray_node(node_id: str, act: Callable[..., Any]) -> Any:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -19,7 +19,7 @@ from typing import Any
 
 import ray
 
-from dynamo_ray.actors import fleet, pool, rate_limits, release_check, scheduling
+from dynamo_ray.actors import fleet, placement, pool, rate_limits, release_check, scheduling
 from dynamo_ray.actors.fleet import COORDINATOR, NODE, ClusterInfo
 from dynamo_ray.actors.keeper import roster
 from dynamo_ray.actors.replies import replies
@@ -28,11 +28,19 @@ from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.machines import MACHINE
 from dynamo_ray.core.membership.pool import Scaling, serving
 from dynamo_ray.core.membership.ring import Ring
-from dynamo_ray.core.membership.rolling import GONE, TEMP_COORDINATOR, MemberState, in_order
+from dynamo_ray.core.membership.rolling import (
+    GONE,
+    TEMP_COORDINATOR,
+    MemberState,
+    frozen_among,
+    in_order,
+)
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.core.setting_changes import rate_limits_of, with_values
 from dynamo_ray.core.settings import settings_from
 from dynamo_ray.errors import ClusterNotFoundError, UnavailableError
+from dynamo_ray.ray_compat import ray_internals
+from dynamo_ray.ray_compat.ray_internals import ActorRecord
 
 ANSWER_S = 5.0
 # Extra time for a live member to report its release, which is slow on a busy machine.
@@ -89,9 +97,9 @@ def observe(cluster: str) -> ObservedCluster:
     for name in answering:
         described[name]["runs"] = running.get(name, {}).get("runs", "")
     place = replace(place, view=fleet.merged(place.view, described.values()))
-    placement = placed(place.config, place.view)
+    slots = placed(place.config, place.view)
     roles = dict.fromkeys(nodes, NODE) | dict.fromkeys(coordinators, COORDINATOR)
-    expected = {member.name: NODE for member in placement.ring.members}
+    expected = {member.name: NODE for member in slots.ring.members}
     expected |= {record.name: COORDINATOR for record in serving(place.view)}
     for name in expected.keys() - roles.keys():
         is_due = name in fleet.member_names(cluster, expected[name])  # a keeper restarts it
@@ -108,7 +116,7 @@ def observe(cluster: str) -> ObservedCluster:
     lasting = frozenset(
         one.member for one in roster.entries(cluster) if not one.is_restarted_by_ray
     )
-    moving = len(placement.under_way)
+    moving = len(slots.under_way)
     newest = max([place.config, *configs.values()], key=lambda one: one.revision)
     place, ordered = replace(place, config=newest), in_order(members)
     return ObservedCluster(place, moving, described, ordered, lasting, substitute, configs)
@@ -246,6 +254,33 @@ def restart(observed: ObservedCluster, member: MemberState, encrypt: str) -> Non
     host = "" if place.has_machines else place.host
     with _recreating:
         fleet.recreate(place, member.role, member.name, folder_of(observed), host)
+
+
+def frozen(observed: ObservedCluster, names: Collection[str]) -> list[str]:
+    """Return those of the members `names` that have a process, which answers nobody."""
+    named = (one for one in observed.members if one.name in names)
+    found = frozen_among(named, observed.described)
+    return [name for name in found if name in observed.lasting and _process_of(observed, name)]
+
+
+def _process_of(observed: ObservedCluster, name: str) -> tuple[Any, ActorRecord] | None:
+    with suppress(ClusterNotFoundError):  # a keeper is about to restart it
+        handle = fleet.find(observed.place.config.name, observed.member(name).role, name)
+        record = scheduling.in_ray(ray_internals.actor_record, ray_internals.actor_id(handle))
+        return (handle, record) if record.ray_node else None
+    return None
+
+
+def kill_frozen(observed: ObservedCluster, name: str) -> None:
+    """Kill a member without asking it to stop. A keeper restarts it."""
+    if process := _process_of(observed, name):
+        handle, record = process
+        placement.kill_process(record)  # first, or it could keep its directory locked
+        entries = (one for one in roster.entries(observed.place.config.name) if one.member == name)
+        if not scheduling.in_ray(
+            ray_internals.actor_record, ray_internals.actor_id(handle)
+        ).is_dead:
+            fleet.kill_to_restart(entries, handle, None)
 
 
 def restart_keeper_actor(cluster: str) -> None:

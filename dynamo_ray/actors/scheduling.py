@@ -7,7 +7,8 @@ group. A `Where` is plain data that chooses the Ray node: Ray's selectors, `NEAR
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from functools import lru_cache
+from functools import cache, lru_cache, partial
+from types import SimpleNamespace
 from typing import Any, TypeVar
 
 import ray
@@ -53,13 +54,16 @@ def helper(where: Where, name: str = "") -> dict[str, Any]:
 
 def task(function: Callable[..., Any], where: Where) -> Any:
     """Return `function` as a Ray task, ready for `.remote`."""
+    options = {"max_retries": 0, "runtime_env": {"env_vars": PRIORITY}, **_common(where)}
+    return SimpleNamespace(remote=partial(_caller().options(**options).remote, function))
 
-    def dynamo_ray_task(*args: Any) -> Any:  # Ray changes the function that it is given
+
+@cache  # Ray stores each new function for as long as the job's actors live
+def _caller() -> Any:
+    def dynamo_ray_task(function: Callable[..., Any], *args: Any) -> Any:  # pickled by value
         return function(*args)
 
-    return ray.remote(dynamo_ray_task).options(
-        max_retries=0, runtime_env={"env_vars": PRIORITY}, **_common(where)
-    )
+    return ray.remote(dynamo_ray_task)
 
 
 def _common(where: Where) -> dict[str, Any]:
@@ -67,7 +71,7 @@ def _common(where: Where) -> dict[str, Any]:
     if near := where.get(NEAR):
         strategy = NodeAffinitySchedulingStrategy(near, soft=True)
     elif where == ON_HEAD:
-        strategy = NodeAffinitySchedulingStrategy(_head_id(), soft=False)
+        strategy = NodeAffinitySchedulingStrategy(head_id(), soft=False)
     # Without a resource request, a random Ray node schedules an actor, and that node may be dead.
     options = {"num_cpus": 0, "scheduling_strategy": strategy, **_own_resource(NAMESPACE, SHARE)}
     return options | {name: one for name, one in where.items() if name not in (NEAR, *ON_HEAD)}
@@ -78,7 +82,7 @@ def _own_resource(name: str, amount: float) -> dict[str, Any]:
     return {"resources": {resource: amount}} if resource else {"memory": 1}
 
 
-def _head_id() -> str:
+def head_id() -> str:
     nodes = ray.nodes()  # type: ignore[no-untyped-call]
     for node in (one for one in nodes if one["Alive"] and HEAD in one["Resources"]):
         return str(node["NodeID"])

@@ -239,7 +239,7 @@ class Cluster(NodeChanges, ClusterAddOns):
                 return node.pid
         raise BadRequestError(
             f"cluster {self.name!r} has no running node {name!r}; `dynamo-ray status` lists the"
-            " nodes"
+            " nodes, and `dynamo-ray restart NODE` restarts a frozen one"
         )
 
     def stop(self) -> None:

@@ -83,10 +83,16 @@ def restart(cluster: str, names: Sequence[str] | None, dry_run: bool, wait_s: fl
                 " or name no member to restart all"
             )
     members = _to_restart(observed, set(known if names is None else names))
+    frozen = actors.rolling_restart.frozen(observed, names or ())
+    rest = [name for name in members if name not in frozen]
     if not dry_run:
         with actors.rolling_restart.upgrade_lock(cluster):
-            upgrading.Rollout(cluster, wait_s, task="restart").run(members)
-    return Restart(members, {}, 1, upgrading.risks_of(observed, members))
+            rollout = upgrading.Rollout(cluster, wait_s, task="restart")
+            rollout.restart_frozen(observed, frozen)
+            if rest or not frozen:
+                rollout.run(rest)
+    killed = (f"{name} does not answer, so it is killed, as in a crash" for name in frozen)
+    return Restart((*frozen, *rest), {}, 1, (*killed, *upgrading.risks_of(observed, rest)))
 
 
 def change(

@@ -249,6 +249,15 @@ class Rollout:
                 {*actors.fleet.data_dirs(observed.described)}, keep_all, config.cluster_id
             )
 
+    def restart_frozen(self, observed: ObservedCluster, names: Sequence[str]) -> None:
+        """Kill members that serve nobody, whatever the cluster's health, and await their return."""
+        for name in names:
+            _log.info("%s does not answer, and is killed", name)
+            actors.rolling_restart.kill_frozen(observed, name)
+        for member in map(observed.member, names):
+            self._wait_for(member, member.encrypt, None)
+            _log.info("%s is back", member.name)
+
     def _save(self, observed: ObservedCluster, waiting: Sequence[str]) -> None:
         """Save the requested encryption mode in CLUSTER.json, for later starts of the cluster.
 

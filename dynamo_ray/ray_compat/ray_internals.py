@@ -14,7 +14,7 @@ import re
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from functools import cache, wraps
+from functools import cache, lru_cache, wraps
 from pathlib import Path
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 
@@ -33,6 +33,7 @@ NO_JOB = b":job_id:ffffffff\n"
 KV = "experimental.internal_kv"
 NODE_ID = "ray.io/node-id"
 PACKAGES = ("working_dir", "py_modules")  # Ray keeps these for as long as an actor names them
+PIN_S = 10 * 365 * 86_400
 
 
 def _ray(module: str = "") -> Any:
@@ -337,6 +338,7 @@ class ActorRecord(NamedTuple):
     was_killed: bool = False  # by `ray.kill`, without `no_restart=False`
     lacked_memory: bool = False
     reason: str = ""
+    pid: int = 0  # of its process, if it is alive
 
 
 _needs_actors = _needed_to("restart the members of a cluster")
@@ -361,7 +363,7 @@ def actor_record(actor: str) -> ActorRecord:
     row = _ray("core.generated.gcs_pb2").ActorTableData.FromString(packed)
     if row.state != row.DEAD:
         ray_node = row.address.node_id.hex() if row.state == row.ALIVE else ""
-        return ActorRecord(False, ray_node, tuple(row.label_selector.items()))
+        return ActorRecord(False, ray_node, tuple(row.label_selector.items()), pid=row.pid)
     died = row.death_cause.actor_died_error_context
     text = "".join(getattr(one, "error_message", "") for _, one in row.death_cause.ListFields())
     return ActorRecord(
@@ -398,7 +400,24 @@ def create_in(
         environment, {name: one for name, one in fields.items() if name in PACKAGES and one}
     )
     environment.serialize = lambda: json.dumps(dict(fields))
-    return _ray().remote(kind)._remote(args=args, runtime_env=environment, **options)
+    return _actor_class(kind)._remote(args=args, runtime_env=environment, **options)
+
+
+@lru_cache(maxsize=8)  # Ray stores each new class for as long as the job's actors live
+def _actor_class(kind: type) -> Any:
+    return _ray().remote(kind)
+
+
+def packages_of(environment: Mapping[str, Any]) -> set[str]:
+    """Return the archives of a runtime environment that are stored in Ray's head."""
+    named = [environment.get("working_dir"), *(environment.get("py_modules") or ())]
+    return {one for one in named if isinstance(one, str) and one.startswith("gcs://")}
+
+
+@_falls_back(None, "keep the members' code after a restart of Ray's head")
+def pin_package(uri: str) -> None:
+    """Keep Ray from deleting a package, until its head restarts."""
+    _ray(KV)._pin_runtime_env_uri(uri, expiration_s=PIN_S)
 
 
 @_falls_back("", "place members without reserving a byte of Ray's resource `memory`")

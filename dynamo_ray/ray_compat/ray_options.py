@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import warnings
 from collections.abc import Mapping
-from copy import deepcopy
+from copy import copy
 from typing import Any, TypedDict
 
 
@@ -65,5 +65,15 @@ def with_defaults(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the arguments for `ray.init`: this module's defaults, overridden by `options`."""
     merged = {**_defaults, **options}
     if "runtime_env" in merged:  # Ray replaces the paths in it, and a later call compares it
-        merged["runtime_env"] = deepcopy(merged["runtime_env"])
+        merged["runtime_env"] = _copied(merged["runtime_env"])
     return merged
+
+
+def _copied(given: Any) -> Any:
+    """Copy nested dicts and lists, but not what they hold, which may be a module."""
+    if isinstance(given, list):
+        return [*map(_copied, given)]
+    if isinstance(given, dict):
+        given = copy(given)
+        dict.update(given, {name: _copied(one) for name, one in given.items()})
+    return given

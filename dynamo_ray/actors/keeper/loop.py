@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import ray
 
-from dynamo_ray.actors import fleet, following_store, placement, pool
+from dynamo_ray.actors import fleet, following_store, placement, pool, scheduling
 from dynamo_ray.actors.fleet import COORDINATOR, NODE, ClusterInfo
 from dynamo_ray.actors.following import NodeChanger
 from dynamo_ray.actors.keeper import roster
@@ -25,6 +25,7 @@ from dynamo_ray.actors.keeper.watch import Watch
 from dynamo_ray.actors.rolling_restart import is_upgrading
 from dynamo_ray.core.following.journal import Journal
 from dynamo_ray.core.keeper import repairs
+from dynamo_ray.core.keeper.absences import absences
 from dynamo_ray.core.keeper.keeper import Action, Keeper, RequestMachines
 from dynamo_ray.core.keeper.observation import KEEPER_ACTOR, Actor, Death, Observation, Survey
 from dynamo_ray.core.membership.pool import serving
@@ -196,6 +197,10 @@ class KeeperLoop:
         alive = self._names.keys() - self._watch.died
         absent = (one for one in self._entries if one.member not in alive)
         self._ended = {one.death: one for one in map(roster.ended, absent) if one}
+        environments = [one.life.environment for one in self._ended.values()]
+        environments += [scheduling.own_environment()] if is_watching else []
+        if any(map(ray_internals.packages_of, environments)):
+            self._try("packages", roster.keep_packages, self._cluster)
         self._watch.watch(self._names if is_watching else {})
         causes = {
             one.member: self._ended[one].life.cause for one in self._ended if one.failures > 1
@@ -210,15 +215,19 @@ class KeeperLoop:
 
     def _survey(self, info: ClusterInfo) -> Survey:
         actors, server = self._watch.actors(), self._server
+        nodes = (server.ring if server else placed(info.config, info.view).ring).members
+        silent_s = server.silences() if server else {}
+        suspected = [one for one in nodes if one.node in silent_s]
+        missed = [one.name for one in suspected] + [one.name for one in serving(info.view)]
+        self.notices += absences(missed, actors, {one.member for one in self._entries})
         if not info.has_machines:
             return Survey(actors, {}, {}, ())
+        joining = {one.machine for one in info.view.nodes().values()}
+        placement.note_used(joining | {one.machine for one in nodes})
         for death, ended in self._ended.items():
             if death.failures > 1:  # an autoscaler may end the actors that wait for their machines
                 places = placement.candidates(ended.life.where)
                 actors[death.member] = Actor(death.actor, places, answers=False, is_pending=True)
-        nodes = (server.ring if server else placed(info.config, info.view).ring).members
-        silent_s = server.silences() if server else {}
-        suspected = [one for one in nodes if one.node in silent_s]
         survey = Survey(
             actors,
             {one.name: one.machine for one in nodes},

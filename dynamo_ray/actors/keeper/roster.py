@@ -3,6 +3,7 @@
     CLUSTER/ROLE/MEMBER/ENTRY         the arguments of the member's actors
     CLUSTER/ROLE/MEMBER/ENTRY/ACTOR   a `Life`: how that actor was started
     CLUSTER/start-JOB                 while a `start` in that job of Ray is creating the members
+    CLUSTER/head                      the id of the head that last counted the packages' users
 
 ENTRY is random, and new whenever the member gets new arguments. A keeper adds no entry when it
 restarts a member, so one that was paused cannot bring back what a command has ended or changed.
@@ -141,6 +142,19 @@ def is_wanted(entry: Entry) -> bool:
 
 def note_start(cluster: str) -> None:
     _put(f"{cluster}/start-{scheduling.own_job()}", True)
+    _put(f"{cluster}/head", scheduling.head_id(), overwrite=True)
+
+
+def keep_packages(cluster: str) -> None:
+    """Keep the members' packages in a head that has restarted, and forgotten who uses them.
+
+    It would delete them with the first actor that is created after that, and ends.
+    """
+    if (head := scheduling.head_id()) != _get(f"{cluster}/head"):
+        lives = filter(None, map(_first_life, entries(cluster)))
+        for uri in {uri for one in lives for uri in ray_internals.packages_of(one.environment)}:
+            ray_internals.pin_package(uri)
+        _put(f"{cluster}/head", head, overwrite=True)
 
 
 def note_end_of_start(cluster: str) -> None:

@@ -44,7 +44,11 @@ class _Watched:
 
     @property
     def answers(self) -> bool:
-        return bool(self.ray_node) and time.monotonic() < self.asked_at + HOLD_S + LATE_S
+        return bool(self.ray_node) and not self.is_overdue
+
+    @property
+    def is_overdue(self) -> bool:
+        return time.monotonic() >= self.asked_at + HOLD_S + LATE_S
 
 
 class Watch:
@@ -115,5 +119,6 @@ class Watch:
             else:
                 record, labels = ray_internals.actor_record(actor), labels or placement.ray_labels()
                 at = placement.ray_nodes_of(record, labels)
-                found[member] = Actor(actor, at, answers=False, is_pending=not record.ray_node)
+                is_frozen = bool(record.ray_node and one.call) and one.is_overdue
+                found[member] = Actor(actor, at, False, not record.ray_node, is_frozen)
         return found

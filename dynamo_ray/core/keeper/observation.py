@@ -31,6 +31,8 @@ class Actor:
     """The Ray node on which it runs or, while it is pending, those on which it may start."""
     answers: bool = True
     is_pending: bool = False
+    is_frozen: bool = False
+    """Whether it has a process that has let a call wait for far too long."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -262,6 +262,14 @@ def sole_blockers(
     return ()
 
 
+def frozen_among(members: Iterable[MemberState], statuses: Statuses) -> list[str]:
+    """Return those of `members` that do not answer Ray, except nodes that no member suspects."""
+    up = [one for one in statuses.values() if one["state"] == "up"]
+    suspected = {name for one in up for name in one.get("suspected", ())}
+    silent = (one for one in members if one.state == "down")
+    return [one.name for one in silent if one.role != NODE_ROLE or one.name in suspected or not up]
+
+
 def _without_hints(owners: Iterable[str], status: Mapping[str, Any]) -> dict[str, Any]:
     return {**status, "hints": {**status.get("hints", {}), **dict.fromkeys(owners, 0)}}
 
