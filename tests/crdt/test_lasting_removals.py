@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from itertools import product
+from itertools import combinations, product
 
 import pytest
 
@@ -92,6 +92,16 @@ def test_expired_sibling_stays_only_for_an_item_of_a_sibling_that_stays():
     remover, second, other = sibling((1, 3), 2), sibling((2, 3)), sibling((0, 1))
     assert still_needed([second, other, remover], [sibling((1, 2), 1)]) == {remover, second}
     assert still_needed([remover], [sibling((2, 4), 2, 3)]) == set()
+
+
+def test_expired_sibling_stays_whichever_of_the_other_siblings_items_it_removes():
+    holder = sibling((1, 6), 1, 2, 3, 4, 5)
+    for start, end in combinations(range(1, 7), 2):
+        ids = range(start, end)
+        assert not still_needed([sibling((start, end), *ids)], [holder])
+        for gone in ids:
+            remover = sibling((start, end), *(one for one in ids if one != gone))
+            assert still_needed([remover], [holder]) == {remover}
 
 
 def test_nodes_read_ids_of_every_size_and_survive_a_truncated_sibling():

@@ -51,6 +51,17 @@ def test_log_positions_rise_by_one_and_survive_a_restart() -> None:
     assert store.position == 3 and store.append([record(3)]) == 4
 
 
+def test_lent_log_reports_whether_an_append_has_succeeded() -> None:
+    disk = MemoryDisk()
+    store = started(disk)
+    store.append([record(0)])
+    before, lent = disk.size(FIRST), store.lend_log(1000, 10)
+    assert lent is not None and callable(lent.file)
+    assert lent.file(b"frame") and disk.size(FIRST) == before + len(b"frame")
+    disk.room = 0
+    assert not lent.file(b"frame")
+
+
 def test_large_batch_of_records_is_split_into_frames_but_appended_in_one_write(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

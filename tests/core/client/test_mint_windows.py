@@ -147,7 +147,7 @@ def test_long_window_postpones_the_hedge_unless_a_row_with_a_context_would_wait(
 
 
 @pytest.mark.parametrize(
-    "timeout_s, lefts_s", [(DefaultTimeout(2), [2, 2, 1.5]), (2.0, [1.5, 1, 0.5])]
+    "timeout_s, lefts_s", [(DefaultTimeout(2), [2, 2, 1.5, 1, 0.5]), (2.0, [1.5, 1, 0.5])]
 )
 def test_only_a_default_timeout_makes_up_for_lapses_and_only_twice(timeout_s, lefts_s):
     call, _ = started(timeout_s=timeout_s)

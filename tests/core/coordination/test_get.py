@@ -222,6 +222,18 @@ def test_get_that_no_owner_answers_by_its_deadline_fails_with_the_error_code_unk
     assert get.on_deadline() == [Done(GetOutcome([None], True, (late,)))]
 
 
+# Replies that are too long.
+
+
+def test_get_fails_as_a_whole_and_only_once_if_an_owners_reply_is_too_long() -> None:
+    get = CheckedGet(Fetch([b"k", b"l"], [7, 7]), Route((A, B, C), (D,)), 2)
+    get.start()
+    get.on_fetched(A, Fetched([OLD, None]))
+    failures = tuple(Failure(row, Code.TOO_LONG, 2, 1) for row in (0, 1))
+    assert get.on_refused(B, Code.TOO_LONG) == [Done(GetOutcome([None, None], False, failures))]
+    assert get.on_refused(C, Code.TOO_LONG) == [] and get.closed
+
+
 # Overload.
 
 

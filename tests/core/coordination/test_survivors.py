@@ -67,6 +67,7 @@ def report(*states):
         (written(dot("a", 1)), False),
         (written(dot("a", 3), dot("a", 1), OWN), False),  # the minter's next put came first
         (written(dot("a", 3)), False),
+        (written(dot("a", 1, key_epoch=2)), False),
         (OLD, True),
         (written(dot("a", 3), dot("a", 1), OWN, dot("b", 1)), True),
     ],

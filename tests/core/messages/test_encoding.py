@@ -215,6 +215,11 @@ def test_decoder_refuses_a_message_with_too_many_fields(message: Any) -> None:
         from_fields(message.KIND, [*to_fields(message), *9 * [0]])
 
 
+def test_ttl_that_keeps_a_lifetime_has_the_number_that_the_protocol_gives() -> None:
+    """An earlier release would refuse a higher number, and take a lower one for a lifetime."""
+    assert KEEP_TTL == 100 * 366 * 86_400_000 + 1
+
+
 def test_retry_flag_is_encoded_only_if_it_is_set() -> None:
     """Older releases refuse the extra field, so other puts must keep their old encoding."""
     mint = next(one for one in MESSAGES if type(one) is Mint)

@@ -15,6 +15,7 @@ from dynamo_ray.core.versions.garbage import (
     last_change_ms,
 )
 from dynamo_ray.core.versions.pruning import idle_writers, without_writers, writers_in
+from dynamo_ray.core.versions.self_contained import is_droppable
 from dynamo_ray.core.versions.version import Kind, State, decode, decode_strict, encode, purged
 from tests.core.histories import dot, state, version, writer
 
@@ -40,6 +41,18 @@ def test_key_is_garbage_once_all_its_versions_are_deleted_or_expired(
 ) -> None:
     held = decode(state(*versions))  # type: ignore[arg-type]
     assert dead_since_ms(held) == since_ms
+
+
+@pytest.mark.parametrize(
+    "key_epoch, needs_tombstone", [(2**39 + 1, False), (2**39 + 2, True), (1, True)]
+)
+def test_expired_overwrite_is_dropped_alone_only_with_bits_39_and_0_in_its_key_epoch(
+    key_epoch: int, needs_tombstone: bool
+) -> None:
+    """Stored writer ids have these bits, so all releases must read them alike."""
+    overwrite = EXPIRING._replace(dot=dot("a", 2, key_epoch))
+    held = state(overwrite, also_seen=[dot("a", 1, key_epoch)])
+    assert is_droppable(held, 900) != needs_tombstone
 
 
 def test_is_plain_value_is_false_for_tombstones_ttls_siblings_and_multiple_writers() -> None:

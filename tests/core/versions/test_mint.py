@@ -200,6 +200,14 @@ def test_context_returned_to_a_retry_covers_no_unseen_versions() -> None:
     assert retry_context(joined, A1, seen(B1)) == seen(B1, A1)
 
 
+@pytest.mark.parametrize("successor", [A1, C1], ids=["lower dot", "higher dot"])
+def test_context_returned_to_a_retry_does_not_cover_the_write_that_replaced_the_put(
+    successor: Dot,
+) -> None:
+    held = state(version(successor, b"later"), also_seen=[B1])
+    assert retry_context(held, B1, None) == seen(B1)
+
+
 def test_lookup_of_a_nodes_latest_write_in_a_vector_clock_ranks_epoch_above_counter() -> None:
     prefix = node_id("a") + incarnation(1)
     held = state(
