@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from dynamo_ray.core.cluster_state import Act, Record
+from dynamo_ray.core.cluster_state import Act, Record, State
 from dynamo_ray.errors import ClusterNotFoundError, DynamoError
 from dynamo_ray.profiles import stop_marks
 from dynamo_ray.profiles.files import (
@@ -17,7 +17,7 @@ from dynamo_ray.profiles.files import (
     remove_profile,
 )
 from dynamo_ray.profiles.locks import is_held, stopping, under_way
-from dynamo_ray.profiles.lookup import data_dir_of, is_kept, known_clusters, nothing_runs
+from dynamo_ray.profiles.lookup import data_dir_of, is_kept, known_clusters, missing, nothing_runs
 from dynamo_ray.profiles.other_machines import check_not_elsewhere, is_out_of_reach, silent_machine
 from dynamo_ray.profiles.ray_addresses import other_ray
 
@@ -48,6 +48,8 @@ def stop(target: Target, change: Change, name: str | None = NAME, as_json: bool 
         _check_is_here(name, profile)
     if is_stopped:
         return _stop_stopped(seen, change, as_json)
+    if seen.state in (State.STARTING, State.STOPPING):
+        raise ClusterNotFoundError(missing(name))
     instance = profile.ray if profile and profile.ray.get("started_here") else {}
     others = [one.name for one in clusters_sharing(name, instance)] if instance else []
     check_known(name, profile)  # before the user is asked

@@ -32,6 +32,7 @@ from dynamo_ray.actors.replies import replies
 from dynamo_ray.actors.scheduling import NAMESPACE, Environment, Where
 from dynamo_ray.core.cluster_state import InRay, State, refusal
 from dynamo_ray.core.keeper.observation import KEEPER_ACTOR
+from dynamo_ray.core.keeper.restarts import STOP_ROUNDS
 from dynamo_ray.core.membership.cluster_config import ClusterConfig, config_from
 from dynamo_ray.core.membership.health import grouped_advice
 from dynamo_ray.core.membership.levels import published_level
@@ -545,11 +546,11 @@ def end(cluster: str, *names: str) -> None:
 
 def end_all(cluster: str, but: str = "") -> None:
     """Empty the roster, and stop the keeper actor and all members except the caller, `but`."""
-    for _ in range(2):  # the leader may just have added a member
+    for _ in range(STOP_ROUNDS):
         handles = [handle for name, handle in members(cluster).items() if name != but]
         # After an interruption, no member may go on serving while nobody would restart it.
         stop(handles, lambda: roster.forget(f"{cluster}/"))
-    _end_keeper_actor(cluster)
+        _end_keeper_actor(cluster)  # it may be the leader
 
 
 def end_remains(cluster: str) -> None:

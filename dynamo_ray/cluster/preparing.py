@@ -267,7 +267,7 @@ def check_not_running(folder: Path, name: str) -> None:
         )
     raise ClusterExistsError(
         f"cluster {name!r} is running already, in another Ray cluster; use `connect` to reach it,"
-        " or stop it first"
+        f" or stop it first with `dynamo-ray stop {name}`"
     )
 
 

@@ -24,7 +24,7 @@ from dynamo_ray.cluster.finding import on_disks, originals
 from dynamo_ray.cluster.finding.signs import Seen, look
 from dynamo_ray.cluster.handle import Cluster
 from dynamo_ray.cluster.start_arguments import StartArguments, check_no_host
-from dynamo_ray.core.cluster_state import TABLE, Act, InRay, Record, Signs, State, state_of
+from dynamo_ray.core.cluster_state import TABLE, Act, InRay, Record, Signs, State, advice, state_of
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.machines import one_machine_notice
 from dynamo_ray.core.membership.slots import placed
@@ -264,7 +264,7 @@ def plan_running(request: Request, attach: Callable[[], Cluster]) -> Plan:
     if not request.exist_ok and request.state is State.RESTARTING:
         raise ClusterExistsError(
             f"cluster {name!r} is running already, on Ray at {ray_address}, but no member answers"
-            f" yet; {TABLE[request.state].advice.format(name=name)}"
+            f" yet; {advice(name, request.state)}"
         )
     if not request.exist_ok:
         raise ClusterExistsError(

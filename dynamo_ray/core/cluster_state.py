@@ -1,6 +1,6 @@
 """Whether a cluster runs, as one named state, and what each command does in that state.
 
-cluster/finding/signs.py gathers the signs, and docs/internals/keeper.md explains the states.
+cluster/finding/signs.py gathers the signs, and docs/reference/cli.md explains the states.
 """
 
 from __future__ import annotations
@@ -65,7 +65,8 @@ class Signs:
 def state_of(signs: Signs) -> State:
     """Return the state that `signs` show. The first rule that applies decides."""
     in_ray, is_started = signs.in_ray, signs.record is Record.RUNNING
-    if signs.command is not None:
+    may_run = signs.is_held or signs.may_listen or signs.is_launched_ray_alive
+    if signs.command is not None and not (is_started and may_run):  # a spreading takes hours
         return signs.command
     if in_ray is InRay.REMAINS:
         return State.ABANDONED
@@ -87,7 +88,7 @@ def state_of(signs: Signs) -> State:
     is_unproven = in_ray is InRay.SILENT or (signs.may_listen and in_ray is InRay.NO_RAY)
     if is_unproven and signs.record is not Record.STOPPED:
         return State.UNKNOWN
-    return State.STOPPED if signs.is_founded else State.FOUNDING
+    return signs.command or (State.STOPPED if signs.is_founded else State.FOUNDING)
 
 
 class Act(Enum):
@@ -113,27 +114,32 @@ class Row(NamedTuple):
 _RUNS, _REFUSES = Act.RUNS, Act.REFUSES
 _START = "restart it with `dynamo-ray start {name}`"
 _STOP = "stop it: `dynamo-ray stop {name}`"
-_WAIT = "try again when `dynamo-ray clusters` shows that this has finished"
+_WAIT = "wait for it to finish, as `dynamo-ray clusters` shows"
 
 # A start in an unknown state is safe, because Ray's names and the nodes' locks admit only one run.
 TABLE = {
     State.ABSENT: Row(_RUNS, _REFUSES, _REFUSES, "create it with `dynamo-ray start {name}`"),
     State.FOUNDING: Row(_RUNS, Act.NOTHING, _RUNS, _START),
     State.STOPPED: Row(_RUNS, Act.NOTHING, _RUNS, _START),
-    State.STARTING: Row(Act.WAITS, _RUNS, _REFUSES, _WAIT),
-    State.STOPPING: Row(Act.WAITS, _RUNS, _REFUSES, _WAIT),
+    State.STARTING: Row(Act.WAITS, _REFUSES, _REFUSES, _WAIT),
+    State.STOPPING: Row(Act.WAITS, _REFUSES, _REFUSES, _WAIT),
     State.RUNNING: Row(Act.JOINS, _RUNS, _REFUSES, _STOP),
     State.RESTARTING: Row(Act.JOINS, _RUNS, _REFUSES, f"wait for its members, or {_STOP}"),
     State.ABANDONED: Row(Act.CLEARS, _RUNS, _REFUSES, _STOP),
-    State.ELSEWHERE: Row(_REFUSES, _REFUSES, _REFUSES, "run `dynamo-ray stop {name}` there"),
+    State.ELSEWHERE: Row(
+        _REFUSES, _REFUSES, _REFUSES, "use it there, or run `dynamo-ray stop {name}` there"
+    ),
     State.UNKNOWN: Row(_RUNS, _RUNS, _REFUSES, _STOP),
 }
 
 
+def advice(name: str, state: State) -> str:
+    return TABLE[state].advice.format(name=name)
+
+
 def refusal(name: str, state: State, why: str = "") -> str:
     """Return the error of a command that cannot run in `state`. `why` may add its cause."""
-    advice = TABLE[state].advice.format(name=name)
-    return f"cluster {name!r} {state.value}{f' ({why})' if why else ''}; {advice}"
+    return f"cluster {name!r} {state.value}{f' ({why})' if why else ''}; {advice(name, state)}"
 
 
 def shows_members(error: str) -> bool:

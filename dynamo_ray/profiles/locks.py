@@ -12,6 +12,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import NamedTuple, TextIO
 
+from dynamo_ray.core import cluster_state
 from dynamo_ray.errors import ClusterExistsError, DataDirectoryError
 from dynamo_ray.process import leases
 from dynamo_ray.profiles.files import NAME_PATTERN, NO_SPACE, advice_for, home
@@ -103,7 +104,8 @@ def _leased(path: Path, name: str, wait: bool) -> Iterator[None]:
 
 def _busy(name: str, holder: StartStopLock) -> ClusterExistsError:
     return ClusterExistsError(
-        f"cannot start or delete cluster {name!r} now, because {holder}; try again later"
+        f"cannot start or delete cluster {name!r} now, because {holder};"
+        f" {cluster_state.advice(name, cluster_state.State.STARTING)}"
     )
 
 

@@ -9,7 +9,7 @@ from contextlib import suppress
 from difflib import get_close_matches
 from pathlib import Path
 
-from dynamo_ray.core.cluster_state import State, refusal, shows_members
+from dynamo_ray.core.cluster_state import State, advice, refusal, shows_members
 from dynamo_ray.errors import DataDirectoryError
 from dynamo_ray.profiles.files import (
     CONFIG_FILE,
@@ -130,7 +130,7 @@ def missing(name: str, otherwise: str = "") -> str:
     """
     holder = holder_of(name)
     if holder is not None and not (holder.is_stop and holder.process == str(os.getpid())):
-        return f"{holder}; wait for it to finish"
+        return f"{holder}; {advice(name, State.STARTING)}"
     if host := other_machine(name):
         return runs_on(name, host)
     if shows_members(otherwise):

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from dynamo_ray.core.cluster_state import State, advice
 from dynamo_ray.core.leases import EXPIRY_S, Holder
 from dynamo_ray.errors import ClusterExistsError
 from dynamo_ray.process import leases
@@ -64,8 +65,8 @@ def is_out_of_reach(name: str) -> bool:
 
 def runs_on(name: str, host: str) -> str:
     return (
-        f"cluster {name!r} runs on machine {host}, which shares its folder with this one; use or"
-        " stop it there"
+        f"cluster {name!r} runs on machine {host}, which shares its folder with this one;"
+        f" {advice(name, State.ELSEWHERE)}"
     )
 
 

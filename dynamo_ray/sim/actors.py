@@ -25,7 +25,8 @@ class SimActors:
 
     `listed` has the machine of each Ray node that Ray takes for alive, and `current` the Ray node
     that runs on each machine. `roster` has the Ray node at which each member is to start, and
-    `deaths` how its last actor ended. The members in `roaming` can run on any Ray node.
+    `deaths` how its last actor ended. `entries` has the ids of the actors that each member has had
+    since it entered the roster. The members in `roaming` can run on any Ray node.
     """
 
     def __init__(self, reaches: Callable[[str], bool]) -> None:
@@ -34,6 +35,7 @@ class SimActors:
         self.actors: dict[str, SimActor] = {}
         self.roster: dict[str, str] = {}
         self.deaths: dict[str, Death] = {}
+        self.entries: dict[str, set[str]] = {}
         self.roaming = {KEEPER_ACTOR}
         self._reaches, self._ids = reaches, count()
 
@@ -48,11 +50,12 @@ class SimActors:
             self.kill(member)
 
     def enter(self, member: str, machine: str) -> None:
-        self.roster[member] = self.current[machine]
+        self.roster[member], self.entries[member] = self.current[machine], set()
         self.create(member, self.current[machine])
 
     def create(self, member: str, ray_node: str) -> None:
-        self.actors.setdefault(member, SimActor(str(next(self._ids)), ray_node))
+        actor = self.actors.setdefault(member, SimActor(str(next(self._ids)), ray_node))
+        self.entries.get(member, set()).add(actor.id)
         self.deaths.pop(member, None)
         self.schedule()
 
@@ -63,18 +66,27 @@ class SimActors:
             places = [one for one in usable if may_roam or one == actor.wanted]
             actor.ray_node = actor.ray_node or next(iter(places), "")
 
-    def kill(self, member: str) -> None:
+    def kill(self, member: str, is_deliberate: bool = False) -> None:
         """Kill a process. Ray restarts only the keeper actor."""
         if (actor := self.actors.pop(member, None)) is None:
             return
         if member == KEEPER_ACTOR:
             self.create(member, actor.wanted)
         elif member in self.roster:
-            self.deaths[member] = Death(member, actor.id)
+            self.deaths[member] = Death(member, actor.id, is_deliberate)
+
+    def is_of_entry(self, death: Death) -> bool:
+        """Return whether a dead actor belongs to its member's present entry on the roster."""
+        return death.actor in self.entries.get(death.member, ())
+
+    def forget(self, member: str) -> None:
+        """Take a member off the roster."""
+        self.roster.pop(member, None)
+        self.entries.pop(member, None)
+        self.deaths.pop(member, None)
 
     def remove(self, member: str) -> None:
-        self.roster.pop(member, None)
-        self.deaths.pop(member, None)
+        self.forget(member)
         self.actors.pop(member, None)
 
     def machine_of(self, member: str) -> str:

@@ -23,6 +23,7 @@ from dynamo_ray.core.following.journal import Journal
 from dynamo_ray.core.keeper import observation, repairs
 from dynamo_ray.core.keeper.keeper import Action, Keeper, RequestMachines
 from dynamo_ray.core.keeper.observation import KEEPER_ACTOR, Survey
+from dynamo_ray.core.keeper.restarts import STOP_ROUNDS
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.sim.actors import SimActors
@@ -49,7 +50,7 @@ class SimRay:
         self.shutdowns: dict[str, float] = {}
         """When Ray last recorded each machine's end as a shutdown, rightly or not."""
         self.limit, self.replace_after_s = 0, REPLACE_AFTER_S
-        self.has_head = True
+        self.has_head, self.has_stopped = True, False
         self.journal = Journal()
         self.removals: dict[bytes, bytes] = {}
         """The records of removed nodes that coordinators have published."""
@@ -97,9 +98,34 @@ class SimRay:
         self.off.discard(machine)
         self._update_processes()
 
-    def kill(self, *members: str) -> None:
+    def kill(self, *members: str, is_deliberate: bool = False) -> None:
         for member in members:
-            self.table.kill(member)
+            self.table.kill(member, is_deliberate)
+        self._update_processes()
+
+    def stop(self, rounds: int = STOP_ROUNDS) -> None:
+        """Begin the steps of `fleet.end_all`."""
+        self._take_steps(self._stop(rounds), lambda: True)
+
+    def _stop(self, rounds: int) -> Iterator[float]:
+        table = self.table
+        for _ in range(rounds):
+            actors = {name: one for name, one in table.actors.items() if name != KEEPER_ACTOR}
+            yield self._delay(True)
+            for actor in actors.values():
+                actor.has_left = True
+            for name in [*table.roster]:
+                table.forget(name)
+            yield self._delay(True)
+            self.kill(*(n for n in actors if table.actors.get(n) is actors[n]), is_deliberate=True)
+            yield self._delay(True)
+            table.actors.pop(KEEPER_ACTOR, None)
+        self.has_stopped = True
+
+    def _take_steps(self, steps: Iterator[float], is_alive: Callable[[], bool]) -> None:
+        """Run `steps`, which yields its pauses, beside the keepers' rounds while `is_alive()`."""
+        if is_alive() and (pause_s := next(steps, None)) is not None:
+            self.cluster.world.after(pause_s, None, self._take_steps, steps, is_alive)
         self._update_processes()
 
     def restart_ray(self, *machines: str, is_noticed: bool) -> None:
@@ -204,6 +230,10 @@ class SimRay:
         while True:
             self._acting.discard(me)
             yield POLL_S
+            if not table.roster:
+                if host is None:
+                    table.actors.pop(KEEPER_ACTOR, None)
+                continue
             if claim := keeper.claim(self.journal, world.now, self._serving()):
                 self.write(follower, claim)
             is_following = host in self.cluster.coordinators and bool(self.replace_after_s)
@@ -234,7 +264,7 @@ class SimRay:
         return [host.name for host in self.cluster.coordinators if host.name not in left]
 
     def _survey(self, host: Host | None) -> Survey:
-        nodes = [one.member for one in self.cluster.nodes if one.name in self.table.roster]
+        nodes = [one.member for one in self.cluster.nodes if one.name not in self._stopped]
         silent_s = host.call_inside(host.server.silences) if host else {}
         suspected = [one for one in nodes if one.node in silent_s]
         homes = {one.name: _home(one) for one in self.cluster.coordinators}
@@ -242,7 +272,7 @@ class SimRay:
             self.table.observed(),
             {one.name: one.machine for one in nodes},
             {name: self._on[name] for name in self._serving()},
-            [*homes],
+            [name for name in homes if name in self.table.roster],
             homes,
             {m: frozenset([one]) for m, one in self.table.current.items() if self.reaches(m)},
             {one.machine: silent_s[one.node] for one in suspected},
@@ -253,14 +283,17 @@ class SimRay:
     def _repair(self, me: str, action: Action) -> Iterator[float]:
         table = self.table
         match action:
-            case repairs.Restart(death) if death.member in table.roster:
+            case repairs.Restart(death) if table.is_of_entry(death):
                 table.create(death.member, table.roster[death.member])
+            case repairs.Forget(death) if table.is_of_entry(death):
+                table.forget(death.member)
+            case repairs.Recreate(node) if node not in table.actors and node not in self._stopped:
+                table.enter(node, _home(self.cluster.node(node)))
             case repairs.Move():
                 yield from self._move(action)
             case repairs.ResizePool():
-                for host in (c for c in self.cluster.coordinators if c.name not in self._serving()):
-                    table.remove(host.name)
-                    table.enter(host.name, _home(host))
+                own = table.actors[me]
+                self._take_steps(self._resize_pool(), lambda: table.actors.get(me) is own)
             case repairs.ShareAddresses():
                 while self._share_addresses:
                     self._share_addresses.pop()()
@@ -272,6 +305,15 @@ class SimRay:
             case RequestMachines(count):
                 self.requested = count
 
+    def _resize_pool(self) -> Iterator[float]:
+        table, serving = self.table, self.table.roster.keys() & self._serving()
+        for host in [one for one in self.cluster.coordinators if one.name not in serving]:
+            yield self._delay(True)
+            table.remove(host.name)
+            yield self._delay(True)
+            if host.name not in table.actors:
+                table.enter(host.name, _home(host))
+
     def _move(self, move: repairs.Move) -> Iterator[float]:
         table, name = self.table, move.member
         if (actor := table.actors.get(name)) is None or move.actor != actor.id:
@@ -282,7 +324,7 @@ class SimRay:
             actor.has_left = True
             self._update_processes()
             yield self._delay(True)
-        if table.actors.get(name) is actor:
+        if table.actors.get(name) is actor and name in table.roster:
             table.roster[name] = table.current[move.machine]
             table.kill(name)
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import socket
+from itertools import pairwise
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -160,3 +162,23 @@ def test_ray_node_marked_dead_is_not_probed(play: Any) -> None:
     fake.known[0]["Alive"] = False
     assert [one.address for one in machines()] == ["192.0.2.9", "192.0.2.2"]
     assert OLD not in fake.asked
+
+
+def test_keeper_leaves_a_machine_without_nodes_idle_for_longer_than_an_autoscaler_waits(
+    play, monkeypatch
+):
+    ray, probed_at = play(set()), {NEW: [], OTHER: []}
+    del ray.known[0]
+    monkeypatch.setattr(placement, "_used", set())
+    monkeypatch.setattr(placement, "_first_probes", {})
+    monkeypatch.setattr(placement, "time", SimpleNamespace(monotonic=lambda: now))
+    placement.note_used({"m1"})
+    for now in range(0, 7200, 5):
+        assert [one.name for one in machines()] == ["m1", "m2"]
+        while ray.asked:
+            probed_at[ray.asked.pop()].append(now)
+    gaps = {one: [b - a for a, b in pairwise(at)] for one, at in probed_at.items()}
+    assert max(gaps[NEW]) <= 65 and 300 < gaps[OTHER][4] <= max(gaps[OTHER]) <= 905
+    placement.note_used({"m1", "m2"})
+    machines()
+    assert OTHER in ray.asked

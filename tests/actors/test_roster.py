@@ -1,6 +1,7 @@
 """Tests that keepers and commands which act at once, or late, do no harm. Ray is a fake."""
 
 import sys
+from dataclasses import replace
 from itertools import count
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -13,6 +14,7 @@ from dynamo_ray.actors import fleet, scheduling
 from dynamo_ray.actors.keeper import memory_kills, roster
 from dynamo_ray.cluster import running
 from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.core.cluster_state import InRay
 from dynamo_ray.core.keeper.restarts import pause_s
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.profiles import restarts
@@ -186,3 +188,51 @@ def test_member_that_dies_while_it_is_looked_up_is_left_out(monkeypatch):
     monkeypatch.setattr(scheduling.ray, "get_actor", get_actor)
     monkeypatch.setattr(fleet, "member_names", lambda cluster, role: ["n1", "n2"])
     assert fleet.members("carts", "node") == {"n1": "carts/node/n1"}
+
+
+@pytest.mark.parametrize(
+    "how, expected",
+    [
+        ("runs", InRay.WAITING),
+        ("has died with the keeper", InRay.REMAINS),
+        ("was ended with ray.kill", InRay.NOTHING),
+        ("is being started", InRay.WAITING),
+        ("has outlived its start", InRay.REMAINS),
+        ("has stopped", InRay.REMAINS),
+    ],
+)
+def test_members_are_remains_only_if_nothing_would_make_them_serve(ray, monkeypatch, how, expected):
+    monkeypatch.setattr(fleet, "_have_stopped", lambda *_: how == "has stopped")
+    monkeypatch.setattr(scheduling, "own_job", lambda: "07")
+    monkeypatch.setattr(scheduling, "head_id", lambda: "head")
+    monkeypatch.setattr(ray_internals, "has_job_ended", lambda job: how == "has outlived its start")
+    if "start" in how:
+        roster.note_start("carts")
+    if "keeper" in how or "ray.kill" in how:
+        ray.end(was_killed="ray.kill" in how)
+    assert fleet.presence("carts") is expected
+
+
+def test_packages_are_pinned_once_for_each_new_head(ray, monkeypatch):
+    heads, pinned = ["first"], []
+    monkeypatch.setattr(scheduling, "own_job", lambda: "07")
+    monkeypatch.setattr(scheduling, "head_id", lambda: heads[-1])
+    monkeypatch.setattr(ray_internals, "pin_package", pinned.append)
+    environment = {"working_dir": "s3://code.zip", "py_modules": ["gcs://ours.zip"]}
+    ray.end()
+    fleet.create(replace(INFO, environment=environment), "node", "n1", {}, {})
+    roster.note_start("carts")
+    for head, expected in ("first", []), ("second", ["gcs://ours.zip"]), ("second", []):
+        heads.append(head)
+        pinned.clear()
+        roster.keep_packages("carts")
+        assert pinned == expected
+
+
+def test_each_try_of_a_member_that_needs_packages_has_an_environment_that_has_not_failed(ray):
+    ray.end()
+    fleet.create(replace(INFO, environment={"pip": ["dynamo-ray"]}), "node", "n1", {}, {})
+    first = ray.environment
+    ray.end(lived_s=None)
+    fleet.restart(look())
+    assert ray.environment != first and ray.environment["pip"] == first["pip"]

@@ -45,6 +45,7 @@ from dynamo_ray.profiles.files import CONFIG_FILE
 from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage.codec import Record
 from dynamo_ray.storage.disk import RealDisk
+from dynamo_ray.storage.log import segment_path
 from dynamo_ray.storage.ownership import OpenOptions, has_records
 from dynamo_ray.storage.store import Store
 from dynamo_ray.storage.views import save_view
@@ -621,3 +622,18 @@ def test_directory_with_only_leftovers_can_take_a_new_cluster(tmp_path: Path) ->
     (folder := tmp_path / "carts").mkdir()
     litter(folder)
     assert check_start(folder, "carts", arguments()) is None
+
+
+@pytest.mark.parametrize("how", ["interrupted", "founded", "used by an earlier release"])
+def test_nodes_are_new_again_only_after_an_interrupted_first_start(tmp_path, how):
+    arguments = StartArguments({}, 3, (), ())
+    created = create_or_read(tmp_path, "carts", arguments)
+    (tmp_path / "n1").mkdir()
+    if how == "founded":
+        founding.note_founded(created)
+    elif how != "interrupted":
+        (segment := tmp_path / "n1" / segment_path(1)).parent.mkdir(exist_ok=True)
+        segment.write_bytes(bytes(1000))
+    again = founding.founded_anew(create_or_read(tmp_path, "carts", arguments))
+    assert again.config == created.config and (tmp_path / "CLUSTER.json").exists()
+    assert again.is_new == (how == "interrupted") != (tmp_path / "n1").exists()

@@ -47,7 +47,7 @@ class Seen:
     def profile(self) -> Profile | None:
         """The record that leads to whatever runs, or None if there is nothing or no such record."""
         signs = self.signs
-        if self.is_stopped or (signs.command and signs.record is not Record.RUNNING):
+        if self.is_stopped or self.state is signs.command:
             return None
         is_in_ray = signs.in_ray in (InRay.REMAINS, InRay.WAITING, InRay.SERVING)
         is_current = signs.record is not Record.STOPPED or signs.is_launched_ray_alive or is_in_ray

@@ -8,6 +8,7 @@ from dynamo_ray.core.keeper.observation import Death
 PAUSE_S, MAX_PAUSE_S = 5.0, 60.0
 MEMORY_WAIT_S, MAX_MEMORY_WAIT_S = 120.0, 900.0
 SETTLED_S = 2 * MAX_MEMORY_WAIT_S  # an actor that lived this long has ended a series of failures
+STOP_ROUNDS = 2  # the leader may add a member while the first round stops it
 
 
 def failures_after(before: int, lived_s: float | None, lacked_memory: bool) -> int:

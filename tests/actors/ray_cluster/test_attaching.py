@@ -18,6 +18,7 @@ import ray
 
 from dynamo_ray.actors.ray_cluster import attaching, local_ray
 from dynamo_ray.errors import AuthenticationError, ClusterNotFoundError
+from dynamo_ray.ray_compat import ray_options
 from dynamo_ray.ray_compat.ray_internals import TOKENS, has
 
 # Ray takes half a minute to start on a busy machine, and `launch` may try twice.
@@ -297,3 +298,11 @@ def test_launched_ray_with_tls_can_be_joined(tmp_path: Path) -> None:
         assert join(head, **tls, **with_token(head["token_path"])) == f"joined {head['address']}"
     finally:
         local_ray.end(head)
+
+
+def test_ray_gets_a_copy_of_a_runtime_env_with_the_same_modules():
+    given = {"py_modules": [pytest, "folder"], "env_vars": {"A": "1"}}
+    passed = ray_options.with_defaults({"runtime_env": given})["runtime_env"]
+    assert passed == given
+    passed["py_modules"][1] = passed["env_vars"]["A"] = "changed by Ray"
+    assert given == {"py_modules": [pytest, "folder"], "env_vars": {"A": "1"}}

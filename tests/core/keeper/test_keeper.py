@@ -6,6 +6,7 @@ import pytest
 
 from dynamo_ray.core.following import checks
 from dynamo_ray.core.following.journal import Journal
+from dynamo_ray.core.keeper.absences import absences
 from dynamo_ray.core.keeper.keeper import Keeper, RequestMachines
 from dynamo_ray.core.keeper.observation import Actor, Observation, Survey
 from dynamo_ray.core.keeper.repairs import Move, Recreate, ResizePool
@@ -97,3 +98,19 @@ def test_missing_machines_are_requested_within_the_limit_and_only_by_the_leader(
     keeper.claim(Journal(2, "c2"), 1803, HOMES)
     withdrawn = keeper.decide(Observation(is_following=True), 1803, 0).actions
     assert withdrawn == [RequestMachines(0)] * bool(count)
+
+
+@pytest.mark.parametrize(
+    "actor, kept, words",
+    [
+        (None, [], "ray.kill; `dynamo-ray restart n1`"),
+        (None, ["n1"], ""),
+        (Actor("1", answers=False, is_pending=True), ["n1"], "waits for its machine"),
+        (Actor("1", frozenset("a"), answers=False, is_pending=True), ["n1"], ""),
+        (Actor("1", frozenset("a"), False, is_frozen=True), ["n1"], "`dynamo-ray restart n1`"),
+        (Actor("1", frozenset("a")), ["n1"], ""),
+    ],
+)
+def test_status_says_why_a_member_stays_down_unless_it_is_coming_back(actor, kept, words):
+    notices = [*absences(["n1"], {"n1": actor} if actor else {}, kept)]
+    assert [words in one for one in notices] == [True] * bool(words)

@@ -14,6 +14,7 @@ from dynamo_ray.core.membership.rolling import (
     MemberState,
     blocking_problems,
     failures,
+    frozen_among,
     in_order,
     restart_blockers,
     restart_order,
@@ -165,3 +166,11 @@ def test_wait_for_health_sees_progress_after_the_work_has_grown() -> None:
     wait = HealthWait(10, 0)
     found = [blocking_problems({"n1": {**UP, "behind": left}}, 0) for left in (2, 256, 200, 150)]
     assert not any(wait.is_over(one, 9 * at) for at, one in enumerate(found))
+
+
+def test_member_is_frozen_only_if_neither_ray_nor_the_other_members_hear_it():
+    members = [node("n1", "", "down"), node("n2", "", "down"), coordinator("c1", "", "down")]
+    statuses = {one.name: {"state": "down"} for one in members}
+    assert frozen_among(members, statuses) == ["n1", "n2", "c1"]
+    statuses["n3"] = {"state": "up", "suspected": {"n1": 9.0}}
+    assert frozen_among([*members, node("n3", "1")], statuses) == ["n1", "c1"]

@@ -64,6 +64,23 @@ def keeper_actors_machine_is_lost_before_all_die(run):
     run.ray.kill(*run.ray.table.roster)
 
 
+def node_is_ended_with_ray_kill(run):
+    run.ray.kill("n2", is_deliberate=True)
+
+
+def leader_dies_while_it_resizes_the_pool(run):
+    run.ray.kill("c3", is_deliberate=True)
+    resize = run.ray._resize_pool
+
+    def slowly():
+        run.ray._resize_pool = resize
+        run.world.after(0.1, None, run.ray.kill, run.ray.journal.leader)
+        yield 1.0
+        pytest.fail("a step has outlived its process")
+
+    run.ray._resize_pool = slowly
+
+
 def without(kind):
     def remove(patch):
         def fewer(*args):
@@ -117,11 +134,14 @@ GUARDS = [
     (all_return_at_new_addresses, without(repairs.ShareAddresses)),
     (leader_stalls_before_a_move, kills_by_name),
     (keeper_actors_machine_is_lost_before_all_die, keeper_actor_stays),
+    (node_is_ended_with_ray_kill, without(repairs.Forget)),
+    (node_is_ended_with_ray_kill, without(repairs.Recreate)),
+    (leader_dies_while_it_resizes_the_pool, without(repairs.ResizePool)),
 ]
 
 
-def recovers(fault):
-    with started(partitions=4) as run:
+def recovers(fault, seed=1):
+    with started(seed, partitions=4) as run:
         run.ray.replace_after_s = 0
         fault(run)
         run.world.run(7)
@@ -135,6 +155,64 @@ def test_members_return_to_their_machines_only_with_the_rule(fault, remove, monk
     assert recovers(fault)
     remove(monkeypatch)
     assert not recovers(fault)
+
+
+def several(run):
+    """Cause three of the faults in quick succession, while keepers stall."""
+    rng, run.ray.stall_share = run.world.stream("faults"), 0.2
+    for _ in range(3):
+        members = rng.sample(sorted(run.ray.table.roster), rng.randint(1, 3))
+        match rng.randrange(3):
+            case 0:
+                run.ray.kill(*members)
+            case 1:
+                run.ray.kill(members[0], is_deliberate=True)
+            case 2:
+                run.ray.restart_ray(rng.choice(MACHINES), is_noticed=rng.random() < 0.5)
+        run.world.run(rng.random())
+
+
+@pytest.mark.parametrize("seed", range(2, 8))
+def test_members_return_after_several_faults(seed):
+    def fault(run):
+        several(run)
+        run.ray.stall_share = 0
+        run.world.run(6)  # the longest stall
+
+    assert recovers(fault, seed)
+
+
+def stays_stopped(fault, seed, **how):
+    with started(seed, partitions=4) as run:
+        run.ray.replace_after_s = 0
+        fault(run)
+        run.ray.stop(**how)
+        assert run.cluster.run(40, lambda: run.ray.has_stopped)
+        run.world.run(7)
+        return not (run.ray.table.actors or run.ray.table.roster)
+
+
+@pytest.mark.parametrize("seed", range(8, 14))
+def test_cluster_that_is_stopped_during_repairs_stays_stopped(seed):
+    assert stays_stopped(several, seed)
+
+
+def test_stop_needs_its_second_round_for_a_member_that_the_leader_has_just_added():
+    def leader_adds_a_node(run):
+        table = run.ray.table
+        table.remove("n2")
+        forget = table.forget
+
+        def forget_and_add(member):
+            forget(member)
+            if not table.roster:
+                table.forget = forget
+                table.enter("n2", "m2")
+
+        table.forget = forget_and_add
+
+    assert stays_stopped(leader_adds_a_node, 1)
+    assert not stays_stopped(leader_adds_a_node, 1, rounds=1)
 
 
 def test_machine_that_ray_drains_is_requested_once_until_another_has_come():
