@@ -192,7 +192,7 @@ def test_status_and_scan_work_with_an_address_and_a_token(tmp_path: Path) -> Non
             next(by_address.scan(threaded.address, "no token"))
         address = threaded.address
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("dynamo_ray.cluster.connecting.CONNECT_S", 0.3)
+        patch.setattr("dynamo_ray.cluster.connecting.sessions.CONNECT_S", 0.3)
         with pytest.raises(ClusterNotFoundError):
             by_address.status(address, token)
 

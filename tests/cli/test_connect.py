@@ -86,7 +86,7 @@ def test_malformed_address_exits_2(dr: Command, carts: Threaded) -> None:
 def test_unreachable_address_exits_7(
     dr: Command, served: Threaded, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dynamo_ray.cluster.connecting.CONNECT_S", 0.5)
+    monkeypatch.setattr("dynamo_ray.cluster.connecting.sessions.CONNECT_S", 0.5)
     token = served.cluster.token
     done = dr("get", "k", "--address", "127.0.0.1:1", "--token", token)
     assert done.code == 7 and done.err.count("\n") == 1

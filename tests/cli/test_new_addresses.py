@@ -30,17 +30,17 @@ def answer(served, at_home, monkeypatch):
     monkeypatch.setattr(address_lookup, "_call", lambda *_: known)
     monkeypatch.setattr(address_lookup, "_is_closed", lambda address: address == OLD_HEAD)
     monkeypatch.setattr("dynamo_ray.profiles.files._found", {})
-    monkeypatch.setattr(connecting, "is_connected", lambda: False)
+    monkeypatch.setattr(connecting.locations, "is_connected", lambda: False)
     for module in running, signs:  # as when connections time out
         monkeypatch.setattr(module, "any_listening", lambda _: True)
-    connect = connecting._session
+    connect = connecting.sessions._session
 
     async def without_waiting(arguments, location, members_only):
         if location.addresses == GONE:
             raise dynamo_ray.ClusterNotFoundError("no cluster answers")
         return await connect(arguments, location, members_only)
 
-    monkeypatch.setattr(connecting, "_session", without_waiting)
+    monkeypatch.setattr(connecting.sessions, "_session", without_waiting)
     return known
 
 

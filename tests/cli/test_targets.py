@@ -94,7 +94,7 @@ def local(served, inputs, parser, dr, fake, tmp_path, monkeypatch):
     write_stored(StoredCluster(folder, config, served.cluster.secrets, False))
     access = config.cluster_id.hex(), served.address, token
     save_profile(Profile(config.name, *access, str(folder), OWN_RAY, {"address": OWN_RAY}))
-    reached, open_session = [], connecting._session
+    reached, open_session = [], connecting.sessions._session
 
     class Handle:
         def __init__(self, *_, **__):
@@ -122,7 +122,7 @@ def local(served, inputs, parser, dr, fake, tmp_path, monkeypatch):
     monkeypatch.setattr(dynamo_ray, "attach", Handle)
     monkeypatch.setattr(handle, "internals", Handle)
     monkeypatch.setattr("dynamo_ray.cluster.logs.logs_through_ray", Handle)
-    monkeypatch.setattr(connecting, "_session", session)
+    monkeypatch.setattr(connecting.sessions, "_session", session)
     monkeypatch.setattr(running, "kill_error", lambda _: reached.append("signal") or "not here")
     yield SimpleNamespace(run=run, reached=reached, name=config.name, folder=folder, token=token)
     assert (folder / "CLUSTER.json").exists() and not fake.started

@@ -30,7 +30,7 @@ def home(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
     for name in ("DYNAMO_RAY_HOME", "DYNAMO_RAY_TOKEN", "RAY_ADDRESS"):
         monkeypatch.delenv(name, raising=False)
-    monkeypatch.setattr(connecting, "is_connected", lambda: False)
+    monkeypatch.setattr(connecting.locations, "is_connected", lambda: False)
     return tmp_path
 
 

@@ -44,7 +44,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Threaded]:
 @pytest.fixture(autouse=True)
 def isolated(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """Isolate the test from Ray and the user's profiles."""
-    monkeypatch.setattr(connecting, "is_connected", lambda: False)
+    monkeypatch.setattr(connecting.locations, "is_connected", lambda: False)
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
     monkeypatch.setenv("DYNAMO_RAY_HOME", str(tmp_path))
     monkeypatch.setattr(config, "_found", {})
@@ -53,7 +53,7 @@ def isolated(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 @pytest.fixture
 def short_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the connect timeout, for a test in which no attempt has to succeed."""
-    monkeypatch.setattr(connecting, "CONNECT_S", SOON_S)
+    monkeypatch.setattr(connecting.sessions, "CONNECT_S", SOON_S)
 
 
 @pytest.fixture
@@ -408,7 +408,7 @@ def test_connect_uses_the_saved_profile_if_the_current_ray_does_not_know_the_clu
     def unknown(name: str) -> None:
         raise ray_elsewhere.problem
 
-    monkeypatch.setattr(connecting, "is_connected", lambda: True)
+    monkeypatch.setattr(connecting.locations, "is_connected", lambda: True)
     monkeypatch.setattr(address_lookup, "locate", unknown)
     save_profile(Profile("carts", "", cluster.address, token, "", "127.0.0.1:6379"))
     with connect("carts") as client:
@@ -471,9 +471,11 @@ def test_client_by_name_finds_cluster_restarted_on_new_ports(
 
 def test_new_addresses_in_the_profile_are_tried_before_ray_is_asked(monkeypatch):
     token, asked = client_token(SECRET), []
-    monkeypatch.setattr(connecting, "RAY_REQUERY_S", 0)
-    monkeypatch.setattr(connecting, "_moved", lambda arguments: asked.append(arguments) or ())
-    finder = connecting._Finder(connecting.ConnectArguments("carts"), token)
+    monkeypatch.setattr(connecting.sessions, "RAY_REQUERY_S", 0)
+    monkeypatch.setattr(
+        connecting.locations, "moved_locations", lambda arguments: asked.append(arguments) or ()
+    )
+    finder = connecting.sessions._Finder(connecting.ConnectArguments("carts"), token)
     for port, queries in [(1, 1), (2, 1), (2, 2)]:
         save_profile(Profile("carts", "", [f"127.0.0.1:{port}"], token))
         assert (asyncio.run(finder()), len(asked)) == ([("127.0.0.1", port)], queries)
@@ -486,7 +488,7 @@ def test_embedded_coordinator_finds_cluster_restarted_on_new_ports(
     """The client gets the new addresses from Ray, and ignores another cluster of the same name."""
     monkeypatch.setattr(embedded_restarts, "POLL_S", 0.05)
     monkeypatch.setattr(embedded_restarts, "DRAIN_S", 0.05)
-    monkeypatch.setattr(connecting, "RAY_REQUERY_S", 0.1)
+    monkeypatch.setattr(connecting.sessions, "RAY_REQUERY_S", 0.1)
 
     async def scenario() -> None:
         before, after = Loopback(tmp_path / "a", nodes=3), Loopback(tmp_path / "b", nodes=3)
@@ -559,7 +561,7 @@ def test_wrong_certificate_authority_is_explained(
 
 def test_address_lookup_ignores_other_cluster_with_same_name() -> None:
     ours, theirs = client_token(SECRET), client_token(b"x" * 32)
-    finder = connecting._Finder(connecting.ConnectArguments("carts"), ours)
+    finder = connecting.sessions._Finder(connecting.ConnectArguments("carts"), ours)
     for token, expected in ((theirs, []), (ours, [("127.0.0.1", 7400)])):
         save_profile(Profile("carts", "", ["127.0.0.1:7400"], token))
         assert asyncio.run(finder()) == expected
@@ -569,7 +571,7 @@ def test_address_lookup_ignores_other_cluster_with_same_name() -> None:
 def test_address_lookup_uses_ray_if_there_is_no_profile(
     cluster: Threaded, token: str, ray_elsewhere: RayElsewhere
 ) -> None:
-    finder = connecting._Finder(connecting.ConnectArguments("carts"), token)
+    finder = connecting.sessions._Finder(connecting.ConnectArguments("carts"), token)
     ray_elsewhere.known = cluster.cluster
     assert asyncio.run(finder()) == cluster.cluster.addresses
     assert asyncio.run(finder()) == cluster.cluster.addresses, "expected the cached addresses"

@@ -38,13 +38,13 @@ def test_running_unresponsive_and_stopped_clusters_are_listed(
     save_profile(Profile("far", "", ["127.0.0.1:1"], carts.cluster.token))
     # Only the cluster that answers needs time for a busy machine.
     monkeypatch.setattr(in_ray, "ANSWER_S", 5)
-    session = connecting._session
+    session = connecting.sessions._session
 
     def impatient(arguments: Any, location: connecting.Location, *more: Any) -> Any:
         is_closed = location.addresses == ["127.0.0.1:1"]
         return session(arguments, replace(location, patience_s=0.1 if is_closed else 5), *more)
 
-    monkeypatch.setattr(connecting, "_session", impatient)
+    monkeypatch.setattr(connecting.sessions, "_session", impatient)
     done = dr("clusters")
     assert done.code == 0
     assert [line.split() for line in done.out.decode().splitlines()] == [

@@ -41,7 +41,7 @@ class Worker:
         self.threaded, self.lookups = threaded, 0
         self.loops_before = set(background._here().loops)
         monkeypatch.setattr(connecting, "is_worker", lambda: True)
-        monkeypatch.setattr(connecting, "is_connected", lambda: True)
+        monkeypatch.setattr(connecting.locations, "is_connected", lambda: True)
         monkeypatch.setattr(address_lookup, "locate", self.locate)
         monkeypatch.setattr(address_lookup, "as_values", lambda details: details)
 

@@ -1,0 +1,121 @@
+"""The arguments of `connect`: their checks, and their form in pickles."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+from dynamo_ray.client.arguments import bool_of, quorum_of, timeout_of
+from dynamo_ray.cluster import redirection
+from dynamo_ray.cluster.choice import choose
+from dynamo_ray.cluster.redirection import Redirection
+from dynamo_ray.errors import (
+    BadRequestError,
+    WrongTypeError,
+    shown,
+)
+from dynamo_ray.resolvers import Resolver, resolver_of
+from dynamo_ray.wire.keys import is_read_only
+
+TRANSPORTS = "wire", "ray"
+
+
+@dataclass(frozen=True, slots=True)
+class ConnectArguments:
+    """The arguments of `connect`, kept as plain values so that a client can be pickled."""
+
+    name: str | None = None
+    address: str | None = None
+    token: str | None = field(default=None, repr=False)
+    resolver: Resolver | None = None
+    coordination: str = "server"
+    transport: str = "wire"
+    defaults: tuple[tuple[str, Any], ...] = ()
+    origin: tuple[str, str] | None = None
+    """The cluster's name and id, if `token` was looked up, and may be looked up again."""
+    expected_name: str = ""
+    """The name that the cluster at `address` must have, if a command was given both."""
+    test: Redirection | None = None
+    """The way to the cluster of a test that has used these arguments. They then find no other."""
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        # The receiver may not be isolated, such as a worker that was started before the test.
+        if test := self.redirected:
+            return partial(ConnectArguments, test=test), tuple(self.__getstate__())  # type: ignore[arg-type]
+        return object.__reduce_ex__(self, protocol)
+
+    @property
+    def redirected(self) -> Redirection | None:
+        return redirection.current or self.test
+
+    @property
+    def given_token(self) -> str | None:
+        """The token if the user gave it. No lookup may replace such a token."""
+        return None if self.origin else self.token
+
+    @property
+    def way(self) -> Hashable:
+        """The arguments that decide which session a client gets."""
+        return self.name, self.address, self.token, self.coordination, self.transport, self.origin
+
+
+# The pickles of earlier releases lack the last fields, which then get their defaults.
+ConnectArguments.__setstate__ = lambda self, state: self.__init__(*state)  # type: ignore[attr-defined]
+# Those releases fail on further fields, and no client that is pickled has one.
+ConnectArguments.__getstate__ = lambda self: [getattr(self, one) for one in self.__slots__[:-2]]  # type: ignore[method-assign, attr-defined]
+# They also know it only by this path.
+ConnectArguments.__module__ = __name__.rpartition(".")[0]
+
+
+def connect_args(
+    name: str | None,
+    address: str | Sequence[str] | None,
+    token: str | None,
+    resolver: Resolver | None,
+    coordination: str,
+    transport: str,
+    defaults: dict[str, Any],
+) -> ConnectArguments:
+    if name is not None and address is not None:
+        raise BadRequestError(
+            "connect takes a cluster's name or address=..., not both; omit one of them"
+        )
+    choice = choose(name, address, token)
+    token = choice.token_for_addresses() if choice.addresses else choice.token
+    are_texts = isinstance(coordination, str) and isinstance(transport, str)
+    if not are_texts or coordination not in ("server", "client") or transport not in TRANSPORTS:
+        raise BadRequestError(
+            "coordination must be 'server' or 'client', and transport must be 'wire' or 'ray';"
+            f" got coordination={shown(coordination)}, transport={shown(transport)}"
+        )
+    if address is not None and (coordination, transport) != ("server", "wire"):
+        raise BadRequestError(
+            "coordination='client' and transport='ray' cannot be used with address=...; connect"
+            " by the cluster's name instead"
+        )
+    if is_read_only(token) and (coordination, transport) != ("server", "wire"):
+        raise BadRequestError(
+            "coordination='client' and transport='ray' need full access, and cannot be used with"
+            " a read-only token; omit them"
+        )
+    if unknown := defaults.keys() - {"r", "w", "strict", "timeout_s"}:
+        raise WrongTypeError(
+            f"connect() got an unexpected keyword argument {min(unknown)!r}; the request options"
+            " that it accepts are r, w, strict and timeout_s"
+        )
+    for option, value in defaults.items():
+        if value is None:
+            continue
+        if option in ("r", "w"):
+            quorum_of(option, value)
+        elif option == "timeout_s":
+            timeout_of(value)
+        else:
+            bool_of(option, value)
+    joined = ",".join(choice.addresses) or None
+    options = tuple(sorted(defaults.items()))
+    return ConnectArguments(
+        choice.name or None, joined, token, resolver_of(resolver), coordination, transport, options
+    )
