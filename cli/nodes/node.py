@@ -48,7 +48,8 @@ def add(
     warning = "; each key stays on one node only, and this cannot change" * (
         cluster.config.settings.n == 1
     )
-    if not confirmed(change, f"add node {name} to cluster {cluster.name}{warning}"):
+    verb = "finish adding" if site.is_repeated else "add"
+    if not confirmed(change, f"{verb} node {name} to cluster {cluster.name}{warning}"):
         return
     with progress_bar(WAIT_ADVICE) as moved:
         node_changes.join(cluster.name, site, force, wait, moved)

@@ -9,9 +9,9 @@ from types import ModuleType
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from dynamo_ray.actors import fleet, placement, pool, rolling_restart
+    from dynamo_ray.actors import additions, fleet, placement, pool, rolling_restart
 
-__all__ = ["fleet", "placement", "pool", "rolling_restart"]
+__all__ = ["additions", "fleet", "placement", "pool", "rolling_restart"]
 
 
 def __getattr__(name: str) -> ModuleType:

@@ -492,17 +492,25 @@ def check_release(machine: str, view: View) -> None:
         )
 
 
-def join(cluster: str, member: Member, data_dir: str, view: View) -> None:
+def join(
+    cluster: str, member: Member, data_dir: str, view: View, is_repeated: bool = False
+) -> None:
     """Start a new node in a running cluster and wait until it is up.
 
     If that fails or is interrupted, the node is stopped, unless it has already joined the ring.
+    If the call `is_repeated`, the node may have an actor already.
     """
     place, _ = survey(cluster)
     hosts = [record.host for record in place.view.nodes().values()]
     place = replace(place, view=placed(place.config, place.view).learn(view).view)
     host = "" if member.machine else max(sorted(set(hosts)), key=hosts.count)
     # Not `is_new`: the node cannot yet prove that it holds the data of its slots.
-    handle = create_node(place, member, data_dir, host)
+    try:
+        handle = create_node(place, member, data_dir, host)
+    except ClusterExistsError:
+        if not is_repeated:
+            raise
+        handle = find(cluster, NODE, member.name)
     try:
         wait_until_up({member.name: handle})
     except BaseException:

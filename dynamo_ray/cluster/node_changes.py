@@ -150,6 +150,8 @@ class NodeSite:
     member: Member  # its id decides which slots move, so a change reuses its dry run's site
     folder: str
     home: Machine | None = None
+    given: tuple[Any, ...] = ()  # the name, zone and weight that were asked for
+    is_repeated: bool = False  # it is the site of an interrupted addition
 
 
 def site_for(
@@ -161,6 +163,9 @@ def site_for(
     replaces, if any. Raises BadRequestError if the new name is invalid or its directory exists.
     """
     placement, _, described = observe(name)
+    given = node, zone, float(plain_number("weight", weight))
+    if old is None and (earlier := actors.additions.interrupted(name, given, placement)):
+        return NodeSite(*earlier, None, given, is_repeated=True)
     replaced = None if old is None else member_of(placement.ring, old)
     home = _pick_machine(placement, replaced)
     if home and zone:
@@ -177,7 +182,8 @@ def site_for(
     machine = home.name if home else ""
     folder = actors.fleet.dir_for_new_node(name, machine, placement.view, described)
     node = node_plans.name_for(node, placement, actors.placement.do_on(machine, names_in, folder))
-    return NodeSite(node_plans.new_member(node, zone, weight, machine), str(folder / node), home)
+    member = node_plans.new_member(node, zone, weight, machine)
+    return NodeSite(member, str(folder / node), home, given)
 
 
 def _name_disk(site: NodeSite) -> None:
@@ -225,10 +231,14 @@ def join(
 ) -> str:
     plan = _plan(name, node_plans.add_planner(site.member), forced)
     _name_disk(site)
-    actors.fleet.join(name, site.member, site.folder, View())
-    following.on_resize(name, plan.before.members, plan.after.members)
-    _adjust_pool(name)
-    settle(name, timeout_s, moved, forced, plan)
+    if site.is_repeated:  # finds the Ray node to pin the actor to
+        actors.fleet.known_machines(actors.fleet.locate(name))
+    with actors.additions.noted(name, site.given, site.member, site.folder):
+        actors.fleet.join(name, site.member, site.folder, View(), site.is_repeated)
+        others = [one for one in plan.after.members if one.node != site.member.node]
+        following.on_resize(name, others, plan.after.members)
+        _adjust_pool(name)
+        settle(name, timeout_s, moved, forced, plan)
     return site.member.name
 
 
@@ -395,7 +405,7 @@ class NodeChanges:
         The cluster keeps serving requests. `moved` is a callback that receives the progress. Raises
         TimeoutError after `timeout_s`; the data then keeps moving in the background. Raises
         BadRequestError if the name is taken, and UnsafeChangeError if a partition has fewer than W
-        live copies and `force` is false.
+        live copies and `force` is false. After an interruption, the same call finishes that node.
         """
         check_may_manage()
         force, timeout_s = _checked_arguments(force, timeout_s, moved)

@@ -47,7 +47,12 @@ def check_zone(ring: Ring, given: str) -> str:
 
 
 def add_planner(member: Member) -> Planner:
-    return lambda ring, states: _validated(lambda: _plan_join(ring, member))
+    def planner(ring: Ring, states: States) -> Plan:
+        if any(one.node == member.node for one in ring.members):  # the addition was interrupted
+            return plan_rebalance(ring)
+        return _validated(lambda: _plan_join(ring, member))
+
+    return planner
 
 
 @lru_cache(maxsize=1)  # a command shows the plan, and checks it again once it is confirmed

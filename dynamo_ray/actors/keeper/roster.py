@@ -3,6 +3,7 @@
     CLUSTER/ROLE/MEMBER/ENTRY         the arguments of the member's actors
     CLUSTER/ROLE/MEMBER/ENTRY/ACTOR   a `Life`: how that actor was started
     CLUSTER/start-JOB                 while a `start` in that job of Ray is creating the members
+    CLUSTER/adding-MEMBER             an `Addition`, until its `node add` has ended by itself
     CLUSTER/head                      the id of the head that last counted the packages' users
 
 ENTRY is random, and new whenever the member gets new arguments. A keeper adds no entry when it
@@ -74,6 +75,16 @@ class Ended(NamedTuple):
     entry: Entry
     death: Death
     life: Life
+
+
+class Addition(NamedTuple):
+    """A `node add`: its arguments, what it has chosen, and when and in which job it began."""
+
+    given: list[Any]
+    member: list[Any]
+    folder: str
+    began_s: float
+    job: str  # "" once it has been interrupted
 
 
 def entries(cluster: str = "") -> list[Entry]:
@@ -164,7 +175,25 @@ def note_end_of_start(cluster: str) -> None:
 def has_dead_start(cluster: str) -> bool:
     """Return whether the program that was creating the members has ended before it had finished."""
     jobs = [key.rpartition("-")[2] for key in _keys(f"{cluster}/start-")]
-    return bool(jobs) and all(scheduling.in_ray(ray_internals.has_job_ended, one) for one in jobs)
+    return bool(jobs) and all(map(_has_ended, jobs))
+
+
+def note_addition(cluster: str, addition: Addition) -> None:
+    _put(f"{cluster}/adding-{addition.member[1]}", [*addition], overwrite=True)
+
+
+def forget_addition(cluster: str, member: str) -> None:
+    ray_internals.kv_del(f"{cluster}/adding-{member}", NAMESPACE)
+
+
+def interrupted_additions(cluster: str) -> list[Addition]:
+    rows = filter(None, map(_get, _keys(f"{cluster}/adding-")))
+    found = (Addition(*row[: len(Addition._fields)]) for row in rows)
+    return [one for one in found if not one.job or _has_ended(one.job)]
+
+
+def _has_ended(job: str) -> bool:
+    return scheduling.in_ray(ray_internals.has_job_ended, job)
 
 
 def forget(prefix: str, but: str = "") -> None:
