@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import dynamo_ray
-from dynamo_ray.cluster.redirection import check_may_manage
+from dynamo_ray.cluster.finding.redirection import check_may_manage
 from dynamo_ray.errors import ClusterNotFoundError
 from dynamo_ray.profiles.files import Profile, existing_ray, load_profile
 from dynamo_ray.profiles.lookup import missing
@@ -19,7 +19,7 @@ from .options import Target
 
 if TYPE_CHECKING:
     from dynamo_ray.admin.restore import ClusterInternals
-    from dynamo_ray.cluster.choice import Choice
+    from dynamo_ray.cluster.finding.choice import Choice
     from dynamo_ray.cluster.handle import Cluster
     from dynamo_ray.core.membership.cluster_config import ClusterConfig
 
@@ -61,8 +61,7 @@ def _name_at_addresses(choice: Choice) -> str:
 
 def _check_token(choice: Choice) -> None:
     """Check a token at the cluster's members, or if none answers, against its files."""
-    from dynamo_ray.cluster import by_address
-    from dynamo_ray.cluster.connecting import run_in_thread
+    from dynamo_ray.cluster.connecting import by_address, run_in_thread
 
     try:
         run_in_thread(by_address.tokens(connect_args(Target(choice.name, None, choice.token))))
@@ -83,7 +82,7 @@ def attached(target: Target, changes: bool = True) -> Cluster:
 
 
 def attached_to(name: str, profile: Profile | None) -> Cluster:
-    from dynamo_ray.cluster.choice import token_variable
+    from dynamo_ray.cluster.finding.choice import token_variable
 
     check_known(name, profile)
     address = connect_ray(profile)
@@ -95,7 +94,7 @@ def attached_to(name: str, profile: Profile | None) -> Cluster:
 
 def announce_managed(name: str, profile: Profile | None) -> None:
     """Say which cluster a command is about to change. Without a profile, join its Ray first."""
-    from dynamo_ray.cluster.running import data_dirs_in_ray
+    from dynamo_ray.cluster.finding.running import data_dirs_in_ray
 
     if profile:
         announce(name, [profile.data_dir], profile.addresses)
@@ -130,8 +129,7 @@ def _ray_address(profile: Profile | None) -> str | None:
 
 
 def connect_ray(profile: Profile | None) -> str | None:
-    from dynamo_ray.cluster import running
-    from dynamo_ray.cluster.finding import in_ray
+    from dynamo_ray.cluster.finding import in_ray, running
 
     if profile and "token_path" in profile.ray:
         running.use(profile.ray)

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from dynamo_ray.cluster.redirection import check_may_manage
+from dynamo_ray.cluster.finding.redirection import check_may_manage
 from dynamo_ray.profiles.files import data_dirs_of, load_profile
 from dynamo_ray.profiles.ray_addresses import other_ray
 
@@ -17,8 +17,8 @@ from .options import Target
 if TYPE_CHECKING:
     from dynamo_ray.admin.status import Status
     from dynamo_ray.client.async_client import AsyncClient
-    from dynamo_ray.cluster.choice import Choice
     from dynamo_ray.cluster.connecting import ConnectArguments
+    from dynamo_ray.cluster.finding.choice import Choice
 
 
 class ClusterAccess(NamedTuple):
@@ -39,7 +39,7 @@ class ClusterAccess(NamedTuple):
 
 def chosen(target: Target, name: str | None = None, **more: Any) -> Choice:
     """Return the choice of `target` and a command's NAME argument. `more` goes to `choose`."""
-    from dynamo_ray.cluster.choice import choose
+    from dynamo_ray.cluster.finding.choice import choose
 
     if name and target.cluster not in (None, "", name):
         raise UsageError(f"the command names two clusters, {name} and {target.cluster}; omit one")

@@ -188,6 +188,6 @@ __getattr__ = names_from(__name__, _HOMES)
 moved.remember()
 
 if _os.environ.get("DYNAMO_RAY_TESTING"):  # a test's child may start tasks before it connects
-    from dynamo_ray.cluster import redirection as _redirection
+    from dynamo_ray.cluster.finding import redirection as _redirection
 
     _redirection.redirect_ray_workers()

@@ -68,7 +68,13 @@ _MOVES = {
     " traffic:flow_control",
     ("client", "first_seen"): "first_seen:client first_seen_storage:stored_sets ray_task",
     ("cluster", ""): "access:cluster",
-    ("cluster", "cluster"): "launching:running",
+    ("cluster", "cluster.changing"): "following node_plans reconfiguring spread_checks spreading"
+    " upgrading",
+    ("cluster", "cluster.connecting"): "by_address",
+    ("cluster", "cluster.finding"): "choice launching:running redirection running",
+    ("cluster", "cluster.maintenance"): "backups logs offline",
+    ("cluster", "cluster.starting"): "launch preparing site_warnings start_arguments start_plan"
+    " start_rules",
     ("cluster", "first_seen"): "deduplicating:datasets",
     ("cluster", "redis.admin"): "redis_port:port_changes redis_urls:urls",
     ("cluster", "server.coordinator"): "embedding:embedded_restarts",

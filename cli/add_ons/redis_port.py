@@ -43,7 +43,7 @@ def redis(
 
     Exits with code 9 if the port has a problem.
     """
-    from dynamo_ray.cluster.by_address import status_and_token
+    from dynamo_ray.cluster.connecting.by_address import status_and_token
 
     if url and (port or as_json):
         raise UsageError("--url cannot be combined with --port or --json; run it by itself")
@@ -111,7 +111,7 @@ def _show(name: str, status: RedisStatus, with_problems: bool) -> None:
 
 
 def status_after_start(profile: Profile) -> RedisStatus:
-    from dynamo_ray.cluster.by_address import status
+    from dynamo_ray.cluster.connecting.by_address import status
     from dynamo_ray.cluster.directory import redis_port_in
     from dynamo_ray.redis.admin.status import RedisStatus
 

@@ -28,7 +28,7 @@ def delete_cluster(
 ) -> None:
     """Permanently delete a stopped cluster and all its data. Backups are kept."""
     from dynamo_ray.cluster import deleting
-    from dynamo_ray.cluster.choice import token_variable
+    from dynamo_ray.cluster.finding.choice import token_variable
 
     choice = chosen_by_name(ctx.obj, name)
     with token_variable(None):

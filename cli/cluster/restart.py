@@ -15,7 +15,7 @@ from ..options import JSON, Change, Target, argument
 from .upgrade import WAIT
 
 if TYPE_CHECKING:
-    from dynamo_ray.cluster.reconfiguring import Restart
+    from dynamo_ray.cluster.changing.reconfiguring import Restart
 
 MEMBERS = argument("The members, for example n2 c1. By default, all.", metavar="MEMBER")
 
@@ -31,7 +31,7 @@ def restart(
 
     The cluster keeps serving. Each restart waits until the cluster is healthy.
     """
-    from dynamo_ray.cluster import reconfiguring
+    from dynamo_ray.cluster.changing import reconfiguring
 
     name = attached(target).name
     confirm_and_restart(

@@ -23,7 +23,7 @@ async def token(
 
     It is also the password of the Redis port. Keep it secret.
     """
-    from dynamo_ray.cluster.by_address import tokens
+    from dynamo_ray.cluster.connecting.by_address import tokens
 
     arguments = connect_args(target)
     full, reading = await tokens(arguments)

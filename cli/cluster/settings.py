@@ -35,7 +35,7 @@ def settings(
     `transfer_bytes` change without a restart, even while nodes are down, and so does
     `node_memory`. In an outage, so do the settings that errors advise to change.
     """
-    from dynamo_ray.cluster import reconfiguring
+    from dynamo_ray.cluster.changing import reconfiguring
 
     given = parse_settings(values or (), node_memory="2GB")
     name = attached(target, changes=bool(given)).name

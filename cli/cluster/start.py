@@ -40,7 +40,7 @@ from .start_options import SiteOptions, StartOptions
 from .stop import release_ray
 
 if TYPE_CHECKING:
-    from dynamo_ray.cluster.start_plan import Plan, Request
+    from dynamo_ray.cluster.starting.start_plan import Plan, Request
 
 DEFAULT_NAME = "default"
 
@@ -61,7 +61,7 @@ def start(
     If the data directory already exists, the cluster restarts with the same nodes and data.
     """
     from dynamo_ray.cluster.lifecycle import each_warning_once
-    from dynamo_ray.cluster.start_plan import Request
+    from dynamo_ray.cluster.starting.start_plan import Request
 
     default_name = partial(_name_to_start, site.data_dir)
     choice = chosen_by_name(ctx.obj, name, data_dir=site.data_dir, default_name=default_name)
@@ -76,7 +76,7 @@ def start(
 
 
 def _name_to_start(folder: Path | None) -> str:
-    from dynamo_ray.cluster.running import profile_of_running
+    from dynamo_ray.cluster.finding.running import profile_of_running
 
     if folder is not None:
         return cluster_in(folder) or DEFAULT_NAME
@@ -96,9 +96,10 @@ def _name_to_start(folder: Path | None) -> str:
 
 
 def _start(request: Request, ray_address: str | None, change: Change, as_json: bool) -> None:
-    from dynamo_ray.cluster import lifecycle, start_plan
-    from dynamo_ray.cluster.choice import token_variable
-    from dynamo_ray.cluster.running import end_leftover_ray
+    from dynamo_ray.cluster import lifecycle
+    from dynamo_ray.cluster.finding.choice import token_variable
+    from dynamo_ray.cluster.finding.running import end_leftover_ray
+    from dynamo_ray.cluster.starting import start_plan
 
     name, old = request.choice.name, load_profile(request.choice.name)
     if request.arguments.adjusts or request.to_spread() or is_start_unfinished(name):
@@ -132,7 +133,7 @@ def _start(request: Request, ray_address: str | None, change: Change, as_json: b
                 end_leftover_ray(name)
             _start_with_ray(request, old or load_stopped(name))
     if request.exist_ok and request.ray_address and load_profile(name) in (None, old):
-        from dynamo_ray.cluster import launch
+        from dynamo_ray.cluster.starting import launch
 
         launch.save_profile(name)  # it ran already, unknown to this disk
     return _report_started(name, as_json)
@@ -151,7 +152,7 @@ def _confirm(plan: Plan, change: Change) -> None:
 
 def _begin(request: Request, folder: Path, address: str) -> None:
     """Call `start`, which plans again, now in Ray and with the data directory locked."""
-    from dynamo_ray.cluster.start_rules import RULES
+    from dynamo_ray.cluster.starting.start_rules import RULES
 
     arguments = request.arguments
     options = {one: getattr(arguments, one) for one in RULES if hasattr(arguments, one)}
@@ -161,8 +162,7 @@ def _begin(request: Request, folder: Path, address: str) -> None:
 
 
 def _start_with_ray(request: Request, old: Profile | None) -> None:
-    from dynamo_ray.cluster import running
-    from dynamo_ray.cluster.finding import originals
+    from dynamo_ray.cluster.finding import originals, running
 
     name, folder = request.choice.name, request.choice.data_dir()
     originals.keep_apart(folder.absolute())  # now, while the profile is still the old one
@@ -213,7 +213,7 @@ def _report_dry_run(name: str, folder: Path, ray_address: str | None, as_json: b
 
 
 def _report_started(name: str, as_json: bool) -> None:
-    from dynamo_ray.cluster.running import is_temporary
+    from dynamo_ray.cluster.finding.running import is_temporary
 
     profile = _saved_profile(name)
     if profile.data_dir and is_temporary(Path(profile.data_dir)):

@@ -11,7 +11,7 @@ from ..options import flag, option
 from .setting_values import parse_settings, setting_names
 
 if TYPE_CHECKING:
-    from dynamo_ray.cluster.start_arguments import StartArguments
+    from dynamo_ray.cluster.starting.start_arguments import StartArguments
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +103,7 @@ class StartOptions:
     )
 
     def arguments(self) -> StartArguments:
-        from dynamo_ray.cluster.start_arguments import StartArguments, coordinator_pool
+        from dynamo_ray.cluster.starting.start_arguments import StartArguments, coordinator_pool
 
         names = ("n", "r", "w", "partitions", "durability")
         values = {name: getattr(self, name) for name in names}
@@ -132,7 +132,7 @@ class StartOptions:
 
 
 def _following_from(text: str | None) -> float | None:
-    from dynamo_ray.cluster.start_arguments import plain_following
+    from dynamo_ray.cluster.starting.start_arguments import plain_following
 
     if text is None:
         return None

@@ -34,8 +34,8 @@ if TYPE_CHECKING:
 
 def stop(target: Target, change: Change, name: str | None = NAME, as_json: bool = JSON) -> None:
     """Stop a cluster, and its Ray instance if `start` launched one. The data is kept."""
+    from dynamo_ray.cluster.finding.running import clear_abandoned, clusters_sharing, is_connected
     from dynamo_ray.cluster.finding.signs import look
-    from dynamo_ray.cluster.running import clear_abandoned, clusters_sharing, is_connected
 
     try:
         name = managed(target, name, default_name=_name_to_stop).name
@@ -89,7 +89,7 @@ class _NothingToStopError(Exception):
 
 
 def _name_to_stop() -> str:
-    from dynamo_ray.cluster.running import only_cluster, unfinished_clusters
+    from dynamo_ray.cluster.finding.running import only_cluster, unfinished_clusters
 
     try:
         return only_cluster()
@@ -105,7 +105,7 @@ def _name_to_stop() -> str:
 def _check_is_here(name: str, profile: Profile | None) -> None:
     """Refuse a cluster that may run on another machine, whose processes cannot be seen here."""
     from dynamo_ray.cluster.directory import is_running
-    from dynamo_ray.cluster.running import has_ray
+    from dynamo_ray.cluster.finding.running import has_ray
 
     if profile and has_ray(profile):
         return
@@ -129,9 +129,9 @@ def _check_is_here(name: str, profile: Profile | None) -> None:
 
 
 def _lost_files(name: str, profile: Profile | None) -> list[str]:
-    from dynamo_ray.cluster.by_address import status_and_token
     from dynamo_ray.cluster.connecting import ConnectArguments
-    from dynamo_ray.cluster.running import any_listening
+    from dynamo_ray.cluster.connecting.by_address import status_and_token
+    from dynamo_ray.cluster.finding.running import any_listening
 
     arguments = ConnectArguments(name)
     if profile is not None:
@@ -146,7 +146,7 @@ def _lost_files(name: str, profile: Profile | None) -> list[str]:
 
 def _stop_stopped(seen: Seen, change: Change, as_json: bool) -> None:
     """Remove what is left of a cluster that does not run, and report success."""
-    from dynamo_ray.cluster import running
+    from dynamo_ray.cluster.finding import running
 
     name, left = seen.name, seen.record
     if not change.dry_run:
@@ -176,7 +176,7 @@ def _keep_stopped(profile: Profile) -> None:
 
 def _attached_or_silent(name: str, profile: Profile | None) -> Callable[[], None]:
     """Find the cluster in its Ray, even if no member answers; return the call that stops it."""
-    from dynamo_ray.cluster.running import end_silent, is_on_roster
+    from dynamo_ray.cluster.finding.running import end_silent, is_on_roster
 
     try:
         return attached_to(name, profile).stop
@@ -188,7 +188,7 @@ def _attached_or_silent(name: str, profile: Profile | None) -> Callable[[], None
 
 def _stop(name: str, profile: Profile | None, instance: dict[str, Any], others: list[str]) -> None:
     from dynamo_ray.cluster.finding import in_ray
-    from dynamo_ray.cluster.running import (
+    from dynamo_ray.cluster.finding.running import (
         any_listening,
         is_alive,
         is_connected,
@@ -231,7 +231,7 @@ def _stop(name: str, profile: Profile | None, instance: dict[str, Any], others: 
 
 def release_ray(name: str, instance: dict[str, Any]) -> None:
     """Stop the Ray instance launched for cluster `name`, unless another cluster still uses it."""
-    from dynamo_ray.cluster import running
+    from dynamo_ray.cluster.finding import running
 
     if running.transfer_ray(name, instance):
         running.leave(instance)

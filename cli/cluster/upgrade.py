@@ -12,7 +12,7 @@ from ..exits import explaining
 from ..options import JSON, Change, Target, flag, option
 
 if TYPE_CHECKING:
-    from dynamo_ray.cluster.upgrading import Upgrade
+    from dynamo_ray.cluster.changing.upgrading import Upgrade
 
 WAIT_S = 600.0
 ROLLBACK_ADVICE = "the other members keep serving; to roll back, see docs/operating/upgrading.md"
@@ -44,7 +44,7 @@ def upgrade(
     Install the new release on all machines first. Each member is restarted in turn, so the cluster
     keeps serving during the upgrade.
     """
-    from dynamo_ray.cluster import upgrading
+    from dynamo_ray.cluster.changing import upgrading
 
     name = attached(target).name
     plan = upgrading.plan(name, everybody, encrypt)

@@ -169,7 +169,7 @@ def _start_command() -> str:
 
 
 def _end(starting: subprocess.Popen[bytes]) -> None:
-    from dynamo_ray.cluster import running
+    from dynamo_ray.cluster.finding import running
 
     try:
         starting.wait(START_S)

@@ -23,8 +23,8 @@ from dynamo_ray import AsyncSharedSet
 from dynamo_ray.admin.status import NodeStatus, Status, status
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.bulk_write import Refusal
-from dynamo_ray.cluster.by_address import arguments_for
 from dynamo_ray.cluster.connecting import admin_session, connect_async, credentials_of
+from dynamo_ray.cluster.connecting.by_address import arguments_for
 from dynamo_ray.core.messages.kinds import WHERE
 from dynamo_ray.errors import BatchError, DynamoError, UnavailableError
 from dynamo_ray.monitor.collecting import Collector

@@ -13,7 +13,7 @@ from ..exits import CommandError, Exit
 from ..options import JSON, Target, required
 
 if TYPE_CHECKING:
-    from dynamo_ray.cluster.logs import Logs
+    from dynamo_ray.cluster.maintenance.logs import Logs
 
 
 def logs(
@@ -49,7 +49,7 @@ def logs(
 
 
 def _collect(name: str, member: str) -> Logs:
-    from dynamo_ray.cluster.logs import local_logs, logs_through_ray
+    from dynamo_ray.cluster.maintenance.logs import local_logs, logs_through_ray
 
     profile = load_profile(name)
     if profile and profile.ray.get("started_here"):

@@ -16,8 +16,8 @@ from ..options import Target, flag, option
 
 if TYPE_CHECKING:
     from dynamo_ray.admin.status import NodeStatus, Status
+    from dynamo_ray.cluster.changing.node_plans import Planner
     from dynamo_ray.cluster.node_changes import Transfers
-    from dynamo_ray.cluster.node_plans import Planner
     from dynamo_ray.core.membership.plan import Plan
 
 WAIT_S = 3600.0
@@ -50,7 +50,7 @@ def progress_bar(advice: str) -> Iterator[Callable[[Transfers], None]]:
 
     Turns Ctrl-C or a timeout into a CommandError, with `advice` as the user's next step.
     """
-    from dynamo_ray.cluster.node_plans import LESS_SPREAD
+    from dynamo_ray.cluster.changing.node_plans import LESS_SPREAD
 
     with explaining(f"the transfers continue in the background; {advice}", advice):
         with TransferBar("moving", 1.0) as bar, warnings.catch_warnings():
@@ -75,7 +75,7 @@ async def preview_plan(
 
     Raises UnsafeChangeError if the change is unsafe, unless `forced` is true.
     """
-    from dynamo_ray.cluster.node_plans import check_safety
+    from dynamo_ray.cluster.changing.node_plans import check_safety
 
     async with connected(target, members_only=True) as connection:
         current = connection.client.session.placement().ring
@@ -89,7 +89,7 @@ async def preview_plan(
 
 
 def _plan_as_json(planned: Plan, status: Status, states: dict[str, str]) -> dict[str, Any]:
-    from dynamo_ray.cluster.node_plans import live_nodes, spread_warning, zone_notice
+    from dynamo_ray.cluster.changing.node_plans import live_nodes, spread_warning, zone_notice
     from dynamo_ray.core.membership.ring import by_name
 
     members = {m.node: m for placed in (planned.before, planned.after) for m in placed.members}

@@ -6,7 +6,7 @@ import asyncio
 import os
 import signal
 
-from dynamo_ray.cluster.redirection import check_may_manage
+from dynamo_ray.cluster.finding.redirection import check_may_manage
 
 from .. import render
 from ..attach import attached
@@ -36,7 +36,7 @@ def add(
 ) -> None:
     """Add a storage node and move its share of the data to it, while the cluster keeps serving."""
     from dynamo_ray.cluster import node_changes
-    from dynamo_ray.cluster.node_plans import add_planner
+    from dynamo_ray.cluster.changing.node_plans import add_planner
     from dynamo_ray.core.membership.sites import UNKNOWN_ZONE
 
     cluster = attached(target)
@@ -69,7 +69,7 @@ def drain(
     as_json: bool = JSON,
 ) -> None:
     """Move all data off a node, for example before maintenance. Undo with --weight 1."""
-    from dynamo_ray.cluster.node_plans import weight_planner
+    from dynamo_ray.cluster.changing.node_plans import weight_planner
 
     cluster = attached(target)
     plan = asyncio.run(preview_plan(target, weight_planner(node, weight), force))
@@ -93,7 +93,7 @@ def remove(
     as_json: bool = JSON,
 ) -> None:
     """Move a storage node's data to other nodes, then remove it. Its directory is not deleted."""
-    from dynamo_ray.cluster.node_plans import remove_planner
+    from dynamo_ray.cluster.changing.node_plans import remove_planner
 
     cluster = attached(target)
     plan = asyncio.run(preview_plan(target, remove_planner(node), force))
@@ -117,7 +117,7 @@ def replace(
 ) -> None:
     """Replace a permanently lost node with a new one. This cannot be undone."""
     from dynamo_ray.cluster import node_changes
-    from dynamo_ray.cluster.node_plans import replace_planner
+    from dynamo_ray.cluster.changing.node_plans import replace_planner
 
     cluster = attached(target)
     site = node_changes.site_for(cluster.name, by, old=old)
@@ -136,7 +136,7 @@ def replace(
 
 async def kill(target: Target, change: Change, node: str = NODE, as_json: bool = JSON) -> None:
     """Send SIGKILL to a storage node on this machine, to test recovery. The node restarts."""
-    from dynamo_ray.cluster import running
+    from dynamo_ray.cluster.finding import running
 
     check_not_empty(target)
     check_may_manage()  # the process of an in-process node is that of the test

@@ -122,7 +122,7 @@ async def plan(
 
 
 def _parse_new_member(text: str, placed: Ring) -> Member:
-    from dynamo_ray.cluster.node_plans import check_zone
+    from dynamo_ray.cluster.changing.node_plans import check_zone
     from dynamo_ray.core.membership.ring import Member
 
     name, _, rest = text.partition(":")
@@ -157,7 +157,7 @@ def commit(
 
     Use this to finish a membership change that was interrupted.
     """
-    from dynamo_ray.cluster.node_plans import balance_planner
+    from dynamo_ray.cluster.changing.node_plans import balance_planner
 
     cluster = attached(target)
     plan = asyncio.run(preview_plan(target, balance_planner(), force))

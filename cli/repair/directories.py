@@ -14,7 +14,12 @@ from ..exits import Exit
 from ..options import JSON, Change, required
 
 if TYPE_CHECKING:
-    from dynamo_ray.cluster.offline import DirectoryCheck, DirectorySummary, FileChange, NodeDir
+    from dynamo_ray.cluster.maintenance.offline import (
+        DirectoryCheck,
+        DirectorySummary,
+        FileChange,
+        NodeDir,
+    )
 
 PARTITIONS_SHOWN = 12
 NAMES_SHOWN = 4
@@ -24,7 +29,7 @@ DIR, DIR_OR_EMPTY = required("DIR", DIR_HELP), required("DIR", DIR_HELP, empty=T
 
 def inspect(folder: Path = DIR_OR_EMPTY, as_json: bool = JSON) -> None:
     """Summarise the data directory DIR: node identity, log, snapshot and amount of data."""
-    from dynamo_ray.cluster import offline
+    from dynamo_ray.cluster.maintenance import offline
 
     summaries = [offline.inspect(place) for place in offline.node_dirs(folder) if place.is_there]
     if as_json:
@@ -187,7 +192,7 @@ def _listed(partitions: frozenset[int], total: int) -> str:
 
 def verify(folder: Path = DIR_OR_EMPTY, as_json: bool = JSON) -> None:
     """Check all checksums and key states in DIR. Exits with code 9 if anything is damaged."""
-    from dynamo_ray.cluster import offline
+    from dynamo_ray.cluster.maintenance import offline
 
     checks = []
     for place in offline.node_dirs(folder):
@@ -242,7 +247,7 @@ def repair(change: Change, folder: Path = DIR, as_json: bool = JSON) -> None:
 
     All readable records are kept. Damaged data is moved to `quarantine/`.
     """
-    from dynamo_ray.cluster import offline
+    from dynamo_ray.cluster.maintenance import offline
 
     damaged = [v.place for v in map(offline.verify, offline.node_dirs(folder)) if v.wants_repair]
     if not damaged:

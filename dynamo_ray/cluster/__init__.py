@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 from dynamo_ray.process.lazy_imports import names_from
 
 if TYPE_CHECKING:
-    from dynamo_ray.cluster.by_address import client_at, scan, status
+    from dynamo_ray.cluster.connecting.by_address import client_at, scan, status
     from dynamo_ray.cluster.handle import Cluster
     from dynamo_ray.cluster.lifecycle import attach, start
     from dynamo_ray.errors import ClusterNotFoundError
@@ -14,7 +14,7 @@ __all__ = ["Cluster", "ClusterNotFoundError", "attach", "client_at", "scan", "st
 __getattr__ = names_from(
     __name__,
     {
-        "by_address": ["client_at", "scan", "status"],
+        "connecting.by_address": ["client_at", "scan", "status"],
         "lifecycle": ["Cluster", "ClusterNotFoundError", "attach", "start"],
     },
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Protocol
 
 from dynamo_ray.cluster.directory import StoredCluster
-from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.redis.admin import port_changes
 
 

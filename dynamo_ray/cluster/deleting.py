@@ -24,12 +24,12 @@ from dynamo_ray import actors
 from dynamo_ray.actors.disk_names import delete_name
 from dynamo_ray.actors.ray_cluster import ray_selection
 from dynamo_ray.cluster import directory
-from dynamo_ray.cluster.choice import choose
 from dynamo_ray.cluster.directory import StoredCluster, cluster_of, node_folders, read_stored
 from dynamo_ray.cluster.finding import on_disks
+from dynamo_ray.cluster.finding.choice import choose
+from dynamo_ray.cluster.finding.redirection import check_may_manage
+from dynamo_ray.cluster.finding.running import clear_abandoned, end_leftover_ray
 from dynamo_ray.cluster.finding.signs import Seen, look
-from dynamo_ray.cluster.redirection import check_may_manage
-from dynamo_ray.cluster.running import clear_abandoned, end_leftover_ray
 from dynamo_ray.core.cluster_state import Act, refusal
 from dynamo_ray.core.leases import holders_among
 from dynamo_ray.core.membership.cluster_config import data_id

@@ -19,7 +19,7 @@ from typing import Any
 from dynamo_ray import actors
 from dynamo_ray.actors import copy_updates
 from dynamo_ray.actors.disk_names import NAME_FILE, delete_name, name_in
-from dynamo_ray.cluster.start_arguments import plain_following, plain_port, plain_range
+from dynamo_ray.cluster.starting.start_arguments import plain_following, plain_port, plain_range
 from dynamo_ray.core.following.setting import Following
 from dynamo_ray.core.membership.cluster_config import (
     FORMAT,

@@ -18,15 +18,21 @@ from dynamo_ray.admin.status import Status
 from dynamo_ray.client.arguments import Key, bool_of, key_bytes, seconds_of
 from dynamo_ray.client.blocking.client import Client
 from dynamo_ray.client.options import ClientOptions, T, TypedCodec
-from dynamo_ray.cluster import backups, rotating
+from dynamo_ray.cluster import rotating
 from dynamo_ray.cluster.add_ons import ClusterAddOns
 from dynamo_ray.cluster.arguments import plain_list, plain_text
-from dynamo_ray.cluster.by_address import arguments_for, count_nodes, scan_pages, status_and_token
 from dynamo_ray.cluster.connecting import ConnectArguments, connect_found, run_in_thread
+from dynamo_ray.cluster.connecting.by_address import (
+    arguments_for,
+    count_nodes,
+    scan_pages,
+    status_and_token,
+)
+from dynamo_ray.cluster.finding.redirection import check_may_manage
+from dynamo_ray.cluster.finding.running import end_leftover_ray, kill_error
+from dynamo_ray.cluster.maintenance import backups
 from dynamo_ray.cluster.node_changes import NodeChanges
-from dynamo_ray.cluster.redirection import check_may_manage
-from dynamo_ray.cluster.running import end_leftover_ray, kill_error
-from dynamo_ray.cluster.start_arguments import check_no_host, coordinator_pool
+from dynamo_ray.cluster.starting.start_arguments import check_no_host, coordinator_pool
 from dynamo_ray.codecs import CodecName
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.pool import AUTO, Scaling

@@ -16,18 +16,26 @@ from dynamo_ray.actors.ray_cluster import address_lookup, failed_starts, ray_sel
 from dynamo_ray.actors.ray_cluster.process_state import is_connected
 from dynamo_ray.actors.ray_cluster.signal_shield import uninterrupted
 from dynamo_ray.client.arguments import bool_of
-from dynamo_ray.cluster import directory, following, preparing
+from dynamo_ray.cluster import directory
 from dynamo_ray.cluster.add_ons import PORTS
 from dynamo_ray.cluster.arguments import wrong_type_text
-from dynamo_ray.cluster.choice import choose
+from dynamo_ray.cluster.changing import following
 from dynamo_ray.cluster.finding import on_disks, originals
+from dynamo_ray.cluster.finding.choice import choose
+from dynamo_ray.cluster.finding.redirection import check_may_manage
+from dynamo_ray.cluster.finding.running import clear_abandoned, end_leftover_ray
 from dynamo_ray.cluster.finding.signs import look
 from dynamo_ray.cluster.handle import Cluster
-from dynamo_ray.cluster.redirection import check_may_manage
-from dynamo_ray.cluster.running import clear_abandoned, end_leftover_ray
-from dynamo_ray.cluster.start_arguments import StartArguments, coordinator_pool
-from dynamo_ray.cluster.start_plan import Plan, Request, plan_members, plan_running, plan_start
-from dynamo_ray.cluster.start_rules import REFUSED, RULES, options_that_are
+from dynamo_ray.cluster.starting import preparing
+from dynamo_ray.cluster.starting.start_arguments import StartArguments, coordinator_pool
+from dynamo_ray.cluster.starting.start_plan import (
+    Plan,
+    Request,
+    plan_members,
+    plan_running,
+    plan_start,
+)
+from dynamo_ray.cluster.starting.start_rules import REFUSED, RULES, options_that_are
 from dynamo_ray.core.cluster_state import Act, State, refusal
 from dynamo_ray.core.membership.sites import SPILLING, UNKNOWN_ZONE
 from dynamo_ray.core.settings import Limits, Times, check_names
@@ -161,7 +169,7 @@ def start(
                 _log.warning("%s has no effect on a running Ray; %s", option, RULES[option][1])
         # This may take long, so it must not keep other programs waiting for the lock.
         if plan.spreads:
-            from dynamo_ray.cluster import spreading  # loads Ray
+            from dynamo_ray.cluster.changing import spreading  # loads Ray
 
             spreading.run(cluster, plan.spreads, arguments, arguments.coordinators)
     return cluster
@@ -226,7 +234,7 @@ def _start(
     if plan.is_running:
         adjust(plan)
         if is_repeated:
-            from dynamo_ray.cluster import launch  # loads Ray
+            from dynamo_ray.cluster.starting import launch  # loads Ray
 
             launch.save_profile(name)
         return running(), plan
@@ -248,7 +256,8 @@ def _with_profile(request: Request) -> Request:
 
 def _start_members(plan: Plan, owns_ray: bool) -> Cluster:
     from dynamo_ray.actors.ray_cluster import attaching
-    from dynamo_ray.cluster import launch, spreading  # loads Ray
+    from dynamo_ray.cluster.changing import spreading  # loads Ray
+    from dynamo_ray.cluster.starting import launch  # loads Ray
 
     name, folder = plan.request.choice.name, plan.request.choice.data_dir()
     if plan.rebuilt:

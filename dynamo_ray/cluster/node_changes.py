@@ -18,14 +18,14 @@ from typing import Any
 from dynamo_ray import actors
 from dynamo_ray.actors import rate_limits
 from dynamo_ray.client.arguments import bool_of, seconds_of
-from dynamo_ray.cluster import following, node_plans, reconfiguring, upgrading
 from dynamo_ray.cluster.arguments import plain_list, plain_number, plain_text, short_repr
-from dynamo_ray.cluster.node_plans import Planner, member_of
-from dynamo_ray.cluster.preparing import unfinished_spread
-from dynamo_ray.cluster.reconfiguring import Restart
-from dynamo_ray.cluster.redirection import check_may_manage
-from dynamo_ray.cluster.start_arguments import plain_settings
-from dynamo_ray.cluster.upgrading import Upgrade
+from dynamo_ray.cluster.changing import following, node_plans, reconfiguring, upgrading
+from dynamo_ray.cluster.changing.node_plans import Planner, member_of
+from dynamo_ray.cluster.changing.reconfiguring import Restart
+from dynamo_ray.cluster.changing.upgrading import Upgrade
+from dynamo_ray.cluster.finding.redirection import check_may_manage
+from dynamo_ray.cluster.starting.preparing import unfinished_spread
+from dynamo_ray.cluster.starting.start_arguments import plain_settings
 from dynamo_ray.core.following.checks import holds_nothing
 from dynamo_ray.core.following.follower import removal_by_operator
 from dynamo_ray.core.membership.cluster_config import ClusterConfig

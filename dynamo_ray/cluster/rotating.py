@@ -11,7 +11,7 @@ from typing import Any
 
 from dynamo_ray import actors
 from dynamo_ray.actors import current_secrets
-from dynamo_ray.cluster import upgrading
+from dynamo_ray.cluster.changing import upgrading
 from dynamo_ray.cluster.directory import folders_of, keep_secrets, save_anywhere
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.secret_rotation import is_announced, steps_to_new

@@ -10,8 +10,8 @@ from unittest.mock import patch
 
 import uvloop
 
-from dynamo_ray.cluster import redirection
 from dynamo_ray.cluster.connecting import redirect_open_clients
+from dynamo_ray.cluster.finding import redirection
 from dynamo_ray.core.settings import settings_from
 from dynamo_ray.errors import BadRequestError, ClosedError, ClusterExistsError, shown
 from dynamo_ray.testing.clock import Clock

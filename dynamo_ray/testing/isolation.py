@@ -15,9 +15,10 @@ from subprocess import Popen
 from typing import Any
 from unittest.mock import patch
 
-from dynamo_ray.cluster import connecting, redirection
-from dynamo_ray.cluster.choice import CLUSTER_VARIABLE, TOKEN_VARIABLE
-from dynamo_ray.cluster.redirection import VARIABLE, Redirection, set_variables
+from dynamo_ray.cluster import connecting
+from dynamo_ray.cluster.finding import redirection
+from dynamo_ray.cluster.finding.choice import CLUSTER_VARIABLE, TOKEN_VARIABLE
+from dynamo_ray.cluster.finding.redirection import VARIABLE, Redirection, set_variables
 from dynamo_ray.server import host
 from dynamo_ray.wire.keys import client_token, is_read_only, read_only_token
 from dynamo_ray.wire.tls import encryption

@@ -13,7 +13,7 @@ import ray
 
 import dynamo_ray
 from dynamo_ray.actors import fleet
-from dynamo_ray.cluster import reconfiguring
+from dynamo_ray.cluster.changing import reconfiguring
 from tests.system.machines.running import wait
 
 pytestmark = pytest.mark.ray

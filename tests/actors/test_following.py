@@ -19,8 +19,8 @@ from dynamo_ray.actors.keeper.roster import Entry
 from dynamo_ray.actors.ray_cluster import presence
 from dynamo_ray.admin.following_status import STALE, following_status
 from dynamo_ray.cluster.node_changes import _pick_machine
-from dynamo_ray.cluster.preparing import check_start
-from dynamo_ray.cluster.start_arguments import StartArguments, plain_following
+from dynamo_ray.cluster.starting.preparing import check_start
+from dynamo_ray.cluster.starting.start_arguments import StartArguments, plain_following
 from dynamo_ray.core.following.checks import Observation
 from dynamo_ray.core.following.follower import Publish
 from dynamo_ray.core.following.journal import Journal

@@ -253,7 +253,7 @@ def test_logs_of_a_local_ray_are_kept_if_members_fail_to_start(
     (logs / "worker.err").write_text("why")
     own = {"temp_dir": str(tmp_path / "dr1")}
     monkeypatch.setattr("dynamo_ray.profiles.files.access_to", lambda *_: own)
-    monkeypatch.setattr("dynamo_ray.cluster.launch.start_members", fail)
+    monkeypatch.setattr("dynamo_ray.cluster.starting.launch.start_members", fail)
     with pytest.raises(dynamo_ray.UnavailableError):
         dynamo_ray.start("failing", nodes=1, data_dir=tmp_path / "data")
     (logs / "worker.err").unlink()

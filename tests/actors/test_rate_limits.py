@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import dynamo_ray
-from dynamo_ray.cluster import reconfiguring
+from dynamo_ray.cluster.changing import reconfiguring
 from dynamo_ray.cluster.directory import read_stored
 from tests.actors.test_lifecycle import wait
 

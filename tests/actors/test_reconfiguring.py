@@ -9,7 +9,7 @@ import pytest
 import dynamo_ray
 from dynamo_ray.actors import rolling_restart
 from dynamo_ray.client.transport import session
-from dynamo_ray.cluster import reconfiguring, upgrading
+from dynamo_ray.cluster.changing import reconfiguring, upgrading
 from dynamo_ray.core.membership import rolling
 from tests.actors.test_redis_port import until
 from tests.support.load import Load

@@ -12,8 +12,8 @@ from cli.cluster import stop
 from dynamo_ray import ClusterNotFoundError
 from dynamo_ray.actors import fleet, scheduling
 from dynamo_ray.actors.keeper import memory_kills, roster
-from dynamo_ray.cluster import running
-from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.cluster.finding import running
+from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.core.cluster_state import InRay
 from dynamo_ray.core.keeper.restarts import pause_s
 from dynamo_ray.core.membership.membership import View

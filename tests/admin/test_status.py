@@ -15,7 +15,7 @@ import pytest
 
 from dynamo_ray.admin.scan import scan
 from dynamo_ray.admin.status import _ask, _node_status, is_listening, status
-from dynamo_ray.cluster import by_address
+from dynamo_ray.cluster.connecting import by_address
 from dynamo_ray.core.membership.membership import MemberRecord
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.settings import Settings

@@ -9,8 +9,8 @@ import pytest
 import dynamo_ray
 from cli.attach import connect_ray
 from dynamo_ray.actors.ray_cluster import address_lookup
-from dynamo_ray.cluster import connecting, running
-from dynamo_ray.cluster.finding import in_ray, signs
+from dynamo_ray.cluster import connecting
+from dynamo_ray.cluster.finding import in_ray, running, signs
 from dynamo_ray.profiles.files import Profile, load_profile, save_profile
 from tests.cli.fake_ray import kept
 

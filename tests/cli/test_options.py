@@ -12,8 +12,8 @@ from typer.main import get_command
 
 import dynamo_ray
 from cli.main import _application
-from dynamo_ray.cluster.preparing import create_or_read
-from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.cluster.starting.preparing import create_or_read
+from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.profiles.files import Profile, save_profile
 from tests.cli.conftest import Command
 from tests.support.loopback import Threaded

@@ -14,9 +14,11 @@ import dynamo_ray
 from cli.exits import CommandError, Exit
 from cli.main import _application
 from dynamo_ray.actors.ray_cluster import address_lookup
-from dynamo_ray.cluster import backups, connecting, handle, running
-from dynamo_ray.cluster.by_address import arguments_for
+from dynamo_ray.cluster import connecting, handle
+from dynamo_ray.cluster.connecting.by_address import arguments_for
 from dynamo_ray.cluster.directory import StoredCluster, write_stored
+from dynamo_ray.cluster.finding import running
+from dynamo_ray.cluster.maintenance import backups
 from dynamo_ray.profiles.files import Profile, load_profile, remove_profile, save_profile
 from dynamo_ray.wire.keys import client_token, read_only_token
 
@@ -121,7 +123,7 @@ def local(served, inputs, parser, dr, fake, tmp_path, monkeypatch):
     monkeypatch.setattr(address_lookup, "_call", lambda *_: absent)
     monkeypatch.setattr(dynamo_ray, "attach", Handle)
     monkeypatch.setattr(handle, "internals", Handle)
-    monkeypatch.setattr("dynamo_ray.cluster.logs.logs_through_ray", Handle)
+    monkeypatch.setattr("dynamo_ray.cluster.maintenance.logs.logs_through_ray", Handle)
     monkeypatch.setattr(connecting.sessions, "_session", session)
     monkeypatch.setattr(running, "kill_error", lambda _: reached.append("signal") or "not here")
     yield SimpleNamespace(run=run, reached=reached, name=config.name, folder=folder, token=token)

@@ -13,8 +13,9 @@ import dynamo_ray
 from dynamo_ray import AuthenticationError, BadRequestError, DataDirectoryError, ReadOnlyTokenError
 from dynamo_ray.actors import fleet
 from dynamo_ray.actors.ray_cluster import address_lookup, attaching, ray_selection
-from dynamo_ray.cluster import connecting, directory, launch, lifecycle
+from dynamo_ray.cluster import connecting, directory, lifecycle
 from dynamo_ray.cluster.datasets import arguments_for_tasks
+from dynamo_ray.cluster.starting import launch
 from dynamo_ray.core.cluster_state import InRay
 from dynamo_ray.profiles.files import Profile, load_profile, remove_profile, save_profile
 from dynamo_ray.wire.keys import client_token, read_only_token
@@ -218,7 +219,9 @@ def test_tilde_means_the_home_folder_unless_data_lies_under_that_name(run, home,
 @pytest.mark.extended
 def test_running_cluster_must_have_the_given_directory_and_host(carts, run, home, monkeypatch):
     monkeypatch.setattr(fleet, "presence", lambda _: InRay.SERVING)
-    monkeypatch.setattr("dynamo_ray.cluster.running.data_dirs_in_ray", lambda _: [home / "used"])
+    monkeypatch.setattr(
+        "dynamo_ray.cluster.finding.running.data_dirs_in_ray", lambda _: [home / "used"]
+    )
     dynamo_ray.start("carts", exist_ok=True, data_dir="~/used", host="localhost")
     for option in ({"data_dir": "~/other"}, {"host": "127.0.0.2"}):
         with pytest.raises(dynamo_ray.ClusterExistsError, match="runs with"):

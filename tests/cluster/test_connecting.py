@@ -19,8 +19,8 @@ from dynamo_ray.actors.ray_cluster import address_lookup
 from dynamo_ray.client.transport import session
 from dynamo_ray.cluster import connecting
 from dynamo_ray.cluster.connecting import connect, parse_address
-from dynamo_ray.cluster.preparing import create_or_read
-from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.cluster.starting.preparing import create_or_read
+from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.profiles import files as config
 from dynamo_ray.profiles import lookup
 from dynamo_ray.profiles.files import Profile, save_profile

@@ -15,8 +15,8 @@ import pytest
 from dynamo_ray.client import bulk_write as pouring
 from dynamo_ray.client.bulk_write import Tally, WriteOptions
 from dynamo_ray.client.results import CONCURRENT
-from dynamo_ray.cluster import by_address, dataset_reading, dataset_writing
-from dynamo_ray.cluster.connecting import ConnectArguments
+from dynamo_ray.cluster import dataset_reading, dataset_writing
+from dynamo_ray.cluster.connecting import ConnectArguments, by_address
 from dynamo_ray.cluster.dataset_reading import ReadSpec, tables
 from dynamo_ray.cluster.dataset_writing import WriteSpec, sum_counts, write_tables
 from dynamo_ray.cluster.datasets import check_dataset, read_dataset, write_dataset

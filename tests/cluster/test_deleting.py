@@ -8,9 +8,10 @@ from typing import Any
 import pytest
 
 import dynamo_ray
-from dynamo_ray.cluster import deleting, running
-from dynamo_ray.cluster.preparing import create_or_read
-from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.cluster import deleting
+from dynamo_ray.cluster.finding import running
+from dynamo_ray.cluster.starting.preparing import create_or_read
+from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.profiles import files
 from dynamo_ray.profiles.files import Profile, remove_profile, save_profile

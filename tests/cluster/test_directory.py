@@ -16,7 +16,6 @@ import pytest
 from ray.exceptions import RayTaskError
 
 from dynamo_ray.cluster import directory as founding
-from dynamo_ray.cluster import offline
 from dynamo_ray.cluster.directory import (
     do_here,
     encryption_in,
@@ -26,7 +25,8 @@ from dynamo_ray.cluster.directory import (
     save_defaults,
     undo,
 )
-from dynamo_ray.cluster.preparing import (
+from dynamo_ray.cluster.maintenance import offline
+from dynamo_ray.cluster.starting.preparing import (
     absent_nodes,
     check_encryption,
     check_host,
@@ -34,7 +34,7 @@ from dynamo_ray.cluster.preparing import (
     check_writable,
     create_or_read,
 )
-from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.core.membership.cluster_config import FORMAT, config_from
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, View
@@ -299,7 +299,7 @@ def test_replicas_are_on_distinct_machines_even_if_each_machine_runs_many_nodes(
 def test_cores_option_gives_one_node_per_core(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("dynamo_ray.cluster.start_arguments.cores", lambda: 16)
+    monkeypatch.setattr("dynamo_ray.cluster.starting.start_arguments.cores", lambda: 16)
     assert len(each("cores").config("x").members) == 16
     assert len(each(4).config("x").members) == 4
     assert each("cores", settings={"partitions": 8}).config("x").settings.partitions == 8
@@ -311,9 +311,9 @@ def test_restart_after_core_count_change_keeps_nodes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A script with the same start command still works after the machine gets more cores."""
-    monkeypatch.setattr("dynamo_ray.cluster.start_arguments.cores", lambda: 4)
+    monkeypatch.setattr("dynamo_ray.cluster.starting.start_arguments.cores", lambda: 4)
     first = create_or_read(tmp_path, "x", each("cores"))
-    monkeypatch.setattr("dynamo_ray.cluster.start_arguments.cores", lambda: 64)
+    monkeypatch.setattr("dynamo_ray.cluster.starting.start_arguments.cores", lambda: 64)
     for same in (each("cores"), each(4), arguments(), arguments(nodes=4)):
         assert create_or_read(tmp_path, "x", same).config == first.config
     with pytest.raises(SettingsError, match="was created with nodes_per_machine=4, not 5"):
@@ -596,7 +596,7 @@ def test_full_disk_does_not_prevent_start_of_existing_cluster(
     def full(**_: Any) -> Any:
         raise OSError(reason, os.strerror(reason))
 
-    monkeypatch.setattr("dynamo_ray.cluster.preparing.TemporaryFile", full)
+    monkeypatch.setattr("dynamo_ray.cluster.starting.preparing.TemporaryFile", full)
     with pytest.raises(DataDirectoryError, match="nothing can be written"):
         check_writable(tmp_path)
     identity_of(tmp_path, "n1")

@@ -11,9 +11,10 @@ import pytest
 import dynamo_ray
 from dynamo_ray.actors import disk_names, fleet, placement
 from dynamo_ray.actors.ray_cluster import attaching, ray_selection
-from dynamo_ray.cluster import launch, running
-from dynamo_ray.cluster.preparing import create_or_read
-from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.cluster.finding import running
+from dynamo_ray.cluster.starting import launch
+from dynamo_ray.cluster.starting.preparing import create_or_read
+from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.core.settings import SettingsError

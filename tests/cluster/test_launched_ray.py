@@ -10,9 +10,9 @@ import pytest
 
 import dynamo_ray
 from dynamo_ray.actors.ray_cluster import local_ray, log_filter
-from dynamo_ray.cluster import running
-from dynamo_ray.cluster.preparing import create_or_read
-from dynamo_ray.cluster.running import RAYLET, clear_abandoned, end_leftover_ray
+from dynamo_ray.cluster.finding import running
+from dynamo_ray.cluster.finding.running import RAYLET, clear_abandoned, end_leftover_ray
+from dynamo_ray.cluster.starting.preparing import create_or_read
 from dynamo_ray.profiles.files import (
     Profile,
     load_profile,

@@ -7,7 +7,7 @@ from decimal import Decimal
 
 import pytest
 
-from dynamo_ray.cluster.node_plans import (
+from dynamo_ray.cluster.changing.node_plans import (
     check_zone,
     member_of,
     name_for,

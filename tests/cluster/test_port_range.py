@@ -6,8 +6,9 @@ import pytest
 
 import dynamo_ray
 from dynamo_ray.actors.ports import bind_error
-from dynamo_ray.cluster import directory, preparing
-from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.cluster import directory
+from dynamo_ray.cluster.starting import preparing
+from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.ray_compat import ray_internals
 

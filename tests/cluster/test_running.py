@@ -13,11 +13,11 @@ import pytest
 import dynamo_ray
 from dynamo_ray.actors.ray_cluster import local_ray
 from dynamo_ray.admin.status import NodeStatus
-from dynamo_ray.cluster import running
 from dynamo_ray.cluster.connecting import connect_args
-from dynamo_ray.cluster.preparing import create_or_read
-from dynamo_ray.cluster.running import has_exited, only_cluster, running_clusters
-from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.cluster.finding import running
+from dynamo_ray.cluster.finding.running import has_exited, only_cluster, running_clusters
+from dynamo_ray.cluster.starting.preparing import create_or_read
+from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.profiles.files import Profile, save_profile
 from dynamo_ray.storage.disk import RealDisk
 from tests.cluster.start_arguments import identity_of

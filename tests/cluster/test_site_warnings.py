@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from dynamo_ray.actors.pods import risks
-from dynamo_ray.cluster import site_warnings
+from dynamo_ray.cluster.starting import site_warnings
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.sites import SPILLING, UNKNOWN_ZONE
 from dynamo_ray.process import mounts

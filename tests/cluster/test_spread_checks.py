@@ -9,8 +9,10 @@ from typing import Any
 import pytest
 
 from dynamo_ray.actors import disk_names, placement
-from dynamo_ray.cluster import directory, preparing, spread_checks, spreading, upgrading
-from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.cluster import directory
+from dynamo_ray.cluster.changing import spread_checks, spreading, upgrading
+from dynamo_ray.cluster.starting import preparing
+from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.core.membership.machines import MACHINE, RAY_MARKET, Disk, RayNode
 from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.errors import DynamoError

@@ -14,8 +14,10 @@ import pytest
 
 from dynamo_ray.actors import briefing, disk_names, fleet
 from dynamo_ray.actors.members import NodeActor
-from dynamo_ray.cluster import directory, launch, node_plans, preparing
-from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.cluster import directory
+from dynamo_ray.cluster.changing import node_plans
+from dynamo_ray.cluster.starting import launch, preparing
+from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.core.membership.machines import (
     Disk,
     Machine,

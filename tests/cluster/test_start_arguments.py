@@ -16,9 +16,9 @@ import dynamo_ray
 from dynamo_ray.actors import fleet
 from dynamo_ray.actors.ray_cluster import attaching, ray_selection
 from dynamo_ray.cluster import handle, lifecycle
-from dynamo_ray.cluster import launch as launch_module
-from dynamo_ray.cluster.start_arguments import StartArguments
-from dynamo_ray.cluster.start_plan import Plan, Request
+from dynamo_ray.cluster.starting import launch as launch_module
+from dynamo_ray.cluster.starting.start_arguments import StartArguments
+from dynamo_ray.cluster.starting.start_plan import Plan, Request
 from dynamo_ray.core.membership.cluster_config import config_from
 from dynamo_ray.profiles.files import load_stopped
 

@@ -7,8 +7,8 @@ import pytest
 
 from dynamo_ray import CONCURRENT, ConflictError, last_write_wins, shared_contents
 from dynamo_ray.client.bulk_write import WriteOptions
-from dynamo_ray.cluster.by_address import client_at
 from dynamo_ray.cluster.connecting import ConnectArguments
+from dynamo_ray.cluster.connecting.by_address import client_at
 from dynamo_ray.cluster.dataset_reading import ReadSpec, tables
 from dynamo_ray.cluster.dataset_writing import WriteSpec, write_tables
 from dynamo_ray.core.settings import Settings

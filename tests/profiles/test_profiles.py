@@ -16,10 +16,10 @@ import pytest
 import dynamo_ray
 from dynamo_ray.actors import fleet
 from dynamo_ray.actors.ray_cluster import ray_selection
-from dynamo_ray.cluster import launch
 from dynamo_ray.cluster import lifecycle as cluster
-from dynamo_ray.cluster.preparing import create_or_read
-from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.cluster.starting import launch
+from dynamo_ray.cluster.starting.preparing import create_or_read
+from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.core.cluster_state import InRay
 from dynamo_ray.errors import BadRequestError, ClusterExistsError, DataDirectoryError
 from dynamo_ray.profiles import files as config
@@ -170,7 +170,7 @@ def test_starting_a_cluster_from_python_is_refused_if_the_data_disk_is_not_mount
     handle = Mock(addresses=[])
     monkeypatch.setattr(cluster, "attach", lambda *_: handle)
     monkeypatch.setattr(launch.attaching, "ray_address", lambda: "127.0.0.1:1")
-    monkeypatch.setattr("dynamo_ray.cluster.running.data_dirs_in_ray", lambda _: [])
+    monkeypatch.setattr("dynamo_ray.cluster.finding.running.data_dirs_in_ray", lambda _: [])
     if is_chosen:
         assert dynamo_ray.start("carts", data_dir=disk / "carts", exist_ok=True) is handle
         running[0] = InRay.NOTHING

@@ -14,8 +14,8 @@ import dynamo_ray
 from dynamo_ray.actors import fleet, placement, replies
 from dynamo_ray.actors.ray_cluster import attaching
 from dynamo_ray.cluster.directory import keep_encryption, redis_port_in, save_defaults
-from dynamo_ray.cluster.preparing import create_or_read
-from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.cluster.starting.preparing import create_or_read
+from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.core.membership.levels import FIRST_REVISION, REVISIONS, Level
 from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.errors import BadRequestError

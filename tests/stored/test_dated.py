@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from dynamo_ray.admin.backup import listing
-from dynamo_ray.cluster.preparing import create_or_read
-from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.cluster.starting.preparing import create_or_read
+from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.core.exact.content import lifetime_of
 from dynamo_ray.core.exact.lease_dates import LeaseClock
 from dynamo_ray.core.exact.version_floors import TIMED_VERSIONS

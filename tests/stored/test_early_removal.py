@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from dynamo_ray.cluster.preparing import create_or_read
-from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.cluster.starting.preparing import create_or_read
+from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.core.versions.pruning import idle_since_ms, idle_writers
 from dynamo_ray.core.versions.self_contained import last_expiry_ms
 from dynamo_ray.core.versions.version import decode

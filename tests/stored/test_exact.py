@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from dynamo_ray.cluster.preparing import create_or_read
-from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.cluster.starting.preparing import create_or_read
+from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from tests.stored.reading import get_exact_when_available
 from tests.support.loopback import Loopback
 from tests.support.loopback import run_for_real as run

@@ -21,8 +21,8 @@ from pathlib import Path
 import pytest
 
 from dynamo_ray.client.exact.api import AsyncExactKeys
-from dynamo_ray.cluster.preparing import create_or_read
-from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.cluster.starting.preparing import create_or_read
+from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.first_seen import client as first_seen
 from dynamo_ray.first_seen.ray_task import TaskRun
 from tests.first_seen.test_calls import on_cluster

@@ -16,8 +16,8 @@ from dynamo_ray.admin.backup import opened, verify
 from dynamo_ray.admin.restore import ClusterInternals, restore
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.cluster.directory import StoredCluster
-from dynamo_ray.cluster.preparing import create_or_read
-from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.cluster.starting.preparing import create_or_read
+from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from tests.cli.conftest import Command, at_home, dr, known_as  # noqa: F401 (fixtures)
 from tests.support.loopback import Loopback, Threaded
 from tests.support.loopback import run_for_real as run

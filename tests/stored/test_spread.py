@@ -16,7 +16,7 @@ import pytest
 
 from dynamo_ray.actors import disk_names
 from dynamo_ray.cluster.directory import do_here, keep_following, keep_redis_port, read_stored
-from dynamo_ray.cluster.preparing import absent_nodes
+from dynamo_ray.cluster.starting.preparing import absent_nodes
 from dynamo_ray.core.following.follower import is_left_empty
 from dynamo_ray.core.settings import SettingsError
 

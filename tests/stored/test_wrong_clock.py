@@ -13,8 +13,8 @@ import pytest
 
 from dynamo_ray.admin.status import status
 from dynamo_ray.client.transport.batching import BatchOptions
-from dynamo_ray.cluster.preparing import create_or_read
-from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.cluster.starting.preparing import create_or_read
+from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.core.messages.exact import Kind
 from tests.stored.reading import get_exact_when_available
 from tests.support.loopback import Loopback

@@ -19,7 +19,7 @@ from benchmarks.harness.ray_cluster import own_ray
 from benchmarks.questions.throughput_by_machines import shape
 from benchmarks.questions.throughput_by_machines.trial import Trial, print_head, print_row
 from dynamo_ray import actors
-from dynamo_ray.cluster import upgrading
+from dynamo_ray.cluster.changing import upgrading
 from dynamo_ray.core.membership.membership import COORDINATOR_ROLE, NODE_ROLE, View, view_from
 from dynamo_ray.core.membership.pool import coordinator_of
 from dynamo_ray.core.membership.ring import Ring

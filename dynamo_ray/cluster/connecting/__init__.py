@@ -27,8 +27,6 @@ from dynamo_ray.client.moving import Mover
 from dynamo_ray.client.options import ConnectOptions, TypedCodec
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.client.transport.shared_sessions import SharedSession, share_session
-from dynamo_ray.cluster.choice import credentials_of as credentials_of
-from dynamo_ray.cluster.choice import parse_address
 from dynamo_ray.cluster.connecting.arguments import TRANSPORTS as TRANSPORTS
 from dynamo_ray.cluster.connecting.arguments import ConnectArguments as ConnectArguments
 from dynamo_ray.cluster.connecting.arguments import connect_args as connect_args
@@ -43,6 +41,8 @@ from dynamo_ray.cluster.connecting.sessions import RAY_REQUERY_S as RAY_REQUERY_
 from dynamo_ray.cluster.connecting.sessions import connect_first as connect_first
 from dynamo_ray.cluster.connecting.threads import iterate as iterate
 from dynamo_ray.cluster.connecting.threads import run_in_thread as run_in_thread
+from dynamo_ray.cluster.finding.choice import credentials_of as credentials_of
+from dynamo_ray.cluster.finding.choice import parse_address
 from dynamo_ray.codecs import CodecName
 from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.resolvers import Resolver

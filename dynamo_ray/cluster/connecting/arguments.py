@@ -8,9 +8,9 @@ from functools import partial
 from typing import Any
 
 from dynamo_ray.client.arguments import bool_of, quorum_of, timeout_of
-from dynamo_ray.cluster import redirection
-from dynamo_ray.cluster.choice import choose
-from dynamo_ray.cluster.redirection import Redirection
+from dynamo_ray.cluster.finding import redirection
+from dynamo_ray.cluster.finding.choice import choose
+from dynamo_ray.cluster.finding.redirection import Redirection
 from dynamo_ray.errors import (
     BadRequestError,
     WrongTypeError,

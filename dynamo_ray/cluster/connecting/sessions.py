@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING
 from dynamo_ray.actors.ray_cluster.process_state import parents_ray
 from dynamo_ray.client.transport.channels import Channel, OpenChannel
 from dynamo_ray.client.transport.session import Session
-from dynamo_ray.cluster.choice import Choice, credentials_of, parse_address, wrong_token
 from dynamo_ray.cluster.connecting.arguments import ConnectArguments
 from dynamo_ray.cluster.connecting.locations import (
     CONNECT_S,
@@ -21,6 +20,7 @@ from dynamo_ray.cluster.connecting.locations import (
     locations_of,
     moved_locations,
 )
+from dynamo_ray.cluster.finding.choice import Choice, credentials_of, parse_address, wrong_token
 from dynamo_ray.core.membership.cluster_config import config_from
 from dynamo_ray.core.membership.membership import view_from
 from dynamo_ray.errors import (

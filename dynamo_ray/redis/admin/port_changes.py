@@ -19,8 +19,13 @@ from dynamo_ray.admin.status import Status
 from dynamo_ray.client.arguments import bool_of
 from dynamo_ray.cluster import directory
 from dynamo_ray.cluster.directory import StoredCluster
-from dynamo_ray.cluster.redirection import check_may_manage
-from dynamo_ray.cluster.start_arguments import OFF, StartArguments, plain_port, secret_with_redis
+from dynamo_ray.cluster.finding.redirection import check_may_manage
+from dynamo_ray.cluster.starting.start_arguments import (
+    OFF,
+    StartArguments,
+    plain_port,
+    secret_with_redis,
+)
 from dynamo_ray.core.membership.levels import Level, published_level
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.pool import serving

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from dynamo_ray.cluster.by_address import status_and_token
 from dynamo_ray.cluster.connecting import connect_args
+from dynamo_ray.cluster.connecting.by_address import status_and_token
 
 
 def redis_url(

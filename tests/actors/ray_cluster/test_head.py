@@ -6,8 +6,8 @@ import pytest
 
 from dynamo_ray.actors import fleet, placement
 from dynamo_ray.actors.ray_cluster import head
-from dynamo_ray.cluster import launch, preparing
-from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.cluster.starting import launch, preparing
+from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.errors import DataDirectoryError

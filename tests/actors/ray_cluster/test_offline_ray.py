@@ -16,7 +16,7 @@ import pytest
 
 from dynamo_ray.actors.ray_cluster import local_ray
 from dynamo_ray.actors.ray_cluster.offline_ray import RAY_COMMAND
-from dynamo_ray.cluster.preparing import check_same_ray
+from dynamo_ray.cluster.starting.preparing import check_same_ray
 from dynamo_ray.errors import ClusterExistsError
 from dynamo_ray.profiles.files import Profile, save_profile
 from tests.system.upgrade.releases import COMMAND, sources

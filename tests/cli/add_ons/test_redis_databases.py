@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import dynamo_ray
-from dynamo_ray.cluster.backups import database_number
+from dynamo_ray.cluster.maintenance.backups import database_number
 from tests.cli.repair.test_backup import inside  # noqa: F401 (a fixture)
 
 pytestmark = pytest.mark.extended

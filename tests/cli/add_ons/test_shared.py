@@ -21,7 +21,7 @@ from dynamo_ray import (
     shared_contents,
 )
 from dynamo_ray.admin.restore import ClusterInternals
-from dynamo_ray.cluster.by_address import client_at
+from dynamo_ray.cluster.connecting.by_address import client_at
 from dynamo_ray.core.settings import Settings
 from tests.cli.conftest import known_as
 from tests.crdt.samples import UNREADABLE, uncompacted_set

@@ -15,9 +15,9 @@ import pytest
 
 from cli.bulk.load import stopped_meanwhile
 from dynamo_ray.client import bulk_write as pouring
-from dynamo_ray.cluster.by_address import client_at
-from dynamo_ray.cluster.preparing import create_or_read
-from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.cluster.connecting.by_address import client_at
+from dynamo_ray.cluster.starting.preparing import create_or_read
+from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.profiles.files import Profile, save_profile
 from dynamo_ray.profiles.lookup import data_dir_of
 from tests.cli.conftest import IN_A_PROCESS, ROOT, Command, known_as

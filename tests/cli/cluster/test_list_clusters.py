@@ -11,8 +11,8 @@ import pytest
 
 from dynamo_ray.cluster import connecting
 from dynamo_ray.cluster.finding import in_ray
-from dynamo_ray.cluster.preparing import create_or_read
-from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.cluster.starting.preparing import create_or_read
+from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.profiles.files import Profile, save_profile
 from dynamo_ray.profiles.locks import starting, stopping
 from tests.cli.conftest import Command

@@ -9,7 +9,8 @@ from unittest.mock import Mock
 import pytest
 
 import dynamo_ray
-from dynamo_ray.cluster import deleting, running
+from dynamo_ray.cluster import deleting
+from dynamo_ray.cluster.finding import running
 from dynamo_ray.process import leases
 from dynamo_ray.profiles import locks
 from dynamo_ray.profiles.files import NODES, Profile, save_profile

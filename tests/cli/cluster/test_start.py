@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from cli import render
-from dynamo_ray.cluster import running
+from dynamo_ray.cluster.finding import running
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.errors import (
     DataDirectoryError,
@@ -292,7 +292,7 @@ def test_start_says_how_to_connect(dr: Command, fake: FakeRay) -> None:
 def test_start_warns_of_data_in_a_temporary_folder(
     parent: str, dr: Command, fake: FakeRay, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dynamo_ray.cluster.preparing.check_writable", lambda folder: None)
+    monkeypatch.setattr("dynamo_ray.cluster.starting.preparing.check_writable", lambda folder: None)
     done = dr("start", "carts", "--data-dir", f"{parent}/never-created")
     assert done.code == 0
     assert ("may delete the data" in done.err) == (parent not in ("/tmp-disk", "/srv/tmp"))

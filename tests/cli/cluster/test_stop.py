@@ -10,7 +10,7 @@ import pytest
 
 import dynamo_ray
 from dynamo_ray.actors.ray_cluster.attaching import RayMismatchError
-from dynamo_ray.cluster import running
+from dynamo_ray.cluster.finding import running
 from dynamo_ray.errors import ClusterNotFoundError
 from dynamo_ray.profiles.files import Profile, list_profiles, note_start, save_profile
 from tests.cli.conftest import Command

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from cli.cluster import upgrade
-from dynamo_ray.cluster import upgrading
-from dynamo_ray.cluster.upgrading import Upgrade
+from dynamo_ray.cluster.changing import upgrading
+from dynamo_ray.cluster.changing.upgrading import Upgrade
 from dynamo_ray.core.membership.membership import COORDINATOR_ROLE, NODE_ROLE
 from dynamo_ray.core.membership.rolling import MemberState
 from dynamo_ray.errors import BadRequestError, UnavailableError

@@ -15,9 +15,9 @@ import pytest
 
 from cli.nodes import changes
 from dynamo_ray.cluster import node_changes as changing
+from dynamo_ray.cluster.changing.node_plans import new_member
 from dynamo_ray.cluster.node_changes import NodeSite, Transfers
-from dynamo_ray.cluster.node_plans import new_member
-from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from tests.cli.conftest import Command
 from tests.support.loopback import Threaded, until
 

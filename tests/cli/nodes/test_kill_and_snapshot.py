@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from dynamo_ray.actors.ray_cluster import local_ray
-from dynamo_ray.cluster import running
+from dynamo_ray.cluster.finding import running
 from tests.cli.conftest import Command
 from tests.cli.fake_ray import BEGUN, FakeRay
 from tests.support.loopback import Threaded

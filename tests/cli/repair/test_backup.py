@@ -15,7 +15,7 @@ from dynamo_ray import BackupNotFoundError, BadRequestError, Cluster
 from dynamo_ray.actors.ray_cluster.local_ray import _pids_of
 from dynamo_ray.admin.restore import ClusterInternals
 from dynamo_ray.admin.restore_report import RestoreCounts
-from dynamo_ray.cluster.backups import _run_interruptibly
+from dynamo_ray.cluster.maintenance.backups import _run_interruptibly
 from dynamo_ray.profiles.files import load_profile
 from tests.cli.conftest import Command
 from tests.support.loopback import Threaded

@@ -20,8 +20,8 @@ from dynamo_ray.admin import backup_retries as retries
 from dynamo_ray.admin import restore as restoring
 from dynamo_ray.admin.backup import listing, opened
 from dynamo_ray.admin.restore import ClusterInternals
-from dynamo_ray.cluster import backups
-from dynamo_ray.cluster.by_address import arguments_for
+from dynamo_ray.cluster.connecting.by_address import arguments_for
+from dynamo_ray.cluster.maintenance import backups
 from dynamo_ray.storage import disk
 from dynamo_ray.storage.locations import open_location
 from dynamo_ray.storage.remote import systems

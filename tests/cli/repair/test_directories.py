@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from dynamo_ray.cluster.directory import read_stored
-from dynamo_ray.cluster.preparing import create_or_read
-from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.cluster.starting.preparing import create_or_read
+from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.codecs.add_ons import SHARED
 from dynamo_ray.core.exact.ballots import Register, initial_acceptor_ids
 from dynamo_ray.core.exact.metadata import META_KEY, PartitionMeta

@@ -9,8 +9,10 @@ import pytest
 
 from dynamo_ray.admin.backup import opened
 from dynamo_ray.admin.restore import ClusterInternals
-from dynamo_ray.cluster import backups, by_address, datasets
+from dynamo_ray.cluster import datasets
+from dynamo_ray.cluster.connecting import by_address
 from dynamo_ray.cluster.dataset_reading import ReadSpec, tables
+from dynamo_ray.cluster.maintenance import backups
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import UnavailableError
 from tests.cli.conftest import Command, known_as

@@ -11,8 +11,9 @@ import pytest
 import dynamo_ray
 from dynamo_ray.actors import copy_updates
 from dynamo_ray.actors.fleet import ClusterInfo
-from dynamo_ray.cluster import directory, launch
+from dynamo_ray.cluster import directory
 from dynamo_ray.cluster.finding import on_disks
+from dynamo_ray.cluster.starting import launch
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.secret_shares import combine, secret_id, share_of
 from dynamo_ray.core.settings import SettingsError

@@ -16,8 +16,8 @@ import pytest
 import dynamo_ray
 from dynamo_ray.cluster.directory import read_stored, save_defaults, views_in, write_stored
 from dynamo_ray.cluster.finding import originals
-from dynamo_ray.cluster.preparing import check_start, create_or_read
-from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.cluster.starting.preparing import check_start, create_or_read
+from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.core.membership.membership import view_from
 from dynamo_ray.errors import (
     AuthenticationError,

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.cluster.preparing import create_or_read
-from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.cluster.starting.preparing import create_or_read
+from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.core.exact.ballots import initial_acceptor_ids
 from dynamo_ray.core.exact.metadata import META_KEY, PartitionMeta, encode_voting_as
 from dynamo_ray.core.membership.cluster_config import ClusterConfig

@@ -25,8 +25,7 @@ from dynamo_ray.admin.scan import _page_of
 from dynamo_ray.admin.status import Status
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.transport.session import Session
-from dynamo_ray.cluster import by_address
-from dynamo_ray.cluster.connecting import ConnectArguments, credentials_of, open_async
+from dynamo_ray.cluster.connecting import ConnectArguments, by_address, credentials_of, open_async
 from dynamo_ray.cluster.directory import read_stored
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.kinds import COPY

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.cluster.preparing import create_or_read
-from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.cluster.starting.preparing import create_or_read
+from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.core.membership.levels import LATEST, Levels
 from dynamo_ray.core.membership.plan import rebalance_moves
 from dynamo_ray.core.messages.paxos import TransferRegisters

@@ -7,10 +7,10 @@ from dataclasses import replace
 import pytest
 
 from dynamo_ray.actors import placement, rolling_restart
-from dynamo_ray.cluster import reconfiguring, upgrading
+from dynamo_ray.cluster.changing import reconfiguring, upgrading
 from dynamo_ray.cluster.directory import read_stored
-from dynamo_ray.cluster.preparing import create_or_read
-from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.cluster.starting.preparing import create_or_read
+from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.release import VERSION
 from dynamo_ray.core.settings import SettingsError

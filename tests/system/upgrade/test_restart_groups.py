@@ -11,7 +11,7 @@ import pytest
 
 from dynamo_ray.actors import rolling_restart
 from dynamo_ray.actors.fleet import ClusterInfo
-from dynamo_ray.cluster import reconfiguring, upgrading
+from dynamo_ray.cluster.changing import reconfiguring, upgrading
 from dynamo_ray.core.client.locality import Locality
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.levels import LATEST

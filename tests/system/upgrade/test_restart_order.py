@@ -12,7 +12,7 @@ import pytest
 from dynamo_ray.actors import rolling_restart
 from dynamo_ray.actors.fleet import ClusterInfo
 from dynamo_ray.actors.rolling_restart import ObservedCluster
-from dynamo_ray.cluster import upgrading
+from dynamo_ray.cluster.changing import upgrading
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.membership.membership import COORDINATOR_ROLE, NODE_ROLE, MemberRecord, View

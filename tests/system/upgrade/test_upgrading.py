@@ -15,7 +15,7 @@ import pytest
 
 import dynamo_ray
 from dynamo_ray import NodeStatus
-from dynamo_ray.cluster.by_address import status
+from dynamo_ray.cluster.connecting.by_address import status
 from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.release import VERSION
 from dynamo_ray.native import module

@@ -11,7 +11,7 @@ import pytest
 
 import dynamo_ray
 from dynamo_ray.client.transport import session as sessions
-from dynamo_ray.cluster import upgrading
+from dynamo_ray.cluster.changing import upgrading
 from dynamo_ray.cluster.directory import encryption_in
 from dynamo_ray.core.settings import SettingsError
 from tests.support.load import Load

@@ -16,7 +16,7 @@ from typing import Any
 
 from dynamo_ray.client.bounds import KEY_BYTES, read_into
 from dynamo_ray.cluster.arguments import wrong_type_text
-from dynamo_ray.cluster.running import only_cluster
+from dynamo_ray.cluster.finding.running import only_cluster
 from dynamo_ray.errors import (
     AuthenticationError,
     BadRequestError,

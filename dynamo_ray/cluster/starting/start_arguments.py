@@ -18,7 +18,7 @@ from dynamo_ray.cluster.arguments import (
     whole_number,
     wrong_type_text,
 )
-from dynamo_ray.cluster.start_rules import APPLIED, mismatch, options_that_are
+from dynamo_ray.cluster.starting.start_rules import APPLIED, mismatch, options_that_are
 from dynamo_ray.core.following.setting import REPLACE_AFTER_S
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.machines import (

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from dynamo_ray import actors
 from dynamo_ray.actors import live_settings, rate_limits
-from dynamo_ray.cluster import upgrading
+from dynamo_ray.cluster.changing import upgrading
 from dynamo_ray.cluster.directory import (
     folders_of,
     keep_config,
@@ -24,7 +24,7 @@ from dynamo_ray.cluster.directory import (
     keep_rate_limits,
     save_anywhere,
 )
-from dynamo_ray.cluster.start_arguments import check_memory
+from dynamo_ray.cluster.starting.start_arguments import check_memory
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.rolling import GONE, INTERRUPTED, group_limit, outage_of
 from dynamo_ray.core.setting_changes import (

@@ -10,9 +10,11 @@ from pathlib import Path
 from typing import Any
 
 from dynamo_ray.actors import disk_names, placement, release_check
-from dynamo_ray.cluster import directory, site_warnings, upgrading
+from dynamo_ray.cluster import directory
+from dynamo_ray.cluster.changing import upgrading
 from dynamo_ray.cluster.directory import StoredCluster
-from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.cluster.starting import site_warnings
+from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.core.membership.machines import MACHINE, Machine
 from dynamo_ray.core.membership.membership import NODE_ROLE
 from dynamo_ray.core.membership.ring import Ring

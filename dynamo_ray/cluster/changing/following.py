@@ -13,9 +13,10 @@ from typing import Any
 
 from dynamo_ray import actors
 from dynamo_ray.actors.following_store import read_setting, write_setting
-from dynamo_ray.cluster import directory, start_arguments
+from dynamo_ray.cluster import directory
 from dynamo_ray.cluster.directory import StoredCluster
-from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.cluster.starting import start_arguments
+from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.core.following.setting import Following
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.ring import Member

@@ -22,12 +22,14 @@ from dynamo_ray.actors import (
 from dynamo_ray.actors.keeper import roster
 from dynamo_ray.actors.ray_cluster import attaching, head
 from dynamo_ray.actors.ray_cluster.signal_shield import uninterrupted
-from dynamo_ray.cluster import directory, following, preparing, spread_checks
+from dynamo_ray.cluster import directory
 from dynamo_ray.cluster.add_ons import PORTS
+from dynamo_ray.cluster.changing import following, spread_checks
 from dynamo_ray.cluster.directory import StoredCluster
 from dynamo_ray.cluster.finding import on_disks
 from dynamo_ray.cluster.handle import Cluster
-from dynamo_ray.cluster.start_arguments import StartArguments, check_no_host
+from dynamo_ray.cluster.starting import preparing
+from dynamo_ray.cluster.starting.start_arguments import StartArguments, check_no_host
 from dynamo_ray.core.membership.health import WORK, problems
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import View, view_from

@@ -14,7 +14,7 @@ from dynamo_ray import actors
 from dynamo_ray.actors.ray_cluster.signal_shield import uninterrupted
 from dynamo_ray.cluster.add_ons import PORTS
 from dynamo_ray.cluster.directory import keep_all, keep_encryption, save_anywhere
-from dynamo_ray.cluster.start_arguments import OFF, check_encrypt, encryption_mode
+from dynamo_ray.cluster.starting.start_arguments import OFF, check_encrypt, encryption_mode
 from dynamo_ray.core.membership.health import Problem
 from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.membership.membership import NODE_ROLE

@@ -15,7 +15,6 @@ from tempfile import TemporaryFile
 
 from dynamo_ray.actors.disk_names import RESTORE_SPREAD
 from dynamo_ray.actors.ports import bind_error
-from dynamo_ray.cluster.choice import Choice, described, parse_address
 from dynamo_ray.cluster.directory import (
     StoredCluster,
     encryption_in,
@@ -28,8 +27,9 @@ from dynamo_ray.cluster.directory import (
     save_defaults,
     write_stored,
 )
-from dynamo_ray.cluster.start_arguments import OFF, StartArguments, secret_with_redis
-from dynamo_ray.cluster.start_rules import mismatch
+from dynamo_ray.cluster.finding.choice import Choice, described, parse_address
+from dynamo_ray.cluster.starting.start_arguments import OFF, StartArguments, secret_with_redis
+from dynamo_ray.cluster.starting.start_rules import mismatch
 from dynamo_ray.core.membership.cluster_config import ClusterConfig, data_id
 from dynamo_ray.core.membership.machines import MACHINE, Machine
 from dynamo_ray.core.membership.slots import Placement

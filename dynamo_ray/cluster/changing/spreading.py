@@ -22,22 +22,15 @@ from pathlib import Path
 from dynamo_ray.actors import disk_names, fleet, placement, pool, pool_setting, rolling_restart
 from dynamo_ray.actors.following_store import write_setting
 from dynamo_ray.actors.rolling_restart import ObservedCluster
-from dynamo_ray.cluster import (
-    directory,
-    launch,
-    node_changes,
-    node_plans,
-    preparing,
-    reconfiguring,
-    spread_checks,
-    upgrading,
-)
+from dynamo_ray.cluster import directory, node_changes
 from dynamo_ray.cluster.add_ons import PORTS
+from dynamo_ray.cluster.changing import node_plans, reconfiguring, spread_checks, upgrading
+from dynamo_ray.cluster.changing.spread_checks import Destination
 from dynamo_ray.cluster.directory import StoredCluster
 from dynamo_ray.cluster.finding import originals
 from dynamo_ray.cluster.handle import Cluster
-from dynamo_ray.cluster.spread_checks import Destination
-from dynamo_ray.cluster.start_arguments import StartArguments
+from dynamo_ray.cluster.starting import launch, preparing
+from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.core.following.setting import Following
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import View

@@ -16,14 +16,16 @@ from pathlib import Path
 from dynamo_ray import actors
 from dynamo_ray.actors import pool_setting
 from dynamo_ray.actors.ray_cluster import ray_selection
-from dynamo_ray.cluster import directory, following, preparing, running, site_warnings
+from dynamo_ray.cluster import directory
 from dynamo_ray.cluster.add_ons import PORTS
-from dynamo_ray.cluster.choice import Choice
+from dynamo_ray.cluster.changing import following
 from dynamo_ray.cluster.directory import StoredCluster
-from dynamo_ray.cluster.finding import on_disks, originals
+from dynamo_ray.cluster.finding import on_disks, originals, running
+from dynamo_ray.cluster.finding.choice import Choice
 from dynamo_ray.cluster.finding.signs import Seen, look
 from dynamo_ray.cluster.handle import Cluster
-from dynamo_ray.cluster.start_arguments import StartArguments, check_no_host
+from dynamo_ray.cluster.starting import preparing, site_warnings
+from dynamo_ray.cluster.starting.start_arguments import StartArguments, check_no_host
 from dynamo_ray.core.cluster_state import TABLE, Act, InRay, Record, Signs, State, advice, state_of
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.machines import one_machine_notice
@@ -134,7 +136,7 @@ def plan_start(request: Request, attach: Callable[[], Cluster]) -> Plan:
     check_not_elsewhere(name, folder)
     rebuilt = None
     if request.ray_address:
-        from dynamo_ray.cluster import launch  # loads Ray
+        from dynamo_ray.cluster.starting import launch  # loads Ray
 
         rebuilt = launch.find_on_disks(name, arguments, folder)
     if stored := request.to_spread():
@@ -169,7 +171,7 @@ def plan_members(request: Request) -> Plan:
     arguments, host = request.arguments, request.host
     preparing.check_token(request.choice, folder)
     if request.ray_address:
-        from dynamo_ray.cluster import launch  # loads Ray
+        from dynamo_ray.cluster.starting import launch  # loads Ray
 
         arguments = launch.with_machines(arguments, folder, host)
         if not (host or arguments.machines):
@@ -247,7 +249,8 @@ def _with_spreading(plan: Plan, stored: StoredCluster, ray_address: str) -> Plan
     preparing.check_start(stored.folder, stored.config.name, arguments)
     if not ray_address:
         raise too_few_machines(stored.config.settings.n, 1)
-    from dynamo_ray.cluster import launch, spread_checks  # loads Ray
+    from dynamo_ray.cluster.changing import spread_checks  # loads Ray
+    from dynamo_ray.cluster.starting import launch  # loads Ray
 
     # Spreading begins with these slow checks, but that is after the adjustments.
     with_checks = request.dry_run or bool(plan.adjustments)

@@ -1,0 +1,1 @@
+"""Changes of a running cluster: of its nodes, machines, settings and release."""

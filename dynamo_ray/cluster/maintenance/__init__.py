@@ -1,0 +1,1 @@
+"""Backups, logs, and the offline tools for data directories."""
