@@ -10,6 +10,7 @@ import pytest
 
 from dynamo_ray.actors import fleet
 from dynamo_ray.actors.ray_cluster import address_lookup, attaching
+from dynamo_ray.core.cluster_state import InRay
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
@@ -84,9 +85,11 @@ def test_cluster_lookup_asks_one_member_at_a_time_until_one_answers(actors: Acto
     assert [name[0] for name in actors.asked] == ["c", "c", "n"]
 
 
-def test_lookup_time_is_limited_if_all_members_hang(actors: Actors) -> None:
+def test_lookup_time_is_limited_if_all_members_hang(actors: Actors, monkeypatch) -> None:
     actors.hang = {name for names in MEMBERS.values() for name in names}
-    with pytest.raises(ClusterNotFoundError, match="no cluster 'carts' answers"):
+    monkeypatch.setattr(fleet, "presence", lambda _: InRay.WAITING)
+    monkeypatch.setattr(fleet, "why_down", lambda _: {"n1": "pip failed"})
+    with pytest.raises(ClusterNotFoundError, match=r"no member answers yet .n1: pip failed.; wait"):
         address_lookup.locate("carts")
     assert len(actors.asked) == 5
     assert 0.4 < actors.now < 5 * 0.5

@@ -168,8 +168,8 @@ def keep_packages(cluster: str) -> None:
         _put(f"{cluster}/head", head, overwrite=True)
 
 
-def note_end_of_start(cluster: str) -> None:
-    forget(f"{cluster}/start-")
+def note_end_of_start(cluster: str, only_own: bool = False) -> None:
+    forget(f"{cluster}/start-{scheduling.own_job() if only_own else ''}")
 
 
 def has_dead_start(cluster: str) -> bool:

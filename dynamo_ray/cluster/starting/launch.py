@@ -182,10 +182,9 @@ def start_members(
     live_settings.clear(config.cluster_id)
     current_secrets.clear(config.cluster_id)
     try:
+        roster.note_start(config.name)
         for m in present.ring.members:
             nodes[m.name] = fleet.create_node(place, m, str(folder / m.name), host, stored.is_new)
-            if len(nodes) == 1:  # no other `start` has been quicker
-                roster.note_start(config.name)
             if m.name in absent:
                 _log.warning("%s will start when its machine %s joins Ray", m.name, m.machine)
         pool_setting.set_automatic(config.cluster_id, False)  # until the pool is complete
@@ -217,8 +216,7 @@ def start_members(
     except BaseException:
         # Otherwise the keeper would restart the members of a cluster that is only half started.
         uninterrupted(fleet.end, config.name, *nodes, *(homes if coordinators else ()))
-        if nodes:
-            roster.note_end_of_start(config.name)
+        roster.note_end_of_start(config.name, only_own=True)  # another may have been quicker
         raise
     place = replace(place, view=view)
     return Cluster(
