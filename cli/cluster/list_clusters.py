@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from dynamo_ray.core.cluster_state import Act, InRay, Record, State
+from dynamo_ray.core.cluster_state import InRay, Record, State
 from dynamo_ray.errors import BadRequestError
 from dynamo_ray.profiles.locks import under_way
 from dynamo_ray.profiles.lookup import data_dir_of, is_kept, known_clusters, mount_missing
@@ -46,8 +46,7 @@ async def _row(name: str, changing: str | None) -> dict[str, Any]:
     seen = await asyncio.to_thread(_look, name)
     profile, is_up = seen.record, seen.signs.answers
     folder = Path(profile.data_dir) if is_up and profile and profile.data_dir else data_dir_of(name)
-    is_stopped = seen.does.start is not Act.JOINS and not seen.signs.is_held
-    is_stopped &= seen.state is not State.UNKNOWN and is_kept(name)
+    is_stopped = seen.is_stopped and is_kept(name)
     state = changing or (RUNNING if is_up else STOPPED if is_stopped else SILENT)
     if seen.state is State.ELSEWHERE:
         host = await asyncio.to_thread(other_machine, name)
@@ -56,7 +55,7 @@ async def _row(name: str, changing: str | None) -> dict[str, Any]:
         state = UNMOUNTED
         advice = f"mount the disk with its data at {mount}"
     else:
-        has_profile = seen.signs.record is Record.RUNNING
+        has_profile = seen.signs.record is Record.RUNNING and seen.state is not State.ABANDONED
         advice = f"dynamo-ray {_next_command(state, not has_profile)} {name}"
     is_here = state != UNMOUNTED and folder.is_dir()
     return {

@@ -16,7 +16,6 @@ from dynamo_ray.profiles.files import (
     Profile,
     cluster_in,
     home,
-    is_start_unfinished,
     keeping_data_dir,
     load_profile,
     load_stopped,
@@ -102,7 +101,7 @@ def _start(request: Request, ray_address: str | None, change: Change, as_json: b
     from dynamo_ray.cluster.starting import start_plan
 
     name, old = request.choice.name, load_profile(request.choice.name)
-    if request.arguments.adjusts or request.to_spread() or is_start_unfinished(name):
+    if request.arguments.adjusts or request.to_spread():
         request = replace(request, exist_ok=True)
     request = start_plan.located(request, old, ray_address)
     with_token = token_variable(request.choice.token)  # only Ray may know the cluster
@@ -132,7 +131,7 @@ def _start(request: Request, ray_address: str | None, change: Change, as_json: b
             if plan.clears:
                 end_leftover_ray(name)
             _start_with_ray(request, old or load_stopped(name))
-    if request.exist_ok and request.ray_address and load_profile(name) in (None, old):
+    if plan.request.exist_ok and request.ray_address and load_profile(name) in (None, old):
         from dynamo_ray.cluster.starting import launch
 
         launch.save_profile(name)  # it ran already, unknown to this disk

@@ -190,6 +190,7 @@ def _stop(name: str, profile: Profile | None, instance: dict[str, Any], others: 
     from dynamo_ray.cluster.finding import in_ray
     from dynamo_ray.cluster.finding.running import (
         any_listening,
+        has_exited,
         is_alive,
         is_connected,
         is_ray_mismatch,
@@ -208,10 +209,14 @@ def _stop(name: str, profile: Profile | None, instance: dict[str, Any], others: 
                 )
             stop_members()
         except DynamoError as error:
-            if others or is_ray_mismatch(error):  # Ray is shared, or has another version
+            # Another Ray, with its own token or version, may have taken the address.
+            is_over = (
+                profile is not None and not (instance or is_connected()) and has_exited(profile)
+            )
+            if others or (is_ray_mismatch(error) and not is_over):
                 raise
             _check_is_here(name, profile)
-            is_gone = isinstance(error, ClusterNotFoundError)
+            is_gone = is_over or isinstance(error, ClusterNotFoundError)
             if instance:
                 render.log(f"the cluster does not respond ({error}); stopping Ray", "dim")
             elif (

@@ -61,6 +61,7 @@ HEDGE_S = 1.0
 # How long startup may go without progress. Reading data during recovery counts as progress.
 START_S = 60.0
 POLL_S = 2.0
+RETRY_S = 300.0  # later, clients may depend on what an interrupted start has brought up
 TRY_VARIABLE = "DYNAMO_RAY_TRY"
 GONE_S, GONE_POLL_S = 30.0, 0.05
 _log = logging.getLogger("dynamo_ray.start")
@@ -288,9 +289,11 @@ def member_names(cluster: str, role: str) -> list[str]:
 
 def presence(cluster: str) -> InRay:
     """Return what this Ray has of a cluster. Whether its members answer, only `locate` shows."""
-    if not (names := member_names(cluster, NODE) + member_names(cluster, COORDINATOR)):
+    pool = member_names(cluster, COORDINATOR)
+    if not (names := member_names(cluster, NODE) + pool):
         return InRay.NOTHING
-    if not actor_names(cluster) or roster.has_dead_start(cluster):
+    age_s = roster.dead_start_age_s(cluster)
+    if not actor_names(cluster) or (age_s is not None and (age_s < RETRY_S or not pool)):
         return InRay.REMAINS
     has_stopped = _have_stopped(cluster, names[:2]) and _have_stopped(cluster, names[2:])
     return InRay.REMAINS if has_stopped else InRay.WAITING

@@ -476,12 +476,11 @@ def do_on_each(act: Callable[..., Any], *args: Any) -> list[Any]:
     return [*replies({one: _on_ray_node(one, act).remote(*args) for one in ids}, TASK_S).values()]
 
 
-def kill_process(record: ActorRecord) -> None:
+def kill_process(ray_node: str, pid: int) -> None:
     """Send SIGKILL to a live actor's process, which `ray.kill` may only ask to exit."""
-    if record.ray_node and record.pid:
-        call = _on_ray_node(record.ray_node, os.kill).remote(record.pid, signal.SIGKILL)
-        if not ray.wait([call], timeout=TASK_S)[0]:
-            ray.cancel(call, force=True)  # later, the pid could be another process's
+    call = _on_ray_node(ray_node, os.kill).remote(pid, signal.SIGKILL)
+    if not ray.wait([call], timeout=TASK_S)[0]:
+        ray.cancel(call, force=True)  # later, the pid could be another process's
 
 
 def _on_ray_node(node_id: str, act: Callable[..., Any]) -> Any:

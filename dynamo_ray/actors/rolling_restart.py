@@ -40,7 +40,6 @@ from dynamo_ray.core.setting_changes import rate_limits_of, with_values
 from dynamo_ray.core.settings import settings_from
 from dynamo_ray.errors import ClusterNotFoundError, UnavailableError
 from dynamo_ray.ray_compat import ray_internals
-from dynamo_ray.ray_compat.ray_internals import ActorRecord
 
 ANSWER_S = 5.0
 # Extra time for a live member to report its release, which is slow on a busy machine.
@@ -263,23 +262,22 @@ def frozen(observed: ObservedCluster, names: Collection[str]) -> list[str]:
     return [name for name in found if name in observed.lasting and _process_of(observed, name)]
 
 
-def _process_of(observed: ObservedCluster, name: str) -> tuple[Any, ActorRecord] | None:
+def _process_of(observed: ObservedCluster, name: str) -> tuple[Any, str, int] | None:
+    """Return a member's actor, Ray node and pid, or None if it has no process."""
     with suppress(ClusterNotFoundError):  # a keeper is about to restart it
         handle = fleet.find(observed.place.config.name, observed.member(name).role, name)
-        record = scheduling.in_ray(ray_internals.actor_record, ray_internals.actor_id(handle))
-        return (handle, record) if record.ray_node else None
+        process = scheduling.in_ray(ray_internals.actor_process, ray_internals.actor_id(handle))
+        return (handle, *process) if process and process[1] else None
     return None
 
 
 def kill_frozen(observed: ObservedCluster, name: str) -> None:
     """Kill a member without asking it to stop. A keeper restarts it."""
     if process := _process_of(observed, name):
-        handle, record = process
-        placement.kill_process(record)  # first, or it could keep its directory locked
+        handle, ray_node, pid = process
+        placement.kill_process(ray_node, pid)  # first, or it could keep its directory locked
         entries = (one for one in roster.entries(observed.place.config.name) if one.member == name)
-        if not scheduling.in_ray(
-            ray_internals.actor_record, ray_internals.actor_id(handle)
-        ).is_dead:
+        if scheduling.in_ray(ray_internals.actor_process, ray_internals.actor_id(handle)):
             fleet.kill_to_restart(entries, handle, None)
 
 

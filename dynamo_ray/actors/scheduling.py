@@ -100,7 +100,8 @@ def own_environment() -> dict[str, Any]:
 
 
 def own_job() -> str:
-    return str(ray.get_runtime_context().get_job_id())
+    """Return the id of this process's job, or "" in a task or actor, which can outlive its job."""
+    return "" if ray_internals.task_worker() else str(ray.get_runtime_context().get_job_id())
 
 
 def named_actor(name: str) -> Any:

@@ -31,6 +31,7 @@ from dynamo_ray.cluster.starting.start_arguments import StartArguments, coordina
 from dynamo_ray.cluster.starting.start_plan import (
     Plan,
     Request,
+    is_repeated,
     plan_members,
     plan_running,
     plan_start,
@@ -210,8 +211,6 @@ def _start(
 ) -> tuple[Cluster, Plan]:
     """Join or start Ray, make the plan, and carry it out up to the spreading."""
     name, owns_ray = request.choice.name, False
-    if is_repeated := files.is_start_unfinished(name):
-        request = replace(request, exist_ok=True)
     if not ray_selection.is_chosen(ray_address):
         request = _with_profile(request)
     running = cache(partial(attach, name, **(options if request.profile else {})))
@@ -233,7 +232,7 @@ def _start(
         raise ClusterExistsError(refusal(name, State.ABANDONED))
     if plan.is_running:
         adjust(plan)
-        if is_repeated:
+        if is_repeated(request):
             from dynamo_ray.cluster.starting import launch  # loads Ray
 
             launch.save_profile(name)

@@ -160,12 +160,6 @@ def note_start(profile: Profile) -> None:
         ) from error
 
 
-def is_start_unfinished(name: str) -> bool:
-    """Return whether the last start was interrupted. The cluster may run, but has no profile."""
-    left = None if load_profile(name) else load_stopped(name)
-    return left is not None and left.is_unfinished
-
-
 def last_record(name: str) -> Profile | None:
     """Return the record of a cluster's last start. Raises BadRequestError if it is unreadable."""
     return load_profile(name) or load_stopped(name)

@@ -338,7 +338,6 @@ class ActorRecord(NamedTuple):
     was_killed: bool = False  # by `ray.kill`, without `no_restart=False`
     lacked_memory: bool = False
     reason: str = ""
-    pid: int = 0  # of its process, if it is alive
 
 
 _needs_actors = _needed_to("restart the members of a cluster")
@@ -349,9 +348,7 @@ def actor_id(handle: Any) -> str:
     return str(handle._actor_id.hex())
 
 
-@_needs_actors
-def actor_record(actor: str) -> ActorRecord:
-    """Return Ray's record of the actor with this id."""
+def _actor_row(actor: str) -> Any:
     state = _ray("_private.state").state
     if hasattr(state, "_connect_and_get_accessor"):
         accessor = state._connect_and_get_accessor()
@@ -359,11 +356,25 @@ def actor_record(actor: str) -> ActorRecord:
         state._check_connected()
         accessor = state.global_state_accessor
     if not (packed := accessor.get_actor_info(_ray().ActorID(bytes.fromhex(actor)))):
+        return None
+    return _ray("core.generated.gcs_pb2").ActorTableData.FromString(packed)
+
+
+@_needs_actors
+def actor_process(actor: str) -> tuple[str, int] | None:
+    """Return the Ray node and the pid of the actor with this id, if it is alive."""
+    row = _actor_row(actor)
+    return (row.address.node_id.hex(), row.pid) if row and row.state == row.ALIVE else None
+
+
+@_needs_actors
+def actor_record(actor: str) -> ActorRecord:
+    """Return Ray's record of the actor with this id."""
+    if (row := _actor_row(actor)) is None:
         return ActorRecord()
-    row = _ray("core.generated.gcs_pb2").ActorTableData.FromString(packed)
     if row.state != row.DEAD:
         ray_node = row.address.node_id.hex() if row.state == row.ALIVE else ""
-        return ActorRecord(False, ray_node, tuple(row.label_selector.items()), pid=row.pid)
+        return ActorRecord(False, ray_node, tuple(row.label_selector.items()))
     died = row.death_cause.actor_died_error_context
     text = "".join(getattr(one, "error_message", "") for _, one in row.death_cause.ListFields())
     return ActorRecord(

@@ -14,6 +14,7 @@ import ray
 import dynamo_ray
 from dynamo_ray.actors import fleet
 from dynamo_ray.cluster.changing import reconfiguring
+from dynamo_ray.profiles import stop_marks
 from tests.system.machines.running import wait
 
 pytestmark = pytest.mark.ray
@@ -53,7 +54,7 @@ def pids():
     }
 
 
-def test_start_is_not_blocked_by_members_that_nobody_restarts():
+def test_start_replaces_members_that_nobody_restarts_and_a_stop_outlasts_restarts(home):
     start(nodes=1, coordinators=1)
     for pid in (members := pids().values()):
         os.kill(pid, signal.SIGSTOP)  # or they would create the keeper actor again
@@ -65,6 +66,11 @@ def test_start_is_not_blocked_by_members_that_nobody_restarts():
         dynamo_ray.delete_cluster(NAME)
     dynamo_ray.start(NAME, coordinators=1)
     check_serves()
+
+    stop_marks.write(home / "data" / NAME)  # as `stop` does while Ray's head is down
+    os.kill(pids()["n1"], signal.SIGKILL)
+    wait(lambda: not fleet.actor_names(NAME), 60, "the cluster's end", 0.1)
+    assert NAME not in fleet.clusters()
 
 
 @pytest.mark.slow

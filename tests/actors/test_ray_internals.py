@@ -22,7 +22,9 @@ ROOT = Path(__file__).resolve().parents[2]
 USES = {
     name: one
     for name, one in inspect.getmembers(ray_internals, inspect.isfunction)
-    if one.__module__ == ray_internals.__name__ and name[0] != "_" and name != "has"
+    if one.__module__ == ray_internals.__name__
+    and name[0] != "_"
+    and name not in ("has", "packages_of")
 }
 FALLBACKS = {
     "latest_local_address": "auto",
@@ -32,6 +34,7 @@ FALLBACKS = {
     "no_setup_hook": {},
     "started_ray": True,
     "is_client": False,
+    "has_job_ended": False,
     "implicit_resource": "",
     "autoscaler_reads_labels": True,
     "session_dir": "",
@@ -39,7 +42,7 @@ FALLBACKS = {
     "skip_uv_upload uses_token reread_token_settings other_versions connected_worker"
     " create_in keep_output_from_drivers filter_messages task_worker tell_driver"
     " tell_ancestors_driver print_messages_to_stderr use_ports skip_wait_for_agent"
-    " skip_missing_metrics_agent pass_to_workers".split()
+    " skip_missing_metrics_agent pass_to_workers pin_package".split()
 )
 
 
@@ -58,6 +61,7 @@ def test_missing_private_ray_api_leads_to_a_fallback_or_a_clear_error(name, monk
     warns = name in (
         "create_in",
         "no_setup_hook",
+        "pin_package",
         "pass_to_workers",
         "drain_deadlines",
         "shutdowns",

@@ -198,6 +198,8 @@ def test_member_that_dies_while_it_is_looked_up_is_left_out(monkeypatch):
         ("was ended with ray.kill", InRay.NOTHING),
         ("is being started", InRay.WAITING),
         ("has outlived its start", InRay.REMAINS),
+        ("has outlived its start with a coordinator", InRay.REMAINS),
+        ("has outlived its start with a coordinator, long ago", InRay.WAITING),
         ("has stopped", InRay.REMAINS),
     ],
 )
@@ -205,9 +207,13 @@ def test_members_are_remains_only_if_nothing_would_make_them_serve(ray, monkeypa
     monkeypatch.setattr(fleet, "_have_stopped", lambda *_: how == "has stopped")
     monkeypatch.setattr(scheduling, "own_job", lambda: "07")
     monkeypatch.setattr(scheduling, "head_id", lambda: "head")
-    monkeypatch.setattr(ray_internals, "has_job_ended", lambda job: how == "has outlived its start")
+    monkeypatch.setattr(ray_internals, "has_job_ended", lambda job: "outlived" in how)
     if "start" in how:
         roster.note_start("carts")
+    if "coordinator" in how:
+        monkeypatch.setattr(fleet, "member_names", lambda _, role: [f"{role[0]}1"])
+    if "long ago" in how:
+        monkeypatch.setattr(roster, "time", SimpleNamespace(time=lambda: 1e12))
     if "keeper" in how or "ray.kill" in how:
         ray.end(was_killed="ray.kill" in how)
     assert fleet.presence("carts") is expected

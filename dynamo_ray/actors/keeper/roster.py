@@ -14,7 +14,9 @@ Ray keeps the arguments of actors in the same place, so nobody gains access to s
 
 from __future__ import annotations
 
+import time
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, NamedTuple
 
@@ -23,6 +25,7 @@ import msgpack
 from dynamo_ray.actors import scheduling
 from dynamo_ray.core.keeper.observation import Death
 from dynamo_ray.core.keeper.restarts import failures_after
+from dynamo_ray.errors import UnavailableError
 from dynamo_ray.ray_compat import ray_internals
 
 NAMESPACE = b"dynamo_ray/roster"
@@ -152,8 +155,10 @@ def is_wanted(entry: Entry) -> bool:
 
 
 def note_start(cluster: str) -> None:
-    _put(f"{cluster}/start-{scheduling.own_job()}", True)
-    _put(f"{cluster}/head", scheduling.head_id(), overwrite=True)
+    if job := scheduling.own_job():
+        _put(f"{cluster}/start-{job}", time.time(), overwrite=True)
+    with suppress(UnavailableError):  # the packages are then pinned needlessly
+        _put(f"{cluster}/head", scheduling.head_id(), overwrite=True)
 
 
 def keep_packages(cluster: str) -> None:
@@ -169,13 +174,16 @@ def keep_packages(cluster: str) -> None:
 
 
 def note_end_of_start(cluster: str, only_own: bool = False) -> None:
-    forget(f"{cluster}/start-{scheduling.own_job() if only_own else ''}")
+    if (job := scheduling.own_job()) or not only_own:
+        forget(f"{cluster}/start-{job if only_own else ''}")
 
 
-def has_dead_start(cluster: str) -> bool:
-    """Return whether the program that was creating the members has ended before it had finished."""
-    jobs = [key.rpartition("-")[2] for key in _keys(f"{cluster}/start-")]
-    return bool(jobs) and all(map(_has_ended, jobs))
+def dead_start_age_s(cluster: str) -> float | None:
+    """Return how long ago a start began whose program has ended midway, or None if none has."""
+    keys = _keys(f"{cluster}/start-")
+    if not keys or not all(_has_ended(key.rpartition("-")[2]) for key in keys):
+        return None
+    return time.time() - max(float(_get(key) or 0) for key in keys)
 
 
 def note_addition(cluster: str, addition: Addition) -> None:
@@ -193,7 +201,9 @@ def interrupted_additions(cluster: str) -> list[Addition]:
 
 
 def _has_ended(job: str) -> bool:
-    return scheduling.in_ray(ray_internals.has_job_ended, job)
+    with suppress(UnavailableError):  # through `ray://`, to an earlier release
+        return scheduling.in_ray(ray_internals.has_job_ended, job)
+    return False
 
 
 def forget(prefix: str, but: str = "") -> None:

@@ -88,7 +88,8 @@ def restart(cluster: str, names: Sequence[str] | None, dry_run: bool, wait_s: fl
     if not dry_run:
         with actors.rolling_restart.upgrade_lock(cluster):
             rollout = upgrading.Rollout(cluster, wait_s, task="restart")
-            rollout.restart_frozen(observed, frozen)
+            for name in frozen:  # in turn, since the others may wake meanwhile
+                rollout.restart_if_frozen(name)
             if rest or not frozen:
                 rollout.run(rest)
     killed = (f"{name} does not answer, so it is killed, as in a crash" for name in frozen)

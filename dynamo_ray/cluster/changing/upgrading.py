@@ -249,14 +249,15 @@ class Rollout:
                 {*actors.fleet.data_dirs(observed.described)}, keep_all, config.cluster_id
             )
 
-    def restart_frozen(self, observed: ObservedCluster, names: Sequence[str]) -> None:
-        """Kill members that serve nobody, whatever the cluster's health, and await their return."""
-        for name in names:
-            _log.info("%s does not answer, and is killed", name)
-            actors.rolling_restart.kill_frozen(observed, name)
-        for member in map(observed.member, names):
-            self._wait_for(member, member.encrypt, None)
-            _log.info("%s is back", member.name)
+    def restart_if_frozen(self, name: str) -> None:
+        """Kill a member if it serves nobody, whatever the cluster's health. Await its return."""
+        observed = actors.rolling_restart.observe(self._cluster)
+        if not actors.rolling_restart.frozen(observed, [name]):
+            return self.run([name])
+        _log.info("%s does not answer, and is killed", name)
+        actors.rolling_restart.kill_frozen(observed, name)
+        self._wait_for(member := observed.member(name), member.encrypt, None)
+        _log.info("%s is back", name)
 
     def _save(self, observed: ObservedCluster, waiting: Sequence[str]) -> None:
         """Save the requested encryption mode in CLUSTER.json, for later starts of the cluster.

@@ -119,7 +119,7 @@ def default_host(arguments: StartArguments, folder: Path) -> str | None:
     hosts = {one.host for one in view_from(rows).nodes().values()}
     why = "the cluster listened there before" if hosts == {placement.LOOPBACK} else ""
     try:
-        placement.do_on("", preparing.check_host, address)
+        preparing.check_host(address, placement.do_on)
         preparing.check_encryption(folder, arguments, address)
     except (DynamoError, SettingsError) as error:
         why = str(error).partition(";")[0]

@@ -7,16 +7,18 @@ import logging
 import os
 import secrets
 import socket
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryFile
+from typing import Any
 
 from dynamo_ray.actors.disk_names import RESTORE_SPREAD
 from dynamo_ray.actors.ports import bind_error
 from dynamo_ray.cluster.directory import (
     StoredCluster,
+    do_here,
     encryption_in,
     holds_other_files,
     is_running,
@@ -271,9 +273,9 @@ def check_not_running(folder: Path, name: str) -> None:
     )
 
 
-def check_host(host: str) -> None:
-    """Raise BadRequestError if this machine cannot listen at `host`."""
-    if error := bind_error(host, 0):
+def check_host(host: str, do_on: Callable[..., Any] = do_here) -> None:
+    """Raise BadRequestError if the machine on which `do_on` runs cannot listen at `host`."""
+    if error := do_on("", bind_error, host, 0):
         raise BadRequestError(
             f"members cannot listen at {host} ({error.strerror or error});"
             " give an address of this machine"

@@ -26,14 +26,24 @@ from dynamo_ray.cluster.finding.signs import Seen, look
 from dynamo_ray.cluster.handle import Cluster
 from dynamo_ray.cluster.starting import preparing, site_warnings
 from dynamo_ray.cluster.starting.start_arguments import StartArguments, check_no_host
-from dynamo_ray.core.cluster_state import TABLE, Act, InRay, Record, Signs, State, advice, state_of
+from dynamo_ray.core.cluster_state import (
+    TABLE,
+    Act,
+    InRay,
+    Record,
+    Signs,
+    State,
+    advice,
+    refusal,
+    state_of,
+)
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.machines import one_machine_notice
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.core.membership.spreading import too_few_machines
 from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.errors import ClusterExistsError, ClusterNotFoundError
-from dynamo_ray.profiles.files import Profile, existing_ray
+from dynamo_ray.profiles.files import Profile, existing_ray, load_profile, load_stopped
 from dynamo_ray.profiles.lookup import check_mounted
 from dynamo_ray.profiles.other_machines import check_not_elsewhere, is_out_of_reach
 from dynamo_ray.wire.tls.certificates import WILDCARD_HOSTS
@@ -125,13 +135,9 @@ def plan_start(request: Request, attach: Callable[[], Cluster]) -> Plan:
         check_not_elsewhere(name)
     state = request.state if request.profile else _state_to_start(request)
     if TABLE[state].start is Act.JOINS:
-        return plan_running(replace(request, state=state), attach)
+        exist_ok = request.exist_ok or is_repeated(request)
+        return plan_running(replace(request, state=state, exist_ok=exist_ok), attach)
     folder = request.choice.data_dir()
-    if TABLE[state].start is Act.CLEARS:
-        preparing.check_token(request.choice, folder)
-        preparing.check_start(folder, name, arguments)
-        summary = "the remains of its last run end, and it starts anew"
-        return Plan(request, summary, clears=True)
     check_mounted(name, folder)
     check_not_elsewhere(name, folder)
     rebuilt = None
@@ -139,6 +145,8 @@ def plan_start(request: Request, attach: Callable[[], Cluster]) -> Plan:
         from dynamo_ray.cluster.starting import launch  # loads Ray
 
         rebuilt = launch.find_on_disks(name, arguments, folder)
+    if TABLE[state].start is Act.CLEARS:
+        return _plan_clearing(request, rebuilt.stored if rebuilt else directory.read_stored(folder))
     if stored := request.to_spread():
         plan = _with_spreading(Plan(request, "", rebuilt=rebuilt), stored, request.ray_address)
         if not (stored.spread or directory.is_running(folder)):  # a copy would get new tokens
@@ -148,6 +156,26 @@ def plan_start(request: Request, attach: Callable[[], Cluster]) -> Plan:
         summary = f"its data and settings are in {folder} on Ray's machines"
         return Plan(request, summary, rebuilt=rebuilt)
     return plan_members(request)
+
+
+def _plan_clearing(request: Request, stored: StoredCluster | None) -> Plan:
+    """Plan to end the remains of a cluster, unless they are of another than the one to start."""
+    name, folder = request.choice.name, request.choice.data_dir()
+    ids = actors.fleet.ids_on_roster(name) if request.ray_address else set()
+    if ids - {stored.config.cluster_id.hex() if stored else ""}:
+        raise ClusterExistsError(refusal(name, State.ABANDONED, f"their data is not in {folder}"))
+    preparing.check_token(request.choice, folder)
+    if directory.read_stored(folder):
+        preparing.check_start(folder, name, request.arguments)
+    return Plan(request, "the remains of its last run end, and it starts anew", clears=True)
+
+
+def is_repeated(request: Request) -> bool:
+    """Return whether the cluster that runs is from this machine's interrupted start."""
+    left = None if request.profile or not request.ray_address else load_stopped(request.choice.name)
+    if left is None or not left.is_unfinished or load_profile(left.name):
+        return False
+    return actors.fleet.ids_on_roster(left.name) == {left.cluster_id}
 
 
 def _state_to_start(request: Request) -> State:

@@ -30,6 +30,7 @@ FIRST_WITH_TLS = 0, 4
 DEAD_SHARE = 0.05  # of its keys, from which a full node does not block restarts
 GROUPS = 10  # at most one in so many nodes or coordinators restarts at a time
 GROUPS_FROM = 20  # machines
+FROZEN_S = 10.0  # of silence; a node that is only overloaded answers some pings
 
 
 @value
@@ -263,11 +264,12 @@ def sole_blockers(
 
 
 def frozen_among(members: Iterable[MemberState], statuses: Statuses) -> list[str]:
-    """Return those of `members` that do not answer Ray, except nodes that no member suspects."""
-    up = [one for one in statuses.values() if one["state"] == "up"]
-    suspected = {name for one in up for name in one.get("suspected", ())}
+    """Return those of `members` that do not answer Ray, except nodes that were heard lately."""
+    reports = (one.get("suspected") for one in statuses.values())
+    silences = (item for one in reports if isinstance(one, Mapping) for item in one.items())
+    unheard = {name for name, silent_s in silences if silent_s >= FROZEN_S}
     silent = (one for one in members if one.state == "down")
-    return [one.name for one in silent if one.role != NODE_ROLE or one.name in suspected or not up]
+    return [one.name for one in silent if one.role != NODE_ROLE or one.name in unheard]
 
 
 def _without_hints(owners: Iterable[str], status: Mapping[str, Any]) -> dict[str, Any]:

@@ -3,14 +3,16 @@
 import os
 import re
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+import dynamo_ray
 from dynamo_ray.actors import fleet
 from dynamo_ray.actors.ray_cluster import address_lookup
 from dynamo_ray.cluster import directory
 from dynamo_ray.core.cluster_state import InRay, State
-from dynamo_ray.errors import ClusterNotFoundError
+from dynamo_ray.errors import AuthenticationError, ClusterNotFoundError
 from dynamo_ray.profiles import locks, stop_marks
 from dynamo_ray.profiles.files import Profile, load_profile, save_profile
 from dynamo_ray.storage.disk import RealDisk
@@ -66,6 +68,7 @@ def arrange(at_home, fake, far, monkeypatch, request):
             case "abandoned":
                 in_ray.update(has_actors=True, has_remains=True)
                 monkeypatch.setattr(fleet, "presence", lambda _: InRay.REMAINS)
+                monkeypatch.setattr(fleet, "ids_on_roster", lambda _: {fake.cluster_id})
             case "elsewhere":
                 identity_of(folder, "n1")
                 far.hold(folder / "n1")
@@ -105,3 +108,18 @@ def test_stop_while_rays_head_is_down_ends_the_members_that_began_before(dr, arr
     started_ms = [now_ms - 1, now_ms + 1, 0]  # the last is that of an earlier release's member
     assert [stop_marks.is_stopped_since(folder, one) for one in started_ms] == [True, False, False]
     assert dr("delete-cluster", "carts", "--yes").code == 0 and not folder.exists()
+
+
+def test_start_from_other_data_leaves_the_remains_of_a_cluster_alone(dr, fake, arrange, tmp_path):
+    arrange("abandoned")
+    done = dr("start", "carts", "--data-dir", str(tmp_path / "other"))
+    assert done.code == 8 and "dynamo-ray stop carts" in done.err and not fake.started
+
+
+def test_cluster_can_be_stopped_and_deleted_if_another_ray_has_its_address(
+    dr, arrange, monkeypatch
+):
+    folder = arrange("unknown")
+    monkeypatch.setattr(dynamo_ray, "attach", Mock(side_effect=AuthenticationError("wrong token")))
+    assert dr("stop", "carts", "--yes").code == 0 and (folder / stop_marks.FILE).exists()
+    assert dr("delete-cluster", "carts", "--yes").code == 0

@@ -171,6 +171,6 @@ def test_wait_for_health_sees_progress_after_the_work_has_grown() -> None:
 def test_member_is_frozen_only_if_neither_ray_nor_the_other_members_hear_it():
     members = [node("n1", "", "down"), node("n2", "", "down"), coordinator("c1", "", "down")]
     statuses = {one.name: {"state": "down"} for one in members}
-    assert frozen_among(members, statuses) == ["n1", "n2", "c1"]
-    statuses["n3"] = {"state": "up", "suspected": {"n1": 9.0}}
+    assert frozen_among(members, statuses) == ["c1"]
+    statuses["n3"] = {"state": "up", "suspected": {"n1": 12.0, "n2": 2.0}}
     assert frozen_among([*members, node("n3", "1")], statuses) == ["n1", "c1"]
