@@ -21,6 +21,10 @@ GROWTH_DIVISOR = 8  # an early snapshot requires that the log has grown by 1/8 o
 MIN_GROWTH = MIB
 RECORD_OVERHEAD, FILE_OVERHEAD = 16, 8192
 RESUME_RATIO = 1.1
+CHEAP_SNAPSHOT = MIB // 4
+REWRITE_DIVISOR = 16  # a scheduled snapshot requires a log of 1/16 of the last one's size
+# Deleted values leave the disk only with a snapshot, so none is put off for longer than this.
+MOST_INTERVALS = 24
 
 
 @value
@@ -86,6 +90,15 @@ def snapshot_bytes(maps: Iterable[Sized], data_bytes: int) -> int:
     """Estimate the size of a snapshot of `maps`, whose keys and states total `data_bytes`."""
     counts = [len(of) for of in maps if of]
     return data_bytes + RECORD_OVERHEAD * sum(counts) + FILE_OVERHEAD * len(counts)
+
+
+def is_scheduled(age_s: float, interval_s: float, grown: int, replaced: int) -> bool:
+    """Return whether the schedule asks for a snapshot of data that has changed.
+
+    The last snapshot is `age_s` old and has `replaced` bytes. The log has `grown` bytes since.
+    """
+    is_worthwhile = replaced <= max(CHEAP_SNAPSHOT, grown * REWRITE_DIVISOR)
+    return age_s >= interval_s * (1 if is_worthwhile else MOST_INTERVALS)
 
 
 def for_admission(spaces: Iterable[DiskSpace | None], unfinished: int) -> DiskSpace | None:

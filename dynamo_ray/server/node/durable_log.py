@@ -14,7 +14,7 @@ from typing import Any, NoReturn, TypeVar
 from dynamo_ray.core.membership.failing_writes import FailingWrites
 from dynamo_ray.core.messages.effects import Persist, PersistVotes
 from dynamo_ray.core.metrics.histogram import Histogram
-from dynamo_ray.core.node.space import DiskSpace
+from dynamo_ray.core.node.space import DiskSpace, is_scheduled
 from dynamo_ray.process import runtime
 from dynamo_ray.storage import quarantine
 from dynamo_ray.storage.codec import Columns
@@ -32,9 +32,9 @@ _log = logging.getLogger("dynamo_ray.server")
 class DurableLog:
     """A node's write-ahead log and its snapshot schedule. `found` is what `store` recovered.
 
-    Snapshots are normally `snapshot_s` seconds apart. A long log shortens that interval, down to
-    `min_gap_s`. If recovery found damaged files, the first snapshot is due at once. A failed
-    snapshot stays due.
+    Snapshots are normally `snapshot_s` seconds apart. A short log lengthens that interval, and a
+    long one shortens it, down to `min_gap_s`. If recovery found damaged files, the first snapshot
+    is due at once. A failed snapshot stays due.
     """
 
     def __init__(
@@ -52,7 +52,9 @@ class DurableLog:
         self._sync_lock = runtime.Lock()
         self._is_closed = False
         self._snapshot_s, self._min_gap_s = snapshot_s, min_gap_s
-        self._snapshot_at, self._snapshot_bytes = runtime.monotonic(), 0
+        self._snapshot_at = runtime.monotonic()
+        loaded = found.generation.files.values() if found.generation else ()
+        self._snapshot_bytes = sum(entry.size for entry in loaded)
         self._needs_snapshot = found.suspect or bool(found.quarantined)
         # The end of the log if the last snapshot covers all of it; else -1.
         self._covered_to = store.position if not found.frames else -1
@@ -173,7 +175,8 @@ class DurableLog:
 
     @property
     def is_snapshot_overdue(self) -> bool:
-        is_old = runtime.monotonic() - self._snapshot_at >= self._snapshot_s
+        age_s = runtime.monotonic() - self._snapshot_at
+        is_old = is_scheduled(age_s, self._snapshot_s, self.log_bytes, self._snapshot_bytes)
         return self._needs_snapshot or (is_old and self.store.position > self._covered_to)
 
     def wants_snapshot(self, space: DiskSpace | None) -> bool:

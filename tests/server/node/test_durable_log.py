@@ -145,6 +145,22 @@ def test_snapshot_replaces_the_log_and_is_not_repeated_without_new_records(machi
     assert machine.restart_after_power_loss() == {b"a"}
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize(("logged", "due_h"), [(10, 24), (50_000, 24), (70_000, 1)])
+def test_snapshot_waits_a_day_unless_a_sixteenth_was_logged(machine, logged, due_h, restarts):
+    machine.append(b"a")
+    snapshot = machine.log.begin_snapshot()
+    snapshot.write_columns(0, [Columns([0, 0], [b"a", b"b"], [STATE, b"s" * 10**6], [])])
+    snapshot.finish()
+    machine.log.on_snapshot(snapshot)
+    if restarts:
+        machine.restart_after_power_loss()
+    machine.append(b"k" * logged)
+    for hour in range(26):
+        assert machine.log.wants_snapshot(None) == (hour >= due_h), hour
+        machine.now += 3600
+
+
 def test_closing_syncs_the_log_and_a_late_sync_does_nothing(machine):
     machine.append(b"a")
     machine.log.close()
