@@ -26,7 +26,13 @@ def lost_files(known: Status) -> list[str]:
 
 def warnings_of(known: Status, copies: dict[int, int]) -> list[str]:
     from dynamo_ray.core.membership.rolling import TEMP_COORDINATOR
-    from dynamo_ray.monitor.advice import absence_advice, clock_advice, grace_advice, room_advice
+    from dynamo_ray.monitor.advice import (
+        absence_advice,
+        clock_advice,
+        grace_advice,
+        room_advice,
+        sync_advice,
+    )
 
     remarks = lost_files(known)
     for node in known.nodes:
@@ -38,6 +44,7 @@ def warnings_of(known: Status, copies: dict[int, int]) -> list[str]:
     remarks += _unfinished_work(known)
     remarks += [f"{c['name']} does not answer" for c in known.coordinators if c["state"] != "up"]
     remarks += [one.text for one in known.slow_members]
+    remarks += sync_advice(known)
     remarks += known.redis.problems + known.placement_problems + known.following.waiting
     unable = sum(node.state in ("read-only", "full") for node in known.nodes)
     if unable > len(known.nodes) - known.w and any(node.lost_files for node in known.nodes):

@@ -93,6 +93,8 @@ class NodeStatus:
     fsync_ms: float | None = None  # how long its fsyncs take, of late
     lost_files: str = ""  # why a restart would not find all its data
     failing_writes: dict[str, str] = field(default_factory=dict)  # the last error, by kind
+    unsynced_s: float | None = None  # the age of its oldest acknowledged write without an fsync
+    sync_s: float | None = None  # its setting `times.sync_s`
 
     @property
     def answers_reads(self) -> bool:

@@ -10,6 +10,7 @@ from dynamo_ray.admin.status import NodeStatus, Status
 from dynamo_ray.core.membership.cluster_time import SLEW
 from dynamo_ray.core.membership.health import Problem
 from dynamo_ray.core.node.dead_data import how_to_make_room, how_to_shorten
+from dynamo_ray.core.node.unsynced import is_sync_late
 from dynamo_ray.core.settings import MIB, Limits
 from dynamo_ray.monitor.formatting import duration, join_names, size
 
@@ -83,6 +84,21 @@ def limit_advice(status: Status) -> Iterator[str]:
         yield (
             f"the limit of {size(limit)}/s slows the copying at {join_names(names)}; raise it"
             f" without a restart: `dynamo-ray settings {setting}={higher}MiB`"
+        )
+
+
+def sync_advice(status: Status) -> Iterator[str]:
+    """Name the nodes whose disks lag behind the writes that they acknowledge."""
+    ages = {
+        one.name: one.unsynced_s
+        for one in status.nodes
+        if one.unsynced_s and is_sync_late(one.unsynced_s, one.sync_s or 0)
+    }
+    if ages:
+        yield (
+            f"writes acknowledged {duration(max(ages.values()))} ago are not yet on the disk of"
+            f" {join_names(list(ages))}, so a power loss there would lose them; write less, use"
+            " faster disks, or choose durability `synced`"
         )
 
 

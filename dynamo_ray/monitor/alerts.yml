@@ -65,6 +65,14 @@ groups:
         annotations:
           summary: "Writes of {{ $labels.member }} of cluster {{ $labels.cluster }} to its disk keep failing (kind: {{ $labels.kind }})"
           runbook: "docs/operating/monitoring.md, section Failing snapshots: `dynamo-ray status` shows the error."
+      - alert: DynamoSyncLags
+        # The age falls with each fsync, so the window bridges those.
+        expr: max_over_time(dynamo_unsynced_age_seconds[2m]) > 2 * dynamo_sync_interval_seconds + 1
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "A power loss would cost {{ $labels.member }} of cluster {{ $labels.cluster }} up to {{ $value }} s of acknowledged writes"
+          runbook: "docs/operating/running.md, section Durability: write less, use a faster disk, or choose durability `synced`."
       - alert: DynamoRequestsSlow
         expr: histogram_quantile(0.99, sum by (cluster, op, le) (rate(dynamo_request_seconds_bucket[5m]))) > 0.1
         for: 10m

@@ -16,6 +16,7 @@ from dynamo_ray.monitor.advice import (
     grace_advice,
     limit_advice,
     room_advice,
+    sync_advice,
     wrong_clocks,
 )
 from dynamo_ray.monitor.events import AWAY, states_in
@@ -225,7 +226,7 @@ def _details(history: History, sample: Sample) -> Iterator[str]:
     for kind in DECAY:  # one node's text is enough, since the sentence names them all
         yield from [f"{one.text}." for one in status.problems if one.kind == kind][:1]
     problems = *status.redis.problems, *clock_advice(status), *grace_advice(status)
-    problems += tuple(absence_advice(status))
+    problems += (*absence_advice(status), *sync_advice(status))
     problems += (*limit_advice(status), *(one.text for one in _lost_votes(status)))
     yield from (f"{problem[0].upper()}{problem[1:]}." for problem in problems)
     yield from (f"{one.text}." for one in status.slow_members)

@@ -178,6 +178,12 @@ _OF_NODES: _Getters = {
         "Free disk space below which the node refuses new data",
         "disk.reserve",
     ),
+    **_plain(
+        "dynamo_unsynced_age_seconds",
+        "Age of the oldest acknowledged write that is not fsynced, or 0",
+        "unsynced_s",
+    ),
+    **_plain("dynamo_sync_interval_seconds", "The setting times.sync_s", "sync_s"),
     Family(
         "dynamo_files_lost",
         GAUGE,

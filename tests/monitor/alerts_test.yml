@@ -278,6 +278,23 @@ tests:
             exp_annotations:
               summary: "Cluster c is not healthy, so no node may be taken down"
               runbook: "docs/operating/monitoring.md, section Health: `dynamo-ray status` shows the reasons and the time left."
+  - name: the fsyncs of n1 lag, those of n2 did once, and n3 has a long interval
+    interval: 1m
+    input_series:
+      - {series: 'dynamo_unsynced_age_seconds{cluster="c",member="n1"}', values: '8 0 8 0 8 0 8 0'}
+      - {series: 'dynamo_unsynced_age_seconds{cluster="c",member="n2"}', values: '8 1x7'}
+      - {series: 'dynamo_unsynced_age_seconds{cluster="c",member="n3"}', values: '8x8'}
+      - {series: 'dynamo_sync_interval_seconds{cluster="c",member="n1"}', values: '1x8'}
+      - {series: 'dynamo_sync_interval_seconds{cluster="c",member="n2"}', values: '1x8'}
+      - {series: 'dynamo_sync_interval_seconds{cluster="c",member="n3"}', values: '10x8'}
+    alert_rule_test:
+      - eval_time: 7m
+        alertname: DynamoSyncLags
+        exp_alerts:
+          - exp_labels: {cluster: c, member: n1, severity: ticket}
+            exp_annotations:
+              summary: "A power loss would cost n1 of cluster c up to 8 s of acknowledged writes"
+              runbook: "docs/operating/running.md, section Durability: write less, use a faster disk, or choose durability `synced`."
   - name: n1 loses its files, and the snapshots of n2 fail
     interval: 1m
     input_series:

@@ -19,7 +19,7 @@ from dynamo_ray.monitor.history import History
 from dynamo_ray.monitor.samples import Sample
 from tests.monitor.samples import coordinator, node, sample
 from tests.server.node.full_nodes import little_memory, status_of
-from tests.support.loopback import Loopback, run, until
+from tests.support.loopback import Gate, Loopback, run, until
 
 WAITING = "dynamo_tombstones_waiting"
 COMMAND = "`dynamo-ray settings -c shop times.grace_s=3600 --force`"
@@ -164,3 +164,40 @@ def test_slow_member_is_named_everywhere_and_the_cluster_stays_healthy() -> None
     assert shown["healthy"] and [one["cause"] for one in shown["slow_members"]] == ["disk"]
     rows = [taken.numbers()[one.name].get("dynamo_member_slow") for one in nodes]
     assert rows == [None, [["disk", 1]], None]
+
+
+@pytest.mark.parametrize("durability", ["memory", "written", "synced"])
+def test_age_of_the_oldest_unsynced_write_is_shown_while_the_disk_lags(
+    tmp_path: Path, durability: str
+) -> None:
+    async def scenario() -> list[Sample]:
+        settings = Settings(n=1, r=1, w=1, partitions=1, durability=durability)
+        async with Loopback(tmp_path, 1, 1, settings) as cluster:
+            client, server, disk = await cluster.connect(), cluster.nodes["n1"], Gate()
+            taken = []
+
+            async def look_after(seconds: float) -> None:
+                await asyncio.sleep(seconds)
+                fields = {name: server.summary()[name] for name in ("unsynced_s", "sync_s")}
+                taken.append(sample(1, node("n1", **fields), node("n2"), node("n3")))
+
+            await client.put("synced long ago", b"")
+            await look_after(60)
+            sync = server.storage.sync
+            vars(server.storage)["sync"] = lambda: (disk.wait(), sync())
+            disk.clear()
+            for pause_s in (2, 4):
+                put = asyncio.ensure_future(client.put("k", b"", timeout_s=20))
+                await look_after(pause_s)
+                assert put.done() == (durability != "synced")
+            disk.set()
+            await put
+            await look_after(2)
+        return taken
+
+    taken = run(scenario())
+    ages = [one.numbers()["n1"]["dynamo_unsynced_age_seconds"][0][0] for one in taken]
+    assert ages == pytest.approx([0, 0, 0, 0] if durability == "synced" else [0, 2, 6, 0], abs=0.3)
+    for one, age_s in zip(taken, ages, strict=True):
+        for text in said(one):
+            assert ("s ago are not yet on the disk of n1" in text) == (age_s > 3)

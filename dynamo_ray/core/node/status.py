@@ -22,6 +22,11 @@ def is_rebuilt(node: Node) -> bool:
     return not node.replica.in_doubt
 
 
+def last_acknowledged(node: Node) -> int:
+    """Return the log position up to which clients' writes may have been acknowledged."""
+    return node.replies.answerable
+
+
 def status_of(node: Node, name: Callable[[bytes], str]) -> dict[str, Any]:
     """Return the fields of a node's status that describe its ordinary keys and its work."""
     replica = node.replica

@@ -1,8 +1,10 @@
-"""Measures how long a node's fsyncs take, of late."""
+"""Measures how long a node's fsyncs take of late, and how far they lag behind its writes."""
 
 from __future__ import annotations
 
 from dynamo_ray.core.membership.delays import FsyncTimes
+from dynamo_ray.core.node.status import last_acknowledged
+from dynamo_ray.core.node.unsynced import UnsyncedWrites
 from dynamo_ray.process import runtime
 from dynamo_ray.server.node.log_driver import LogDriver
 from dynamo_ray.server.node.register_store import RegisterStore
@@ -14,10 +16,12 @@ class FsyncWatch:
     def __init__(self, log: LogDriver, registers: RegisterStore) -> None:
         self._log, self._registers = log, registers
         self._ordinary, self._exact = FsyncTimes(), FsyncTimes()
+        self._unsynced = UnsyncedWrites()
 
     def on_tick(self) -> None:
         now, fsyncs = runtime.monotonic(), self._log.storage.fsyncs
         self._ordinary.on_tick(now, fsyncs.count, fsyncs.total_s, self._log.is_syncing)
+        self._unsynced.on_tick(now, self._log.node.synced, last_acknowledged(self._log.node))
         if (votes := self._registers.log) is not None:
             fsyncs = votes.fsyncs
             self._exact.on_tick(now, fsyncs.count, fsyncs.total_s, self._registers.is_writing)
@@ -27,3 +31,7 @@ class FsyncWatch:
         now = runtime.monotonic()
         both = self._ordinary.ms(now), self._exact.ms(now)
         return max((one for one in both if one is not None), default=None)
+
+    def unsynced_s(self) -> float:
+        """Return the age of the oldest acknowledged write that is not fsynced, or 0."""
+        return self._unsynced.age_s(runtime.monotonic())

@@ -497,6 +497,8 @@ class NodeServer(Member):
             "zone": self.record.zone if self.record else "",
             "log_bytes": self.storage.log_bytes,
             "fsync_ms": self._fsyncs.ms(),
+            "unsynced_s": self._fsyncs.unsynced_s(),
+            "sync_s": self.settings.times.sync_s,
             "recovery": self.storage.recovery,
             **self._files.status(),
             **self._exact_keys.status(),
