@@ -427,7 +427,8 @@ def holds_other_files(folder: Path) -> bool:
         return False
     try:
         # Ignore temporary files from a concurrent attempt to write CLUSTER.json.
-        names = {file.name for file in folder.iterdir() if not is_leftover(file.name)} - {NAME_FILE}
+        names = {file.name for file in folder.iterdir() if not is_leftover(file.name)}
+        names -= {NAME_FILE, "lost+found"}  # a new ext4 volume has that folder
         is_empty = all(name.startswith(f".{CONFIG_FILE}.") for name in names)
     except OSError as error:
         raise DataDirectoryError(

@@ -16,6 +16,8 @@ import pytest
 from ray.exceptions import RayTaskError
 
 from dynamo_ray.cluster import directory as founding
+from dynamo_ray.cluster import offline
+from dynamo_ray.cluster.deleting import delete_cluster
 from dynamo_ray.cluster.directory import (
     do_here,
     encryption_in,
@@ -425,6 +427,20 @@ def test_start_check_refuses_unsuitable_data_directory(tmp_path: Path) -> None:
             check_start(tmp_path / folder, name, arguments())
     (tmp_path / "file").unlink()
     assert sorted(tmp_path.rglob("*")) == before, "the check must not change any file"
+
+
+def test_new_volume_can_hold_one_cluster_after_another_and_keeps_lost_and_found(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("DYNAMO_RAY_HOME", str(tmp_path / "home"))
+    monkeypatch.delenv("RAY_ADDRESS", raising=False)
+    volume = tmp_path / "volume"
+    (volume / "lost+found" / "#12").mkdir(parents=True)
+    for name in ("carts", "orders"):
+        assert check_start(volume, name, arguments()) is None
+        create_or_read(volume, name, arguments())
+        delete_cluster(name, data_dir=volume)
+        assert sorted(path.name for path in volume.rglob("*")) == ["#12", "lost+found"]
 
 
 def test_cluster_file_of_newer_version_is_refused(tmp_path: Path) -> None:
