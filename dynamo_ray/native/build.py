@@ -117,7 +117,15 @@ def compiled(sources: Path, folder: str, flags: list[str]) -> Path:
 
 def _header(root: Path) -> bytes:
     """Return the generated C header formats.h, using only the Python package found in `root`."""
-    code = "from dynamo_ray.native.sources import print_header; print_header()"
+    return _output_of("from dynamo_ray.native.sources import print_header; print_header()", root)
+
+
+def _cores(root: Path) -> int:
+    """Return how many compilers this machine or container has the cores and the memory for."""
+    return int(_output_of("from dynamo_ray.server.host import cores; print(cores())", root))
+
+
+def _output_of(code: str, root: Path) -> bytes:
     environment = os.environ | {ENVIRONMENT: "0", "PYTHONPATH": str(root)}
     return subprocess.check_output([sys.executable, "-BSc", code], cwd=root, env=environment)
 
@@ -125,7 +133,7 @@ def _header(root: Path) -> bytes:
 def _build_in_parallel(command: Any, extension: Any) -> None:
     """Build the extension with one compiler process per core. setuptools would use only one."""
     compile_files = command.compiler.compile
-    with ThreadPoolExecutor(os.cpu_count()) as pool:
+    with ThreadPoolExecutor(_cores(Path(extension.include_dirs[0]).parents[1])) as pool:
         command.compiler.compile = lambda files, **options: list(
             pool.map(lambda file: compile_files([file], **options)[0], files)
         )

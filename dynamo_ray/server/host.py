@@ -6,13 +6,14 @@ import os
 import re
 from contextlib import suppress
 
-from dynamo_ray.core.settings import UNITS
+from dynamo_ray.core.settings import MIB, UNITS
 from dynamo_ray.process.memory import PAGE, cgroup_files, memory
 
 ENVIRONMENT = "DYNAMO_RAY_NODE_MEMORY"
 # Default share of the machine's memory for all its storage nodes together. The rest is left for
 # Ray, its object store, applications, and a node that is starting.
-SHARE = "50%"
+PERCENT = 50
+SHARE = f"{PERCENT}%"
 SIZE_PATTERN = re.compile(r"\s*([0-9]+(?:\.[0-9]+)?)\s*(%|[kmgt]i?|)b?\s*", re.IGNORECASE)
 # The minimum memory for a node's data, on top of the memory of an empty process.
 MIN_DATA_BYTES = 64 * 2**20
@@ -24,7 +25,8 @@ BYTES_PER_CORE = 512 * 2**20
 class MemoryBudget:
     """A storage node's memory limit, parsed from a text such as "2GB" or "50%".
 
-    A percentage refers to the machine's memory, and is shared by all nodes on the machine.
+    A percentage refers to the machine's memory, and is shared by all nodes on the machine. A
+    size that those nodes cannot all have gives way to the default share.
     """
 
     def __init__(self, given: str = "") -> None:
@@ -41,13 +43,29 @@ class MemoryBudget:
             )
         number, unit = float(found[1]), found[2].lower()
         self._bytes = 0 if unit == "%" else int(number * UNITS[unit])
-        self._share = int(memory() * number / 100) if unit == "%" else 0
+        self._text, self._total = text.strip(), memory()
+        self._share = int(self._total * (number if unit == "%" else PERCENT) / 100)
 
     def bound(self, nodes: int) -> int:
         """Return the per-node limit in bytes if this machine runs `nodes` nodes; 0 if unknown."""
-        if self._bytes or not self._share:
+        if not self._total or (self._bytes and not self._is_beyond(nodes)):
             return self._bytes
-        return max(self._share // max(1, nodes), self.own + MIN_DATA_BYTES)
+        share = max(self._share // max(1, nodes), self.own + MIN_DATA_BYTES)
+        return min(share, self._bytes or share)
+
+    def advice(self, nodes: int) -> list[str]:
+        """Warn if the limit was not obeyed, because `nodes` nodes could not all reach it."""
+        if not self._is_beyond(nodes):
+            return []
+        each = f" for each of {nodes} nodes" if nodes > 1 else ""
+        return [
+            f"node_memory is {self._text}{each}, but the machine or container has only"
+            f" {self._total // MIB:,} MiB, so the default of {SHARE} applies; choose a size that"
+            " fits with `dynamo-ray settings node_memory=SIZE`"
+        ]
+
+    def _is_beyond(self, nodes: int) -> bool:
+        return 0 < self._total < self._bytes * max(1, nodes)
 
 
 def cores() -> int:

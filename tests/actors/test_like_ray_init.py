@@ -16,6 +16,8 @@ import ray
 import dynamo_ray
 from dynamo_ray.actors.ray_cluster import local_ray, ray_selection
 from dynamo_ray.core.settings import Durability
+from dynamo_ray.process import memory
+from dynamo_ray.server import host
 from tests.system.upgrade.releases import COMMAND
 
 Run = Callable[..., str]
@@ -54,6 +56,33 @@ def test_users_ray_options_override_the_defaults_when_a_local_ray_is_started(
     local_ray.start_here({"num_cpus": 77, "_temp_dir": str(tmp_path)})
     assert given["num_cpus"] == 77 and "namespace" not in given
     assert Path(given["_temp_dir"]).parent == tmp_path, "the user's folder must not be deleted"
+
+
+@pytest.mark.parametrize(
+    ("quota", "gib", "cpus"), [("max", 64, 64), ("300000", 64, 3), ("50000", 64, 1), ("max", 2, 4)]
+)
+def test_local_ray_has_the_cpus_that_its_container_has_room_for(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, quota: str, gib: int, cpus: int
+) -> None:
+    (tmp_path / "own").write_text("0::/\n")
+    (tmp_path / "cpu.max").write_text(f"{quota} 100000\n")
+    monkeypatch.setattr(memory, "CGROUP_ROOT", tmp_path)
+    monkeypatch.setattr(memory, "OWN_CGROUPS", tmp_path / "own")
+    monkeypatch.setattr(host, "memory", lambda: gib * 2**30)
+    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: set(range(64)), raising=False)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    given: dict[str, Any] = {}
+    monkeypatch.setattr(ray, "init", given.update)
+    monkeypatch.setattr(local_ray.atexit, "register", lambda *_: None)
+    local_ray.start_here({"_temp_dir": str(tmp_path)})
+    assert given["num_cpus"] == cpus
+
+    def refuse(command: list[str], instance: dict[str, Any]) -> None:
+        raise ValueError(command)
+
+    monkeypatch.setattr(local_ray, "_run", refuse)
+    with pytest.raises(ValueError, match=f"'--num-cpus={cpus}'"):
+        local_ray.launch()
 
 
 @pytest.fixture(scope="module")

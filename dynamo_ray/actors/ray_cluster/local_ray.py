@@ -33,6 +33,7 @@ from dynamo_ray.errors import UnavailableError
 from dynamo_ray.profiles.files import write_private
 from dynamo_ray.ray_compat import ray_internals
 from dynamo_ray.ray_compat.ray_options import QUIET, with_defaults
+from dynamo_ray.server.host import cores
 
 OBJECT_STORE_BYTES = 100 * 1024 * 1024
 START_S = 90.0
@@ -96,7 +97,7 @@ def start_here(options: Mapping[str, Any] = QUIET) -> None:
         _apply_settings()
     temp_dir = _new_temp_dir(options.get("_temp_dir") or PARENT)
     settings: dict[str, Any] = {
-        "num_cpus": os.cpu_count() or 1,
+        "num_cpus": cores(),  # Ray starts a worker for each
         "include_dashboard": False,
         "object_store_memory": OBJECT_STORE_BYTES,
         **with_defaults(options),
@@ -246,6 +247,7 @@ def launch() -> dict[str, Any]:
         *(f"--{name}={port}" for name, port in zip(ports, _free_ports(len(ports)), strict=True)),
         "--include-dashboard=false",
         "--no-monitor",  # no autoscaler, as this is one machine
+        f"--num-cpus={cores()}",
         f"--object-store-memory={OBJECT_STORE_BYTES}",
         "--disable-usage-stats",
     ]

@@ -101,6 +101,9 @@ class Housekeeping:
     def status(self) -> dict[str, Any]:
         return {**self._capacity.status(), "snapshot": self._snapshots.last}
 
+    def advice(self) -> list[str]:
+        return self._budget.advice(nodes_on_host(self._member.view, self._member.record)[1])
+
     def _shortage_message(self, resource: str) -> str:
         if not resource:
             return "the node accepts new data again"

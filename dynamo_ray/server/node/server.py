@@ -484,7 +484,7 @@ class NodeServer(Member):
     def summary(self) -> dict[str, Any]:
         summary = super().summary()
         summary["advice"] += [*self.disk_check.advice(self._name), *self.risks]
-        summary["advice"] += self._exact_keys.advice()
+        summary["advice"] += [*self._exact_keys.advice(), *self.housekeeping.advice()]
         summary |= {
             **status_of(self.node, self._name),
             "pid": runtime.process_id(),

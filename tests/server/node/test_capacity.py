@@ -7,14 +7,16 @@ import os
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from dynamo_ray.core.settings import MIB
+from dynamo_ray.core.settings import MIB, Settings
 from dynamo_ray.errors import BatchError, ClusterFullError, UnavailableError
 from dynamo_ray.process import memory
 from dynamo_ray.server import host
 from dynamo_ray.server.host import ENVIRONMENT, MIN_DATA_BYTES, MemoryBudget
+from dynamo_ray.sim.virtual import patching
 from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.puts import load_puts, save_puts
 from dynamo_ray.storage.store import Store
@@ -328,6 +330,32 @@ def test_default_memory_bound_is_divided_among_nodes_on_a_machine(
     assert MemoryBudget().bound(10**6) > MIN_DATA_BYTES, "the limit should fit an empty node"
     monkeypatch.setattr(host, "memory", lambda: 0)
     assert MemoryBudget().bound(3) == 0
+
+
+@pytest.mark.parametrize(
+    ("given", "nodes", "bound", "warns"),
+    [
+        ("2GiB", 1, 2048, False),
+        ("8GiB", 1, 1024, True),
+        ("1GiB", 2, 1024, False),
+        ("1GiB", 4, 256, True),
+        ("100%", 1, 2048, False),
+    ],
+)
+def test_memory_limit_beyond_the_container_gives_way_to_the_default_with_a_warning(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, given: str, nodes: int, bound: int, warns: bool
+) -> None:
+    little_memory(monkeypatch, given)
+    monkeypatch.setattr(patching, "MEMORY_BYTES", 2 * 2**30)
+
+    async def scenario() -> dict[str, Any]:
+        async with Loopback(tmp_path, nodes, 0, Settings(n=1, r=1, w=1, partitions=4)) as cluster:
+            cluster.nodes["n1"].housekeeping.check_usage(0.0)
+            return cluster.nodes["n1"].summary()
+
+    status = run(scenario())
+    assert status["memory"]["bound"] == bound * 2**20
+    assert any("has only 2,048 MiB" in text for text in status["advice"]) == warns
 
 
 @pytest.mark.parametrize("limit", ["much", "0", "0%", "120%", "-1GB", "5 XB", "1 GB or so", "5i"])
