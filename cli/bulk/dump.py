@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import compress
@@ -24,7 +25,7 @@ from ..exits import CommandError, Exit, UsageError
 from ..keys import list_keys
 from ..options import EXACT, JSON, Target, flag, option, required
 from .csv_dump import CsvSink
-from .output_file import replacing
+from .output_file import replacing, sync_output
 
 if TYPE_CHECKING:
     from dynamo_ray.admin.exact import ExactRow
@@ -170,6 +171,9 @@ def _sink_for(path: Path | None, exact: bool, result: _Result) -> Iterator[Sink]
     """Yield a dump writer for `path`'s file type. If `path` is None, it prints NDJSON."""
     if path is None:
         yield NdJsonSink(sys.stdout.buffer, exact)
+        sys.stdout.buffer.flush()
+        with suppress(io.UnsupportedOperation):  # a caller has replaced the stream
+            sync_output(sys.stdout.fileno())  # the shell may have opened a file
         return
     # Write to a temporary file first, so that an unfinished dump is never taken for a whole one.
     with replacing(path, result.place) as temporary:

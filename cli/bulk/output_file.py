@@ -1,15 +1,21 @@
-"""Replaces a file in one step, without widening who may read it."""
+"""Replaces a file durably in one step, without widening who may read it."""
 
 from __future__ import annotations
 
+import errno
 import os
 import secrets
+import stat
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from dynamo_ray.profiles.files import sync_folder
+
 ACCESS_LIST = "system.posix_acl_access"
+# A folder may be writable without being readable, and some file systems have no fsync.
+CANNOT_SYNC = errno.EACCES, errno.EINVAL, errno.ENOTSUP
 
 
 @contextmanager
@@ -26,11 +32,31 @@ def replacing(path: Path, choose: Callable[[Path], Path] = Path) -> Iterator[Pat
     temporary.touch(0o600 if path.exists() else 0o666, exist_ok=False)
     try:
         yield temporary
-        with suppress(OSError):  # the file is new, or its file system has no permissions
-            _copy_access(path, temporary)
+        with temporary.open("rb") as file:
+            with suppress(OSError):  # the file is new, or its file system has no permissions
+                _copy_access(path, temporary)
+            sync_output(file.fileno())
         temporary.replace(choose(path))
+        with _if_possible():
+            sync_folder(path.parent)
     finally:
         temporary.unlink(missing_ok=True)
+
+
+def sync_output(fd: int) -> None:
+    """Fsync an open file, unless it is one that has no fsync, such as a pipe."""
+    if stat.S_ISREG(os.fstat(fd).st_mode):
+        with _if_possible():
+            os.fsync(fd)
+
+
+@contextmanager
+def _if_possible() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in CANNOT_SYNC:
+            raise
 
 
 def _copy_access(old: Path, new: Path) -> None:

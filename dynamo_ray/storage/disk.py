@@ -149,6 +149,7 @@ class RealDisk:
     def __init__(self, root: str | Path, *, create: bool = True) -> None:
         self.name = str(root)
         is_new = create and not os.path.isdir(root)
+        new_parents = [one for one in Path(root).parents if is_new and not os.path.isdir(one)]
         try:
             if create:
                 os.makedirs(root, mode=0o700, exist_ok=True)
@@ -159,6 +160,9 @@ class RealDisk:
             raise WriteFailedError(self.name, 0, _reason(error)) from error
         if is_new:
             _sync_parent(self.name)
+        for parent in new_parents:
+            if os.access(parent.parent, os.R_OK):
+                _sync_parent(str(parent))
         self._place = Path(root).absolute()
         self._open: dict[str, FileHandle] = {}
         self._lock: FileHandle | None = None

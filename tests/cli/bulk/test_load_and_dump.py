@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import gzip
 import json
 import os
@@ -9,10 +10,13 @@ import signal
 import subprocess
 import sys
 import time
+from contextlib import redirect_stdout
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from cli.bulk import dump
 from cli.bulk.load import stopped_meanwhile
 from dynamo_ray.client import bulk_write as pouring
 from dynamo_ray.cluster.connecting.by_address import client_at
@@ -22,6 +26,7 @@ from dynamo_ray.profiles.files import Profile, save_profile
 from dynamo_ray.profiles.lookup import data_dir_of
 from tests.cli.conftest import IN_A_PROCESS, ROOT, Command, known_as
 from tests.server.node.full_nodes import little_memory
+from tests.support.fsyncs import Fsyncs
 from tests.support.loopback import Threaded
 
 pytestmark = pytest.mark.extended
@@ -170,6 +175,46 @@ def test_dump_refuses_to_overwrite_file_without_option(
     assert file.read_text() == "precious"
     assert dr("dump", str(file), "--overwrite").code == 0
     assert dr("dump", str(tmp_path / "dump.txt")).code == 2
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "dump {}/d.ndjson",
+        "dump {}/d.csv",
+        "dump {}/d.parquet --exact",
+        "backup create {}/new/place",
+    ],
+)
+def test_reported_files_are_on_the_disk(
+    dr: Command, carts: Threaded, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str
+) -> None:
+    (folder := tmp_path / "output").mkdir()
+    assert dr("put", "synced", "value").code == 0
+    fsyncs = Fsyncs(monkeypatch)
+    assert dr(*command.format(folder).split()).code == 0
+    assert any(folder.iterdir()) and not fsyncs.at_risk(folder)
+
+
+def test_dump_syncs_a_file_that_the_shell_has_opened(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sizes = []
+    monkeypatch.setattr(os, "fsync", lambda fd: sizes.append(os.fstat(fd).st_size))
+    with (tmp_path / "dump").open("w") as file, redirect_stdout(file):
+        with dump._sink_for(None, False, dump._Result("-")):
+            file.buffer.write(b"a row")
+    assert sizes == [(tmp_path / "dump").stat().st_size]
+
+
+@pytest.mark.parametrize(("code", "is_replaced"), [(errno.EIO, False), (errno.EINVAL, True)])
+def test_failed_fsync_keeps_the_old_dump_unless_the_file_system_has_no_fsync(
+    dr: Command, carts: Threaded, tmp_path: Path, monkeypatch, code: int, is_replaced: bool
+) -> None:
+    (file := tmp_path / "dump.ndjson").write_text("precious")
+    monkeypatch.setattr(os, "fsync", Mock(side_effect=OSError(code, os.strerror(code))))
+    assert (dr("dump", str(file), "--overwrite").code == 0) == is_replaced
+    assert (file.read_text() != "precious") == is_replaced
 
 
 def test_incomplete_dump_fails_and_leaves_no_file(
