@@ -357,6 +357,7 @@ def write_private(path: Path, text: str, overwrite: bool = True) -> bool:
 
     Returns False, and writes nothing, if the file exists and `overwrite` is false.
     """
+    new_folders = [one for one in path.parents if not os.path.isdir(one)]
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     descriptor, temporary = mkstemp(prefix=f".{path.name}.", dir=path.parent)  # with mode 0600
     try:
@@ -377,6 +378,9 @@ def write_private(path: Path, text: str, overwrite: bool = True) -> bool:
                 os.replace(temporary, path)
     finally:
         Path(temporary).unlink(missing_ok=True)
+    for new in (path, *new_folders):
+        with suppress(OSError):  # the file is in place, which callers would deny after an error
+            sync_folder(new.parent)
     return True
 
 

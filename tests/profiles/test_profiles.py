@@ -41,6 +41,7 @@ from dynamo_ray.profiles.lookup import (
     missing,
     similar,
 )
+from tests.support.fsyncs import Fsyncs
 
 SAID = StartArguments({}, None, (), ())
 OF_BEFORE = """{
@@ -283,3 +284,12 @@ def test_unwritable_home_is_reported_at_start(
     config.remember_found(Profile("carts", "", [], "", "", "ray"))  # cached in memory only
     assert config.found_before("carts", "ray") is not None
     config._found.clear()
+
+
+def test_private_file_and_its_new_folders_are_on_the_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (folder := tmp_path / "user").mkdir()
+    fsyncs = Fsyncs(monkeypatch)
+    assert config.write_private(folder / "new" / "clusters" / "carts.json", "{}")
+    assert not fsyncs.at_risk(folder)
