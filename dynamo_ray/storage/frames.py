@@ -128,6 +128,14 @@ def scan(content: bytes, seed: int, segment: int, at: int = SEGMENT_BYTES) -> It
         at = piece.end
 
 
+def frame_end(content: bytes, at: int, seed: int, segment: int) -> int | None:
+    """Return the offset after the frame at `at`, or None if no valid header is there."""
+    if (head := _head_at(content, at, seed, segment)) is None:
+        return None
+    _, _, size, _, count, _ = head
+    return at + FRAME_BYTES + 4 * count + size
+
+
 def _frame_at(content: bytes, at: int, seed: int, segment: int) -> Frame | None:
     head = _head_at(content, at, seed, segment)
     if head is None:

@@ -6,7 +6,7 @@ overwritten versions, so that it still recognises retries of those puts (rule kn
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import cast
 
 from dynamo_ray.core.versions.deltas import DELTA, apply_record, merge_record, state_in
@@ -30,6 +30,19 @@ class StateLoader:
         # Each key's (partition, state) according to the log records that the snapshot already
         # covers, unless it is the snapshot's.
         self._covered: dict[bytes, tuple[int, bytes]] = {}
+        self._skipped = new_map()  # takes the records of all skipped partitions, for one step
+
+    def filled(self) -> list[int]:
+        """Return the partitions that have keys, and are not skipped."""
+        return [at for at, of in enumerate(self.maps) if of and of is not self._skipped]
+
+    def skip(self, partitions: Iterable[int]) -> None:
+        """Drop the keys of these partitions, and keep none of their further records."""
+        for partition in partitions:
+            self.maps[partition] = self._skipped
+
+    def is_skipped(self, partition: int) -> bool:
+        return self.maps[partition] is self._skipped
 
     def apply(self, columns: Columns) -> None:
         maps, hints, older, on_replaced = self.maps, self.hints, self._covered, self._on_replaced
@@ -74,7 +87,7 @@ class StateLoader:
             self._on_replaced(key, before, after)
 
     def replay(
-        self, replay: Callable[..., ReplayResult], *args: bytes | int | None
+        self, replay: Callable[..., ReplayResult], *args: bytes | memoryview | int | None
     ) -> ReplayResult:
         """Call the C function `replay` with `args`, to apply log frames to the in-memory data.
 
@@ -82,6 +95,8 @@ class StateLoader:
         """
         changes: list[tuple[bytes, bytes, bytes]] | None = None if self._on_replaced is None else []
         replayed = replay(*args, self.maps, self.hints, self._covered, changes)
+        if changes and self._skipped:
+            changes = [change for change in changes if change[0] not in self._skipped]
         if self._on_replaced is not None:
             for change in changes or ():
                 self._on_replaced(*change)
@@ -118,15 +133,16 @@ class StateLoader:
             if before is not None and replaces:
                 self._on_replaced(key, before[1], state)
 
-    def flush_covered(self) -> None:
+    def flush(self) -> None:
         """Call `on_replaced(key, old, current)` for each key that has changed since the snapshot.
 
         `old` is the key's last state in the log before the snapshot; keys without one are skipped.
         It holds the ids of the puts that wrote it, by which the node recognises late retries.
-        Call this once, after replaying the log.
+        Call this after replaying the log, and every so often before that, to free those states.
         """
         for key, (partition, state) in self._covered.items():
             current = self.maps[partition].get(key)
-            if current != state and self._on_replaced is not None:
+            if current != state and self._on_replaced and not self.is_skipped(partition):
                 self._on_replaced(key, state, current)
         self._covered.clear()
+        self._skipped.clear()

@@ -16,6 +16,7 @@ from dynamo_ray.storage import quarantine
 from dynamo_ray.storage.codec import Columns, decode_payload, drop_rows
 from dynamo_ray.storage.damage import NODE, NOTHING, PARTITIONS, Damage, Validator
 from dynamo_ray.storage.disk import Disk, size_or_zero
+from dynamo_ray.storage.dry_run import DryRunDisk
 from dynamo_ray.storage.errors import MissingFileError, StorageError
 from dynamo_ray.storage.frames import (
     CLOSED,
@@ -27,8 +28,9 @@ from dynamo_ray.storage.frames import (
     scan,
 )
 from dynamo_ray.storage.loader import OnReplaced, StateLoader
-from dynamo_ray.storage.log import LogEnd, Segment, list_segments, segment_path
+from dynamo_ray.storage.log import SEGMENT_BYTES_MAX, LogEnd, Segment, list_segments, segment_path
 from dynamo_ray.storage.markers import REACHED
+from dynamo_ray.storage.passes import Passes, Room
 from dynamo_ray.storage.recovered import Recovery
 from dynamo_ray.storage.snapshot import (
     MANIFEST,
@@ -40,7 +42,9 @@ from dynamo_ray.storage.snapshot import (
     parse_map,
     read_manifest,
     read_verified_file,
+    stream_map,
 )
+from dynamo_ray.storage.window import SegmentWindow
 
 # No valid segment is this long. The limit keeps a corrupt, oversized file from exhausting memory.
 READ_BYTES_MAX = 1 << 30
@@ -48,7 +52,9 @@ READ_BYTES_MAX = 1 << 30
 ProgressCallback = Callable[[int, int, int], None]
 # Progress is reported about once per this many bytes.
 PROGRESS_BYTES = 4 << 20
-REPLAY_FRAMES = 4096
+REPLAY_FRAMES = 256  # one call of the C code copies the old and new states of about this many keys
+STEP_BYTES = 1 << 20  # the memory is checked about once per this many bytes
+WHOLE_BYTES = 2 << 20  # a longer file is read in parts
 NO_STOP = 1 << 63
 
 
@@ -80,6 +86,8 @@ class Replay:
     A segment is read as a series of *pieces*: frames, and gaps of bytes that are no frame. What a
     crash or a failed write explains gets only a note. All else is damage, and has a cost: NOTHING,
     some PARTITIONS, or the whole NODE may lack writes. The replay goes on after damage.
+
+    If the `room` gets short, some partitions are left to further replays (passes.py).
     """
 
     def __init__(
@@ -93,7 +101,12 @@ class Replay:
         on_replaced: OnReplaced | None = None,
         validator: Validator | None = None,
         on_progress: ProgressCallback | None = None,
+        room: Room | None = None,
     ) -> None:
+        self._on_replaced = on_replaced
+        self._passes = None if room is None else Passes(room)
+        self._unchecked_bytes = 0
+        self._lengths: dict[int, int] = {}  # of the segments, before the replay
         self._loader = StateLoader(partitions, on_replaced)
         self.found = Recovery(self._loader.maps, self._loader.hints)
         self.segments: list[Segment] = []  # the readable segments
@@ -114,14 +127,68 @@ class Replay:
         self._last_seen = 0  # the highest position seen in the log, even if the snapshot covers it
 
     def run(self) -> None:
+        self._run_pass()
+        loader = self._loader
+        while self._passes is not None and (waiting := self._passes.end_pass(loader)):
+            later = self._pass_for(waiting)
+            later._run_pass()
+            self._adopt(later, waiting)
+            loader = later._loader
+        self.found.quarantined = frozenset(self._quarantined)
+        self.found.ends_unclear = self.ends_unclear
+
+    def _pass_for(self, partitions: list[int]) -> Replay:
+        """Return a replay of only these partitions, which changes no file."""
+        found, report = self.found, self._on_progress
+
+        def on_progress(records: int, size: int, in_all: int) -> None:
+            if report is not None:
+                report(found.records, found.bytes + size, found.bytes + in_all)
+
+        later = Replay(
+            DryRunDisk(self._disk),
+            self._owner,
+            len(found.maps),
+            log_end=LogEnd(self.segment, found.position),
+            is_same_boot=self._is_same_boot,
+            on_replaced=self._on_replaced,
+            validator=self._validator,
+            on_progress=on_progress,
+        )
+        later._passes = self._passes
+        later._loader.skip({*range(len(found.maps))} - {*partitions})
+        return later
+
+    def _adopt(self, later: Replay, partitions: list[int]) -> None:
+        """Take the data of a later pass, and any damage that only it has met."""
+        found = self.found
+        found.bytes += later.found.bytes
+        for partition in partitions:
+            found.maps[partition] = later.found.maps[partition]
+        known = {(one.path, one.start, one.end, one.cost) for one in found.damages}
+        for one in later.found.damages:
+            if (one.path, one.start, one.end, one.cost) not in known:
+                self._damage(one.path, Span(one.start, one.end), one.what, one.cost, one.partitions)
+        for partition, position in later.found.intact.items():
+            found.intact[partition] = min(position, found.intact.get(partition, position))
+
+    def _run_pass(self) -> None:
         numbers = list_segments(self._disk)
-        self._total_bytes = sum(map(self._length, numbers))
+        self._lengths = {number: self._length(number) for number in numbers}
+        self._total_bytes = sum(self._lengths.values())
         self._load_snapshot()
         self._read_log(numbers)
         self._check_end(self._log_end)
-        self._loader.flush_covered()
-        self.found.quarantined = frozenset(self._quarantined)
-        self.found.ends_unclear = self.ends_unclear
+        self._loader.flush()
+
+    def _on_step(self, size: int) -> None:
+        """Note that `size` more bytes were replayed, and keep the memory within its bounds."""
+        self._unchecked_bytes += size
+        if self._unchecked_bytes >= STEP_BYTES:
+            self._unchecked_bytes = 0
+            self._loader.flush()
+            if self._passes is not None:
+                self._passes.make_room(self._loader)
 
     def _check_end(self, log_end: LogEnd | None) -> None:
         """Report damage if the log ends earlier than the node had recorded."""
@@ -156,10 +223,26 @@ class Replay:
             self.found.position = snapshot.position
             self.segment = snapshot.segment
             self.found.generation = snapshot
-            self._total_bytes += sum(entry.size for entry in snapshot.files.values())
-            for partition in snapshot.files:
-                self._load_partition(snapshot, partition)
+            wanted = [one for one in snapshot.files if not self._loader.is_skipped(one)]
+            self._total_bytes += sum(snapshot.files[partition].size for partition in wanted)
+            for partition in wanted:
+                if not self._stream_partition(snapshot, partition):
+                    self._load_partition(snapshot, partition)
+                    self._on_step(snapshot.files[partition].size)
             return
+
+    def _stream_partition(self, snapshot: SnapshotInfo, partition: int) -> bool:
+        """Try to load a long file in parts. False means that nothing was loaded."""
+        path, entry = file_path(snapshot.number, partition), snapshot.files[partition]
+        if self._validator is not None or entry.size <= WHOLE_BYTES:
+            return False
+        if (streamed := stream_map(self._disk, path, partition, entry, self._on_step)) is None:
+            return False
+        self._loader.maps[partition], hints = streamed
+        self._loader.hints.update(hints)
+        self.found.records += entry.records
+        self._report_progress(entry.size)
+        return True
 
     def _load_partition(self, snapshot: SnapshotInfo, partition: int) -> None:
         path = file_path(snapshot.number, partition)
@@ -239,7 +322,13 @@ class Replay:
         The segment covers the positions in `range(first, stop)`. An unknown bound is None.
         """
         self.ends_closed = False
-        content = self._content(number)
+        window, length = None, self._lengths[number]
+        # No node writes a longer segment, and `_content` refuses one that is only a hole.
+        if WHOLE_BYTES < length <= min(READ_BYTES_MAX, 4 * SEGMENT_BYTES_MAX):
+            window = SegmentWindow(
+                self._disk, segment_path(number), length, self._owner.seed, number
+            )
+        content = self._content(number) if window is None else window.content
         if content is None:
             self._unreadable_segment(number)
             return
@@ -247,7 +336,11 @@ class Replay:
         self.size += len(content)
         if first is not None:
             self._expect(first, number)
-        read = self._read_frames(content, number, first, stop, is_last)
+        read = self._read_frames(content, window, number, first, stop, is_last)
+        if read is None:
+            self.segments.pop()
+            self._unreadable_segment(number)
+            return
         self._last_seen = max(self._last_seen, read.last_position)
         if first is None:
             is_leftover = not read.frames and _reaches(self._last_seen, stop)
@@ -257,18 +350,29 @@ class Replay:
             self._damage(segment_path(number), Span(len(content), self._length(number)), text, NODE)
 
     def _read_frames(
-        self, content: bytes, number: int, first: int | None, stop: int | None, is_last: bool
-    ) -> FramesRead:
-        """Replay all that follows a segment's header: in turn a run in C, and a piece in Python."""
+        self,
+        content: bytes,
+        window: SegmentWindow | None,
+        number: int,
+        first: int | None,
+        stop: int | None,
+        is_last: bool,
+    ) -> FramesRead | None:
+        """Replay all that follows a segment's header: runs in C, and other pieces in Python.
+
+        Returns None if the `window`, to which the `content` of a long segment belongs, fails.
+        """
         last_seen = 0 if first is None else first - 1
         frames = 0
         reported = 0
         at = SEGMENT_BYTES
         while at < len(content):
-            fast = self._replay_fast(content, at, number, stop)
+            if (available := content if window is None else window.move_to(at)) is None:
+                return None
+            began, fast = at, self._replay_fast(available, at, number, stop)
             frames += fast.frames
             last_seen = max(last_seen, fast.last_position)
-            piece = next(scan(content, self._owner.seed, number, fast.end), None)
+            piece = None if fast.frames else next(scan(content, self._owner.seed, number, at))
             at = fast.end if piece is None else piece.end
             if isinstance(piece, Frame):
                 frames += 1
@@ -282,6 +386,7 @@ class Replay:
                 else:
                     is_leftover = at == len(content) and _reaches(last_seen, stop)
                     self._skip_gap(piece, content, number, is_leftover)
+            self._on_step(at - began)
             if at - reported >= PROGRESS_BYTES:
                 self._report_progress(at - reported)
                 reported = at
@@ -368,7 +473,9 @@ class Replay:
             self._on_hole([ANY_PARTITION], frame.position)
         self._quarantine(number, content, frame)
 
-    def _replay_fast(self, content: bytes, at: int, number: int, stop: int | None) -> FramesRead:
+    def _replay_fast(
+        self, content: bytes | memoryview, at: int, number: int, stop: int | None
+    ) -> FramesRead:
         """Replay frames in C from the offset `at`, at most up to the first that needs Python."""
         if self._validator is not None or self._native is None:
             return FramesRead(at, 0, 0)

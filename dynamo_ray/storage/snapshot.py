@@ -13,7 +13,7 @@ from __future__ import annotations
 import re
 import struct
 from array import array
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from hashlib import blake2b
@@ -291,20 +291,72 @@ def parse_map(
     `records` is the expected number of records. Returns None if the C extension cannot handle the
     file; use `parse_columns` then. Raises MalformedBatchError if the file is corrupt.
     """
-    native = module()
-    if native is None:
+    if module() is None:
         return None
     found = new_map()
     for batch in _batches(content, path):
-        partitions, keys, states, hints = batch.columns
-        is_simple = hints.null_count == batch.num_rows and not states.null_count
-        if not is_simple or partitions.null_count or keys.null_count:
-            return None
-        buffers = [partitions.buffers()[1], *keys.buffers()[1:], *states.buffers()[1:]]
-        has_buffers = all(buffer is not None for buffer in buffers)
-        if not has_buffers or not native.fill(found, partition, batch.num_rows, *buffers):
+        if not _fill(found, partition, batch):
             return None
     return found if 0 < len(found) == records else None
+
+
+def stream_map(
+    disk: Folder, path: str, partition: int, entry: FileChecksum, on_batch: Callable[[int], None]
+) -> tuple[dict[bytes, bytes], dict[bytes, bytes]] | None:
+    """Read a partition's file one batch at a time, and return its {key: state} and its hints.
+
+    `on_batch` gets the size of each batch. Returns None if anything is wrong or unusual;
+    `read_verified_file` and `parse_columns` then say what.
+    """
+    found, hinted, file = new_map(), dict[bytes, bytes](), _HashedFile(disk, path)
+    with suppress(StorageError):
+        if disk.size(path) != entry.size:
+            return None
+        for batch in _batches(file, path):
+            if not _fill(found, partition, batch):
+                partitions, keys, states, hints = _lists(batch, path)
+                if None in states or partitions.count(partition) != len(keys):
+                    return None
+                found.update(zip(keys, states, strict=True))
+                hinted.update(one for one in zip(keys, hints, strict=True) if one[1])
+            on_batch(batch.nbytes)
+        file.read(entry.size - file.tell())  # the footer
+        if file.hash.hexdigest() == entry.checksum and 0 < len(found) == entry.records:
+            return found, hinted
+    return None
+
+
+def _fill(found: dict[bytes, bytes], partition: int, batch: pa.RecordBatch) -> bool:
+    """Add a batch to a table in C. False means that nothing was added."""
+    partitions, keys, states, hints = batch.columns
+    is_simple = hints.null_count == batch.num_rows and not states.null_count
+    if (native := module()) is None or not is_simple or partitions.null_count or keys.null_count:
+        return False
+    buffers = [partitions.buffers()[1], *keys.buffers()[1:], *states.buffers()[1:]]
+    has_buffers = all(buffer is not None for buffer in buffers)
+    return has_buffers and native.fill(found, partition, batch.num_rows, *buffers)
+
+
+class _HashedFile:
+    """A file for pyarrow to read from front to back. `hash` covers what was read."""
+
+    closed = False
+
+    def __init__(self, disk: Folder, path: str) -> None:
+        self._disk, self._path, self._at = disk, path, 0
+        self.hash = _checksum(b"")
+
+    def read(self, size: int) -> bytes:
+        content = self._disk.read(self._path, self._at, size)
+        self._at += len(content)
+        self.hash.update(content)
+        return content
+
+    def tell(self) -> int:
+        return self._at
+
+    def close(self) -> None:
+        """Do nothing; pyarrow calls this."""
 
 
 def read_arrow(content: bytes, path: str = "the file") -> Columns:
@@ -316,15 +368,17 @@ def read_arrow(content: bytes, path: str = "the file") -> Columns:
     return Columns(*columns)
 
 
-def _batches(content: bytes, path: str) -> Iterator[pa.RecordBatch]:
+def _batches(content: bytes | _HashedFile, path: str) -> Iterator[pa.RecordBatch]:
     try:
-        if not content.startswith(ARROW_MAGIC):
+        is_whole = isinstance(content, bytes)
+        source = pa.BufferReader(content) if is_whole else pa.PythonFile(content, "r")
+        if source.read(len(ARROW_MAGIC)) != ARROW_MAGIC:
             raise MalformedBatchError(
                 f"{path} is not an Arrow file: it does not start with the magic bytes 'ARROW1';"
                 " check whether another program wrote it"
             )
         # After its magic bytes, an Arrow file can be read as a stream, without its footer.
-        messages = pa.ipc.MessageReader.open_stream(pa.py_buffer(content).slice(len(ARROW_MAGIC)))
+        messages = pa.ipc.MessageReader.open_stream(source)
         schema = pa.ipc.read_schema(messages.read_next_message())
         if not schema.equals(SCHEMA, check_metadata=True):
             raise MalformedBatchError(

@@ -46,6 +46,7 @@ from dynamo_ray.storage.markers import (
     mark_unsynced,
 )
 from dynamo_ray.storage.ownership import LOCK, OpenOptions, check, init_directory
+from dynamo_ray.storage.passes import Room
 from dynamo_ray.storage.recovered import Recovery
 from dynamo_ray.storage.recovery import ProgressCallback, Replay
 from dynamo_ray.storage.snapshot import (
@@ -147,11 +148,13 @@ class Store:
         on_replaced: OnReplaced | None = None,
         on_progress: ProgressCallback | None = None,
         validator: Validator | None = None,
+        room: Room | None = None,
     ) -> Recovery:
         """Load the snapshot, replay the log, and return the recovered data and any damage found.
 
         Call this once, right after `open`. `on_replaced` is called with each key state that a later
-        write overwrote. `validator` replaces the default check of each record.
+        write overwrote. `validator` replaces the default check of each record. `room` bounds the
+        memory.
         """
         assert self._log is None
         identity, boot_id = self.identity, self._options.boot_id
@@ -167,6 +170,7 @@ class Store:
             on_replaced=on_replaced,
             validator=validator,
             on_progress=on_progress,
+            room=room,
         )
         replay.run()
         found = replay.found

@@ -21,7 +21,13 @@ from dynamo_ray.codecs import times
 from dynamo_ray.core.node import disk_check
 from dynamo_ray.process import runtime
 from dynamo_ray.server import host, process_metrics
-from dynamo_ray.server.node import file_watch, housekeeping, storage, synced_appends
+from dynamo_ray.server.node import (
+    file_watch,
+    housekeeping,
+    recovery_memory,
+    storage,
+    synced_appends,
+)
 from dynamo_ray.storage import codec, disk, snapshot
 from dynamo_ray.testing import unmocked
 from dynamo_ray.testing.loopback import HOST
@@ -70,6 +76,7 @@ def own_machine() -> Iterator[None]:
         replace(file_watch, config_file_of=lambda _: None)
         # The nodes would take the application's memory for their own, and refuse writes.
         replace(housekeeping, resident=lambda: RESIDENT_BYTES)
+        replace(recovery_memory, resident=lambda: 0)
         replace(host, resident=lambda: RESIDENT_BYTES, memory=lambda: MEMORY_BYTES)
         # These read /proc.
         replace(process_metrics, _started_at=unmocked.wall_s)

@@ -637,5 +637,5 @@ def test_recovery_progress_is_reported_within_a_long_segment(
     reports: list[tuple[int, int, int]] = []
     Store.open(disk.killed(), opening()).recover(on_progress=lambda *one: reports.append(one))
     by_frame = list(range(1, 11))
-    assert [records for records, _, _ in reports] == ([4, 8, 10] if module() else by_frame)
+    assert [records for records, _, _ in reports] == ([3, 6, 9, 10] if module() else by_frame)
     assert reports[-1][1] == reports[-1][2] == disk.size(FIRST)

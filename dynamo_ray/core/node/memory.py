@@ -9,6 +9,8 @@ Hinted copies beyond W lie between these two limits, so that they take no room f
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.replica.replica import Replica
 
@@ -30,9 +32,9 @@ def estimate_memory(replica: Replica, exact: ExactOwner | None = None) -> int:
     maps, trees = replica.maps, sum(map(bool, replica.maps))
     if isinstance(maps[0], dict):
         held = replica.queue.held + KEY_OVERHEAD * sum(map(len, maps))
-        held += sum(sum(map(len, of.values())) + KEY_OVERHEAD * len(of) for of in registers)
-    else:  # the C tables are much more compact and report their own size
-        held = sum(of.__sizeof__() for of in (*maps, *registers))
+        held += memory_of(registers)
+    else:
+        held = memory_of([*maps, *registers])
     if exact is not None:
         held += exact.acceptor.timers.memory + DUE_OVERHEAD * exact.queued_keys
     put_ids = sum(
@@ -40,6 +42,19 @@ def estimate_memory(replica: Replica, exact: ExactOwner | None = None) -> int:
         for of in replica.puts.generations
     )
     return held + TREE_OVERHEAD * trees + put_ids + HINT_OVERHEAD * len(replica.hints)
+
+
+def memory_of(maps: Sequence[dict[bytes, bytes]]) -> int:
+    """Estimate the bytes of memory used by tables. For dicts, that takes a look at each key."""
+    if maps and isinstance(maps[0], dict):
+        return sum(sum(map(len, of.values())) + KEY_OVERHEAD * len(of) for of in maps)
+    # The C tables are much more compact and report their own size.
+    return sum(of.__sizeof__() for of in maps)
+
+
+def max_put_ids(bound: int) -> int:
+    """Return how many put ids a node with this memory limit, or 0 for none, may remember."""
+    return int(bound / 10 / PUT_ID_OVERHEAD) if bound else 1 << 40
 
 
 class MemoryUsage:
@@ -67,7 +82,7 @@ class MemoryUsage:
 
     @property
     def max_put_ids(self) -> int:
-        return int(self.bound / 10 / PUT_ID_OVERHEAD) if self.bound else 1 << 40
+        return max_put_ids(self.bound)
 
     @property
     def max_hinted(self) -> int:

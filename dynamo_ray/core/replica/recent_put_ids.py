@@ -35,6 +35,8 @@ class RecentPuts:
         self._new_map = new_map
         self._young, self._old = new_map(), new_map()
         self._rotated_ms = 0
+        self._aside: list[dict[bytes, bytes]] = []
+        self._skips_rotation = False
 
     def __len__(self) -> int:
         return len(self._young) + len(self._old)
@@ -78,6 +80,17 @@ class RecentPuts:
         if gone and (after is None or not _has_seen(before, after)):
             self.remember(gone)
 
+    def set_aside(self) -> None:
+        """Keep the ids from being evicted by older ones, which another pass of a replay finds."""
+        self._aside += self.generations
+        self._young, self._old = self._new_map(), self._new_map()
+
+    def on_loaded(self) -> None:
+        """End a replay. Its ids stay for `keep_ms` from the first tick, whatever their age."""
+        while self._aside:
+            self._old.update(self._aside.pop())
+        self._skips_rotation = bool(self._old)
+
     def all(self) -> dict[bytes, bytes]:
         ids = self._new_map()
         for generation in (self._old, self._young):
@@ -98,7 +111,9 @@ class RecentPuts:
     def on_tick(self, now_ms: int) -> None:
         if now_ms - self._rotated_ms >= self._keep_ms:
             self._rotated_ms = now_ms
-            self._rotate()
+            if not self._skips_rotation:
+                self._rotate()
+        self._skips_rotation = False
 
     def _rotate(self) -> None:
         self._old = self._young

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
 from dynamo_ray.core.settings import MIB
+from dynamo_ray.native import module
 from dynamo_ray.process import runtime
 from dynamo_ray.server import allocator
 
@@ -26,10 +27,25 @@ PASS_PAUSE_S = 5.0
 TRIM_PAUSE_FACTOR = 100
 # Unless the data has shrunk, the free memory is probably that of buffers which are needed again.
 BUFFER_TRIM_S = 60.0
+UNLIMITED = 1 << 60
 
 
 def _slack(used: int) -> int:
     return max(SLACK_BYTES, used // SLACK_DIVISOR)
+
+
+def reclaim_now(holders: Iterable[Any]) -> None:
+    """Return all free memory at once, in a process that serves no requests yet."""
+    if (library := module()) is not None:
+        if library.slab_usage()[1] > SLACK_BYTES:
+            library.drain_slabs(True)
+            try:
+                for holder in holders:
+                    holder.defragment(0, UNLIMITED)
+            finally:
+                library.drain_slabs(False)
+        library.release_slabs(UNLIMITED)
+    allocator.trim()
 
 
 class Defragmenter:

@@ -34,6 +34,7 @@ from dynamo_ray.storage import disk as disks
 from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.errors import AppendFailedError, StorageError, WriteFailedError
 from dynamo_ray.storage.markers import FOLDER, has_voted, mark_voted
+from dynamo_ray.storage.passes import Room
 from dynamo_ray.storage.recovered import Recovery
 from dynamo_ray.storage.registers import exact_options, mark_doubted, recovery_advice
 from dynamo_ray.storage.store import Store
@@ -53,14 +54,20 @@ class RegisterStore:
     """
 
     def __init__(
-        self, home: RealDisk, open_store: Callable[[], OpenStore | None], settings: Settings
+        self,
+        home: RealDisk,
+        open_store: Callable[[], OpenStore | None],
+        settings: Settings,
+        room: Room | None,
     ) -> None:
         self._home, self._open_store = home, open_store
         self._snapshot_s = settings.times.snapshot_s
         every = frozenset(range(settings.partitions))
         opened = open_store()
         found = (
-            opened[1].recover() if opened else Recovery([new_map() for _ in every], doubted=every)
+            opened[1].recover(room=room)
+            if opened
+            else Recovery([new_map() for _ in every], doubted=every)
         )
         has_begun = has_voted(home) or (opened is not None and has_voted(opened[0]))
         self.maps = found.maps
@@ -285,7 +292,9 @@ class RegisterStore:
         await self._writer.run(durably, self.log.store.release_log)
 
 
-def open_registers(data_dir: str, config: ClusterConfig, member: Member) -> RegisterStore:
+def open_registers(
+    data_dir: str, config: ClusterConfig, member: Member, room: Room | None = None
+) -> RegisterStore:
     """Open and recover a node's store of Paxos registers. Raises StorageError on failure.
 
     `open_storage` must run first: it locks the data directory and detects a lost disk.
@@ -307,4 +316,4 @@ def open_registers(data_dir: str, config: ClusterConfig, member: Member) -> Regi
                 mark_voted(home)  # restore the deleted marker, in case exact/ is deleted next
         return disk, store
 
-    return RegisterStore(home, open_store, config.settings)
+    return RegisterStore(home, open_store, config.settings, room)

@@ -15,6 +15,7 @@ import contextlib
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
@@ -55,6 +56,7 @@ from dynamo_ray.core.messages.paxos import Accept
 from dynamo_ray.core.messages.repair import Confirm, Copy
 from dynamo_ray.core.messages.watches import Poll
 from dynamo_ray.core.metrics.families import Rows
+from dynamo_ray.core.node.capacity import nodes_on_host
 from dynamo_ray.core.node.census import Census, scan_states
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.node.status import counters_of, status_of
@@ -80,12 +82,14 @@ from dynamo_ray.server.node.inline_writes import InlineWrites
 from dynamo_ray.server.node.log_driver import LogDriver
 from dynamo_ray.server.node.metrics import NodeMetrics
 from dynamo_ray.server.node.rebuild_driver import record_complete
+from dynamo_ray.server.node.recovery_memory import RecoveryMemory
 from dynamo_ray.server.node.recovery_progress import RecoveryProgress
 from dynamo_ray.server.node.register_store import RegisterStore, open_registers
 from dynamo_ray.server.node.requests import check_envelope, gives_way, parse_listing
 from dynamo_ray.server.node.storage import NodeStorage, open_storage
 from dynamo_ray.server.node.view_driver import ViewDriver
 from dynamo_ray.storage.errors import StorageError
+from dynamo_ray.storage.views import read_view
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.errors import Failure
 from dynamo_ray.wire.handshake import Identity
@@ -562,13 +566,14 @@ async def open_node(
     """
     budget = MemoryBudget()
     recovering = recovering or RecoveryProgress(member.name)
+    room = RecoveryMemory(partial(_memory_bound, budget, member, data_dir, view))
     storage = await asyncio.to_thread(
-        open_storage, config, member, data_dir, first_start, recovering
+        open_storage, config, member, data_dir, first_start, recovering, room
     )
     server = None
     try:
         known = storage.recover_view(view)
-        registers = await asyncio.to_thread(open_registers, data_dir, config, member)
+        registers = await asyncio.to_thread(open_registers, data_dir, config, member, room)
         server = NodeServer(config, secrets, member.node, known, storage, registers, budget)
         await _start(server, member, data_dir, host, ports)
     except Exception:  # release the directory, or the next attempt would find it locked
@@ -577,6 +582,12 @@ async def open_node(
         storage.disk.close()
         raise
     return server
+
+
+def _memory_bound(budget: MemoryBudget, member: RingMember, data_dir: str, view: View) -> int:
+    """Return a node's memory limit before it serves, going by the nodes that shared its host."""
+    known = merge_views(view, read_view(Path(data_dir)) or View())
+    return budget.bound(nodes_on_host(known, known.nodes().get(member.node))[1])
 
 
 async def _start(

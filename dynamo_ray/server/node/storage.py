@@ -21,6 +21,7 @@ from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.native import new_map
 from dynamo_ray.process import runtime
 from dynamo_ray.server.node.durable_log import DurableLog, durably, end_process
+from dynamo_ray.server.node.recovery_memory import RecoveryMemory
 from dynamo_ray.server.node.recovery_progress import RecoveryProgress
 from dynamo_ray.storage import disk as disks
 from dynamo_ray.storage.codec import warm_up
@@ -46,16 +47,26 @@ _log = logging.getLogger("dynamo_ray.server")
 
 class NodeStorage(DurableLog):
     def __init__(
-        self, disk: RealDisk, store: Store, config: ClusterConfig, recovering: RecoveryProgress
+        self,
+        disk: RealDisk,
+        store: Store,
+        config: ClusterConfig,
+        recovering: RecoveryProgress,
+        room: RecoveryMemory,
     ) -> None:
         times, limits = config.settings.times, config.settings.limits
         keep_ms = int(times.remember_s * 1000)
         self.puts = RecentPuts(keep_ms, limits.remembered_puts, new_map)
         self.puts.remember(load_puts(disk).items())
         recovering.begin()
+        room.collect_in(self.puts)
         found = store.recover(
-            lambda key, before, after: self.puts.on_replayed(before, after), recovering.on_progress
+            lambda key, before, after: self.puts.on_replayed(before, after),
+            recovering.on_progress,
+            room=room,
         )
+        room.collect_in(None)
+        self.puts.on_loaded()
         recovering.end(found.records, found.bytes)
         # The log is kept for `remember_s` anyway, so more frequent snapshots would free no space.
         super().__init__(disk, store, found, times.snapshot_s, times.remember_s / 10)
@@ -235,6 +246,7 @@ def open_storage(
     data_dir: str,
     first_start: bool,
     recovering: RecoveryProgress,
+    room: RecoveryMemory | None = None,
 ) -> NodeStorage:
     """Open a node's data directory and recover its data. Raises StorageError if that fails."""
     warm_up()
@@ -242,8 +254,11 @@ def open_storage(
     mark_legacy(disk, first_start)
     options = opening_of(config, member, first_start)
     open_exact = partial(disks.disk_at, Path(data_dir) / FOLDER)
-    verdict = apply_verdict(disk, open_exact, options, runtime.random_bytes(8))
-    storage = NodeStorage(disk, Store.open(disk, options), config, recovering)
+    room = room or RecoveryMemory(lambda: 0)
+    verdict = apply_verdict(
+        disk, open_exact, options, runtime.random_bytes(8), RecoveryMemory(room.get_bound)
+    )
+    storage = NodeStorage(disk, Store.open(disk, options), config, recovering, room)
     storage.verdict = verdict
     return storage
 

@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 from dynamo_ray.client import arguments
 from dynamo_ray.process import runtime
 from dynamo_ray.server import host, process_metrics
-from dynamo_ray.server.node import housekeeping, synced_appends
+from dynamo_ray.server.node import housekeeping, recovery_memory, synced_appends
 from dynamo_ray.sim.virtual.computers import Computer, open_folder
 from dynamo_ray.sim.virtual.sync_thread import SimulatedSyncThread
 from dynamo_ray.sim.virtual.threads import Answer, Event, Lock, call_in_loop
@@ -54,6 +54,7 @@ def simulated(world: World, computers: dict[str, Computer] | None) -> Iterator[N
         patches.set(runtime, **_runtime(world))
         patches.set(host, memory=lambda: MEMORY_BYTES, resident=lambda: RESIDENT_BYTES)
         patches.set(housekeeping, resident=lambda: RESIDENT_BYTES)
+        patches.set(recovery_memory, resident=lambda: 0)
         # The resource usage of the real process would make runs non-deterministic.
         patches.set(process_metrics.ProcessMetrics, metrics=lambda self: {})
         patches.set(process_metrics, _started_at=lambda: EPOCH_S)

@@ -24,12 +24,17 @@ from dynamo_ray.storage.markers import FOLDER, SEGMENT_NAME, mark_voted
 from dynamo_ray.storage.old_copies.backed_up import load_backed_up, save_backed_up
 from dynamo_ray.storage.old_copies.bookmarks import load_bookmarks, save_bookmarks
 from dynamo_ray.storage.ownership import OpenOptions
+from dynamo_ray.storage.passes import Room
 from dynamo_ray.storage.repair import first_position_in, take_snapshot
 from dynamo_ray.storage.store import Store
 
 
 def apply_verdict(
-    disk: Disk, open_exact: Callable[[], Disk], options: OpenOptions, random8: bytes
+    disk: Disk,
+    open_exact: Callable[[], Disk],
+    options: OpenOptions,
+    random8: bytes,
+    room: Room | None = None,
 ) -> Verdict | None:
     """Carry out and return the verdict that the node's last run has saved, if there is one."""
     state = load_bookmarks(disk)
@@ -43,7 +48,7 @@ def apply_verdict(
         if verdict.set_aside:
             incarnation, backups = load_backed_up(disk)
             is_complete = incarnation == store.identity.incarnation
-            _set_aside(store, disk, verdict, options.now_ms, random8)
+            _set_aside(store, disk, verdict, options.now_ms, random8, room)
             if is_complete:  # or the new incarnation would look like one of an earlier release
                 save_backed_up(disk, store.identity.incarnation, backups)
         save_bookmarks(disk, replace(state, verdict=None))
@@ -62,8 +67,10 @@ def _doubt_votes(disk: Disk, open_exact: Callable[[], Disk]) -> None:
                 identities.save(exact, replace(known, doubted=frozenset(range(known.partitions))))
 
 
-def _set_aside(store: Store, disk: Disk, verdict: Verdict, now_ms: int, random8: bytes) -> None:
-    found = store.recover()
+def _set_aside(
+    store: Store, disk: Disk, verdict: Verdict, now_ms: int, random8: bytes, room: Room | None
+) -> None:
+    found = store.recover(room=room)
     recent = StateLoader(len(found.maps), None)
     for columns in () if verdict.is_old else _records_after(store, disk, verdict.keep_after):
         recent.apply(columns)

@@ -16,7 +16,9 @@ from dynamo_ray.errors import BatchError, ClusterFullError, UnavailableError
 from dynamo_ray.process import memory
 from dynamo_ray.server import host
 from dynamo_ray.server.host import ENVIRONMENT, MIN_DATA_BYTES, MemoryBudget
+from dynamo_ray.server.node import housekeeping, recovery_memory
 from dynamo_ray.sim.virtual import patching
+from dynamo_ray.storage import recovery
 from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.puts import load_puts, save_puts
 from dynamo_ray.storage.store import Store
@@ -356,6 +358,25 @@ def test_memory_limit_beyond_the_container_gives_way_to_the_default_with_a_warni
     status = run(scenario())
     assert status["memory"]["bound"] == bound * 2**20
     assert any("has only 2,048 MiB" in text for text in status["advice"]) == warns
+
+
+def test_restarting_node_remembers_only_the_put_ids_that_its_share_of_memory_allows(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv(ENVIRONMENT, raising=False)
+    monkeypatch.setattr(recovery, "STEP_BYTES", 1)
+
+    async def scenario() -> int:
+        async with Loopback(tmp_path, 4, 1, THREE) as cluster:
+            await (await cluster.connect()).put("key", b"", w=3)
+            await cluster.kill_node(name := cluster.owners_of(b"key")[0])
+            with monkeypatch.context() as patch:
+                patch.setattr(recovery_memory, "resident", lambda: MIB)
+                patch.setattr(housekeeping.Housekeeping, "check_usage", lambda *_: None)
+                return (await cluster.start_node(name, False)).storage.puts.room
+
+    # A quarter of half the machine, a tenth of that, 200 bytes each, in two generations.
+    assert run(scenario()) == pytest.approx(patching.MEMORY_BYTES / 8 / 10 / 200 / 2, abs=1)
 
 
 @pytest.mark.parametrize("limit", ["much", "0", "0%", "120%", "-1GB", "5 XB", "1 GB or so", "5i"])
