@@ -225,7 +225,7 @@ def _start(
         request = replace(request, ray_address=attaching.ray_address())
     plan = plan_start(request, running)
     if plan.clears:
-        _log.warning("cluster %r: %s", name, plan.summary)
+        _log.warning("ending what is left of the last run of cluster %r", name)
         actors.fleet.end_remains(name)
         plan = plan_start(request, running)
     if plan.clears:

@@ -12,8 +12,9 @@ from dynamo_ray.process.memory import PAGE, cgroup_files, memory
 ENVIRONMENT = "DYNAMO_RAY_NODE_MEMORY"
 # Default share of the machine's memory for all its storage nodes together. The rest is left for
 # Ray, its object store, applications, and a node that is starting.
-PERCENT = 50
-SHARE = f"{PERCENT}%"
+SHARE = "50%"
+# The share in place of a size that is too large. A recovery may take a fifth more.
+MOST_PERCENT = 80
 SIZE_PATTERN = re.compile(r"\s*([0-9]+(?:\.[0-9]+)?)\s*(%|[kmgt]i?|)b?\s*", re.IGNORECASE)
 # The minimum memory for a node's data, on top of the memory of an empty process.
 MIN_DATA_BYTES = 64 * 2**20
@@ -26,7 +27,7 @@ class MemoryBudget:
     """A storage node's memory limit, parsed from a text such as "2GB" or "50%".
 
     A percentage refers to the machine's memory, and is shared by all nodes on the machine. A
-    size that those nodes cannot all have gives way to the default share.
+    size that those nodes cannot all have gives way to MOST_PERCENT.
     """
 
     def __init__(self, given: str = "") -> None:
@@ -44,7 +45,7 @@ class MemoryBudget:
         number, unit = float(found[1]), found[2].lower()
         self._bytes = 0 if unit == "%" else int(number * UNITS[unit])
         self._text, self._total = text.strip(), memory()
-        self._share = int(self._total * (number if unit == "%" else PERCENT) / 100)
+        self._share = int(self._total * (number if unit == "%" else MOST_PERCENT) / 100)
 
     def bound(self, nodes: int) -> int:
         """Return the per-node limit in bytes if this machine runs `nodes` nodes; 0 if unknown."""
@@ -60,8 +61,8 @@ class MemoryBudget:
         each = f" for each of {nodes} nodes" if nodes > 1 else ""
         return [
             f"node_memory is {self._text}{each}, but the machine or container has only"
-            f" {self._total // MIB:,} MiB, so the default of {SHARE} applies; choose a size that"
-            " fits with `dynamo-ray settings node_memory=SIZE`"
+            f" {self._total // MIB:,} MiB, so the limit is {MOST_PERCENT}% of that; choose a size"
+            " that fits with `dynamo-ray settings node_memory=SIZE`"
         ]
 
     def _is_beyond(self, nodes: int) -> bool:

@@ -16,7 +16,6 @@ import pytest
 from ray.exceptions import RayTaskError
 
 from dynamo_ray.cluster import directory as founding
-from dynamo_ray.cluster import offline
 from dynamo_ray.cluster.deleting import delete_cluster
 from dynamo_ray.cluster.directory import (
     do_here,

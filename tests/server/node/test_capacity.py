@@ -338,13 +338,13 @@ def test_default_memory_bound_is_divided_among_nodes_on_a_machine(
     ("given", "nodes", "bound", "warns"),
     [
         ("2GiB", 1, 2048, False),
-        ("8GiB", 1, 1024, True),
+        ("8GiB", 1, 0.8 * 2048, True),
         ("1GiB", 2, 1024, False),
-        ("1GiB", 4, 256, True),
+        ("1GiB", 4, 0.2 * 2048, True),
         ("100%", 1, 2048, False),
     ],
 )
-def test_memory_limit_beyond_the_container_gives_way_to_the_default_with_a_warning(
+def test_memory_limit_beyond_the_container_gives_way_to_a_share_with_a_warning(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, given: str, nodes: int, bound: int, warns: bool
 ) -> None:
     little_memory(monkeypatch, given)
@@ -356,7 +356,7 @@ def test_memory_limit_beyond_the_container_gives_way_to_the_default_with_a_warni
             return cluster.nodes["n1"].summary()
 
     status = run(scenario())
-    assert status["memory"]["bound"] == bound * 2**20
+    assert status["memory"]["bound"] == int(bound * 2**20)
     assert any("has only 2,048 MiB" in text for text in status["advice"]) == warns
 
 
