@@ -377,7 +377,11 @@ def _remove_unused_nodes(cluster: StoredCluster, do_on: Callable[..., Any]) -> b
 
 
 def delete_record(folder: Path) -> None:
-    for name in (copies.COPY_FILE, KEPT_FILE, stop_marks.FILE, CONFIG_FILE):
+    # An interrupted `write_private` leaves a temporary file, which may hold the secret.
+    names = copies.COPY_FILE, KEPT_FILE, stop_marks.FILE, CONFIG_FILE
+    for path in [left for name in names for left in folder.glob(f".{name}.{'[a-z0-9_]' * 8}")]:
+        path.unlink(missing_ok=True)
+    for name in names:
         (folder / name).unlink(missing_ok=True)
 
 

@@ -119,6 +119,15 @@ def test_delete_cluster_checks_every_machine_before_it_deletes_anything(
     assert not folder.exists()
 
 
+def test_deletion_removes_the_copy_of_the_secret_that_a_killed_write_has_left(carts, monkeypatch):
+    with monkeypatch.context() as patch:  # as if the process ended before either
+        patch.setattr("os.replace", lambda *_: None)
+        patch.setattr(Path, "unlink", lambda *_, **__: None)
+        files.write_private(carts / "CLUSTER.json", "secret")
+    dynamo_ray.delete_cluster("carts")
+    assert not carts.exists()
+
+
 def test_deletion_that_is_interrupted_inside_a_directory_can_be_repeated(
     carts: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
