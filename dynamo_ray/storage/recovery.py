@@ -149,7 +149,8 @@ class Replay:
             DryRunDisk(self._disk),
             self._owner,
             len(found.maps),
-            log_end=LogEnd(self.segment, found.position),
+            # Not `self.segment`, which may be one whose creation was interrupted.
+            log_end=self._log_end and LogEnd(self._log_end.segment, found.position),
             is_same_boot=self._is_same_boot,
             on_replaced=self._on_replaced,
             validator=self._validator,

@@ -26,7 +26,7 @@ def small(ray_here: str, tmp_path: Path) -> Iterator[dynamo_ray.Cluster]:
     """A minimal cluster for one test."""
     folder = tmp_path / "small"
     with dynamo_ray.start(
-        "small", nodes=3, partitions=16, coordinators=1, data_dir=folder, node_memory="2GB"
+        "small", nodes=3, partitions=16, coordinators=1, data_dir=folder, node_memory="500MB"
     ) as cluster:
         yield cluster
 
@@ -64,7 +64,7 @@ def test_node_changes_under_load_lose_no_write_or_request(
     status = small.status()
     assert {node.owned for node in status.nodes} == {16}
     assert not any(node.doubted for node in status.nodes)
-    assert {node.memory["bound"] for node in status.nodes} == {2 * 10**9}, "new nodes need it too"
+    assert {node.memory["bound"] for node in status.nodes} == {500 * 10**6}, "new nodes need it too"
     for node in status.nodes:
         assert "pandas" not in Path(f"/proc/{node.pid}/maps").read_text(), "pandas was loaded"
 

@@ -98,6 +98,25 @@ def test_parts_and_passes_change_nothing_in_the_outcome(
     assert len(room.shares) > 2 and room.shares[-1] == 1
 
 
+@pytest.mark.parametrize("cut", ["empty segment", "half a header", "half a frame", "zeros"])
+@pytest.mark.parametrize("seed", range(3))
+def test_further_pass_takes_no_interrupted_write_for_damage(seed, cut, monkeypatch) -> None:
+    disk = written(random.Random(seed)).killed()
+    last = max(list_segments(disk))
+    content = disk.now[segment_path(last)].content
+    if cut == "half a frame":
+        del content[-7:]
+    elif cut == "zeros":
+        content += bytes(300)
+    else:
+        disk.write(segment_path(last + 1), [bytes(content[: 0 if cut == "empty segment" else 9])])
+    whole, _, files = outcome(disk)
+    read_in_parts(monkeypatch)
+    found, _, files_left = outcome(disk, room := KeyRoom(3))
+    assert (found, files_left) == (whole, files) and len(room.shares) > 2
+    assert found.suspect == (cut == "zeros")  # only a power loss leaves those
+
+
 def long_log() -> MemoryDisk:
     store = started(disk := MemoryDisk())
     for number in range(80):
