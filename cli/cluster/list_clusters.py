@@ -76,16 +76,17 @@ def _next_command(state: str, is_unfinished: bool) -> str:
 
 def _look(name: str) -> Seen:
     """Return the signs of a cluster. Ray is asked only about one that fails to answer."""
+    from dynamo_ray.cluster.finding.in_ray import with_members
     from dynamo_ray.cluster.finding.signs import Seen, look, members_signs
 
     try:
         seen = look(name, sees_commands=False)
     except BadRequestError:  # commands that need the profile report what is wrong with it
         return Seen(name, members_signs(name, Record.STOPPED, None, data_dir_of(name)))
-    if seen.signs.record is not Record.RUNNING or (seen := seen.with_members()).signs.answers:
+    if seen.signs.record is not Record.RUNNING or (seen := with_members(seen)).signs.answers:
         return seen
     found = seen.with_ray()
-    return found.with_members() if found.signs.in_ray is InRay.SERVING else found
+    return with_members(found) if found.signs.in_ray is InRay.SERVING else found
 
 
 def size_of(folder: Path) -> int:

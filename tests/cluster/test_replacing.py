@@ -51,6 +51,7 @@ class Fake(NodeChanges):
         patch.setattr(node_changes, "POLL_S", 0)
         patch.setattr(fleet, "end", lambda *_: None)
         patch.setattr(fleet, "join", self._join)
+        patch.setattr("dynamo_ray.actors.keeper.roster.interrupted_additions", lambda _: [])
         patch.setattr(fleet, "publish", self._publish)
 
     def _do_on(self, machine, function, *_, **__):

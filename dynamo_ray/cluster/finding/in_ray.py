@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import replace
 
 from dynamo_ray.actors.ray_cluster import address_lookup
 from dynamo_ray.cluster.connecting import ConnectArguments, admin_session, run_in_thread
+from dynamo_ray.cluster.finding.signs import Seen
 from dynamo_ray.core.cluster_state import InRay
 from dynamo_ray.errors import DynamoError
 from dynamo_ray.profiles.files import Profile
@@ -35,6 +37,13 @@ def has_members(profile: Profile) -> bool:
 
 def is_answering(profile: Profile) -> bool:
     return run_in_thread(answers(profile, ANSWER_S))
+
+
+def with_members(seen: Seen) -> Seen:
+    """Add the sign of whether a member answers at a saved address. Takes up to two seconds."""
+    if seen.record is None or not seen.record.addresses:
+        return seen
+    return replace(seen, signs=replace(seen.signs, answers=is_answering(seen.record)))
 
 
 def has_ended(profile: Profile) -> bool:

@@ -53,14 +53,6 @@ class Seen:
         is_current = signs.record is not Record.STOPPED or signs.is_launched_ray_alive or is_in_ray
         return self.record if is_current else None
 
-    def with_members(self) -> Seen:
-        """Add whether a member answers at a saved address. Takes up to two seconds."""
-        from dynamo_ray.cluster.finding import in_ray
-
-        if self.record is None or not self.record.addresses:
-            return self
-        return replace(self, signs=replace(self.signs, answers=in_ray.is_answering(self.record)))
-
     def with_ray(self, ray_address: str | None = None) -> Seen:
         """Add what Ray has of the cluster. Takes seconds, unless this process has joined it."""
         if self.record is None:

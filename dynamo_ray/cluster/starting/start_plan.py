@@ -20,7 +20,7 @@ from dynamo_ray.cluster import directory
 from dynamo_ray.cluster.add_ons import PORTS
 from dynamo_ray.cluster.changing import following
 from dynamo_ray.cluster.directory import StoredCluster
-from dynamo_ray.cluster.finding import on_disks, originals, running
+from dynamo_ray.cluster.finding import in_ray, on_disks, originals, running
 from dynamo_ray.cluster.finding.choice import Choice
 from dynamo_ray.cluster.finding.signs import Seen, look
 from dynamo_ray.cluster.handle import Cluster
@@ -113,7 +113,7 @@ def _find_running(name: str, given: str | None) -> tuple[Seen | None, str | None
 
     def thorough_look() -> Seen:
         seen = look(name, sees_commands=False).with_ray(given)  # the lock of `start` sees those
-        return seen if seen.does.start is Act.JOINS else seen.with_members()
+        return seen if seen.does.start is Act.JOINS else in_ray.with_members(seen)
 
     if (seen := thorough_look()).does.start is Act.REFUSES:
         check_not_elsewhere(name)  # it waits in case that the leases expire
