@@ -109,7 +109,7 @@ class Hints:
 
     def load(self, found: Mapping[bytes, bytes], maps: list[dict[bytes, bytes]]) -> None:
         for partition, of in enumerate(maps):
-            for key in found.keys() & of.keys():
+            for key in sorted(found.keys() & of.keys()):  # so that a simulation can be repeated
                 for owner in owners_in(found[key]):
                     self.add(owner, key, partition, len(of[key]))
 

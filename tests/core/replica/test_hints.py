@@ -84,3 +84,9 @@ def test_hints_behave_like_a_set_of_owner_and_key_pairs(
             assert set(owners_in(hints.of(one))) == {owner for owner, k in pairs if k == one}
         for one in (A, B):
             assert {k for k, _ in hints.next_for(one, 9)} == {k for o, k in pairs if o == one}
+
+
+def test_loaded_hints_have_an_order_that_does_not_depend_on_pythons_hashes() -> None:
+    keys, hints = [b"%02d" % number for number in range(30)], Hints(10_000)
+    hints.load(dict.fromkeys(keys, A), [dict.fromkeys(keys, b"state")])
+    assert hints.next_for(A, 30) == [(key, 0) for key in keys]
