@@ -189,7 +189,8 @@ def test_release_check_sees_only_what_is_committed(checkout):
     [(signal.SIGINT, "redis_clients"), (signal.SIGTERM, "mypy"), (signal.SIGHUP, "'3000'")],
 )
 def test_interrupted_release_check_ends_its_stage_and_resumes_there(checkout, number, call):
-    process = checkout.start("env", "--ignore-signal=INT", ".ci/release-check", HANGS=call)
+    signals = "--ignore-signal=INT", "--default-signal=HUP"  # even under `nohup`
+    process = checkout.start("env", *signals, ".ci/release-check", HANGS=call)
     hung, deadline = checkout.log.with_suffix(".hung"), time.monotonic() + 200
     while not (hung.exists() and hung.read_text()) and time.monotonic() < deadline:
         time.sleep(0.02)
