@@ -27,7 +27,7 @@ class State(Enum):
 
 
 class Record(Enum):
-    """What this machine has noted last about a cluster."""
+    """The last note that this machine has made about a cluster."""
 
     NONE = "none"
     STARTING = "a start that has neither finished nor been undone"
@@ -36,7 +36,7 @@ class Record(Enum):
 
 
 class InRay(Enum):
-    """What a Ray cluster that outlives its drivers has of a cluster."""
+    """The condition of a cluster's actors and roster in the user's own Ray."""
 
     NO_RAY = "none is on record or listens, or it was not asked"
     SILENT = "it listens, but gives no answer"
@@ -92,7 +92,7 @@ def state_of(signs: Signs) -> State:
 
 
 class Act(Enum):
-    """What a command does."""
+    """The behaviour of a command in one state. Each value says what it does."""
 
     RUNS = "its work"
     CLEARS = "its work, after it has ended the remains"
@@ -103,7 +103,7 @@ class Act(Enum):
 
 
 class Row(NamedTuple):
-    """What the commands do in one state, and the `advice` of their refusals."""
+    """The behaviour of the commands in one state, and the `advice` of their refusals."""
 
     start: Act
     stop: Act
