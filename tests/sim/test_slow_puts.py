@@ -12,7 +12,7 @@ pytestmark = pytest.mark.extended
 
 def overload(run):
     for member in run.cluster.members.values():
-        member.process.callback_s = 0.006
+        member.process.callback_s = 0.01
 
 
 def long_links(run):

@@ -11,7 +11,7 @@ attempt is SILENT if a ping has no answer within `max_patience_s`. A call's firs
   time. Where answers take under 5 ms, the ping leaves after 7.5 ms, and the hedge after 15 ms.
 - OVERDUE, if it has used much of its time-out: the coordinator's links to the nodes may be stalled.
 
-A put with a long window is SILENT or OVERDUE only once half of that is over.
+A put of small values with a long window is SILENT or OVERDUE only once half of that is over.
 """
 
 from __future__ import annotations
@@ -22,10 +22,11 @@ from enum import Enum
 from typing import Any, Generic
 
 from dynamo_ray.core.client.coordinators import C, Coordinators
+from dynamo_ray.core.client.mint_windows import LARGE_BYTES
 from dynamo_ray.core.lateness import MAX_KEYS, MAX_LATE_S
 from dynamo_ray.core.messages.exact import ClientExact, Kind
 from dynamo_ray.core.messages.messages import ClientGet, ClientPut
-from dynamo_ray.core.messages.sizes import adds_many_siblings, size_of
+from dynamo_ray.core.messages.sizes import KEY_COST, adds_many_siblings, size_of
 
 MIN_PATIENCE_S, MAX_PATIENCE_S = 0.05, 0.2
 OVERDUE_SHARE = 1 / 3  # of the time-out; the rest is left for a second coordinator
@@ -134,7 +135,10 @@ class Attempt(Generic[C]):
 
     def _is_early(self, now: float) -> bool:
         """Return whether a hedge would only add load, since its answer must wait for the window."""
-        return now < self.sent_at + self.window_s / 2 and {*self.message.contexts} == {None}
+        if now >= self.sent_at + self.window_s / 2 or {*self.message.contexts} != {None}:
+            return False
+        # Large values wait for a coordinator's link, which a hedge avoids if it leaves in time.
+        return size_of(self.message) - KEY_COST * len(self.rows) <= LARGE_BYTES
 
     def _ping(self, now: float) -> None:
         all_, one, size = self.coordinators, self.coordinator, small_size(self.message)

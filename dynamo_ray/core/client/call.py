@@ -17,8 +17,8 @@ none. `_next` then acts on the most urgent reason:
     SECOND_PUT      a survivor (second_puts.py)            any                once
 
 The last three begin anew: no coordinator counts as tried, and a default time-out starts again.
-OVERLOAD does not while a write that may have been applied is still to be resent. The first two
-lapses start a default time-out again too.
+OVERLOAD does not while a write that may have been applied is still to be resent. A lapse starts a
+default time-out again too, until the call has gained two of them.
 
 A success closes its row, unless it is itself a reason. Replies to closed rows only inform the
 record of the coordinators. A cancelled row is not resent, but nothing is recalled.
@@ -55,6 +55,7 @@ from dynamo_ray.core.client.exact import OUTCOME_UNKNOWN
 from dynamo_ray.core.client.mint_windows import (
     OpenWindows,
     after_lapse_s,
+    gather_s,
     needs_window,
     transfer_s,
     within_s,
@@ -82,7 +83,6 @@ from dynamo_ray.core.messages.unions import ClientReply, ClientRequest
 from dynamo_ray.core.values import value
 
 UPDATE_TRIES = 5
-EXTENDED_LAPSES = 2
 MIN_TIMEOUT_S = 0.01
 # Refusals after which another coordinator may still accept the request.
 NOT_STARTED = TRANSIENT | {Code.TOO_OLD}
@@ -325,7 +325,14 @@ class Call(Generic[C]):
             rows = [row for row in rows if row in codes or attempt.purpose is Reason.FLAG]
             self._open |= dict.fromkeys(rows, Reason.LAPSED)
             resends.causes[Reason.LAPSED] = attempt
-            resends.least_window_s = after_lapse_s(max(attempt.window_s, now - attempt.sent_at))
+            if rows:
+                self._make_up_for_lapse(now)
+            took_s = max(attempt.window_s, now - attempt.sent_at)
+            resends.least_window_s = after_lapse_s(took_s)
+            latest = now + gather_s(took_s, self._left_s(now))
+            resends.lapsed_until = self.coordinators.resend_at(
+                attempt.coordinator, len(rows), latest, now
+            )
 
     def _on_results(self, attempt: Attempt[C], reply: Any, may_do_better: bool) -> None:
         """Handle a reply that has a result or a failure for each key."""
@@ -361,9 +368,10 @@ class Call(Generic[C]):
         return Reason.OVERLOAD if code == Code.OVERLOADED else None
 
     def _note_failure(self, row: int, code: int, reason: Reason | None) -> None:
-        self._open[row] = reason
         if code in ALWAYS_REFUSED and reason is None:  # no pending attempt will do better
             del self._open[row]
+        elif self._open[row] is not Reason.LAPSED:  # that attempt is still to be repeated
+            self._open[row] = reason
 
     def _on_lacking_owners(self, attempt: Attempt[C], now: float) -> bool:
         """Tell the record of the coordinators. Return whether to repeat a degraded read."""
@@ -447,9 +455,9 @@ class Call(Generic[C]):
         is_anew = reason in ANEW and not (
             reason is Reason.OVERLOAD and (is_uncertain or self._to_update())
         )
-        if reason is Reason.LAPSED and resends.lapses < EXTENDED_LAPSES:
-            self._set_deadline(now)  # without a window, the attempt might have been in time
-        pause_s, effects = resends.pause_s(reason, coordinator, self.timeout_s), Effects[C]()
+        if reason is Reason.LAPSED:  # it may have waited for another attempt
+            self._make_up_for_lapse(now)
+        pause_s, effects = resends.pause_s(reason, coordinator, self.timeout_s, now), Effects[C]()
         if self.state is not State.PAUSED:
             if not self._has_time(reason, is_anew, now + pause_s, now):
                 return None
@@ -468,7 +476,6 @@ class Call(Generic[C]):
             return None
         resends.again |= is_uncertain
         resends.overloads += reason is Reason.OVERLOAD
-        resends.lapses += reason is Reason.LAPSED
         message = replies.select_rows(resends.message_for(self.message), rows)
         return [*effects, self._attempt(coordinator, message, rows, reason, now)]
 
@@ -486,6 +493,12 @@ class Call(Generic[C]):
     def _set_deadline(self, now: float) -> None:
         left_s = max(MIN_TIMEOUT_S, self.timeouts.left_s(self.since, self.timeout_s, now))
         self._deadline = Deadline(now + left_s, GRACE_S)
+
+    def _make_up_for_lapse(self, now: float) -> None:
+        """Start a default time-out again: without a window, the attempt might have been in time."""
+        whole_s = self.timeouts.left_s(self.since, self.timeout_s, now)
+        more_s = self._resends.extend(whole_s - self._left_s(now), whole_s)
+        self._deadline = Deadline(self._deadline.ends_at + more_s, GRACE_S)
 
     def _left_s(self, now: float) -> float:
         return self._deadline.ends_at - now

@@ -21,7 +21,15 @@ from math import inf
 from typing import Generic, Protocol, TypeVar
 
 from dynamo_ray.core.client.mint_windows import HALF_LIFE_S, Peak, RoundTrips
-from dynamo_ray.core.lateness import FACTOR, MIN_LATE_S, OVERDUE_S, HedgeBudget, Lateness, load_s
+from dynamo_ray.core.lateness import (
+    FACTOR,
+    FEW_KEYS,
+    MIN_LATE_S,
+    OVERDUE_S,
+    HedgeBudget,
+    Lateness,
+    load_s,
+)
 from dynamo_ray.core.membership.pool import try_order
 
 BURST = 64  # keys
@@ -57,6 +65,7 @@ class Health:
     answers: int = 0  # of so many
     round_trips: RoundTrips = field(default_factory=RoundTrips)
     lacks_windows_until: float = -inf  # it runs a release before 0.10
+    resend_at: float = -inf  # for the small puts that have lapsed there
 
 
 class Coordinators(Generic[C]):
@@ -181,6 +190,19 @@ class Coordinators(Generic[C]):
         """Return the delay that no round trip shows yet, once a further `keys` are in progress."""
         new_keys = sum(self.load.values()) + keys - int(self._measured_keys.most)
         return min(OVERDUE_S, load_s(new_keys))
+
+    def resend_at(self, coordinator: C, keys: int, latest: float, now: float) -> float:
+        """Return when to resend a lapsed put of `keys` keys, which can wait until `latest`.
+
+        Puts that left together lapse one by one. Resent like that, each would cost the busy
+        members a read and a write of its own at every hop.
+        """
+        health = self._of(coordinator)
+        if keys > FEW_KEYS:
+            return now
+        if health.resend_at <= now and self.load.get(coordinator, 0) > FEW_KEYS:
+            health.resend_at = latest
+        return max(now, min(latest, health.resend_at))
 
     def hedge_after_s(self, coordinator: C) -> float:
         """Return how long to wait for the answer to that ping."""

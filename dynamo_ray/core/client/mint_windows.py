@@ -29,6 +29,7 @@ HALF_LIFE_S = 0.5
 GROWTH = 4  # of the window, after a lapse
 LARGE_BYTES = MAX_KEYS * KEY_COST
 LAPSE_COST = 3  # in windows: its own, and as long again for each of the resend's mint and copies
+GATHER_SHARE = 0.1  # of the time left
 FIRST_LARGE_S = 0.35  # a guess; a large batch leaves a hung coordinator only after 0.4 s anyway
 # The node's clock, the client's clock and its timer may each round to milliseconds.
 MARGIN_S = 3 * ROUNDING_S
@@ -75,6 +76,11 @@ def after_lapse_s(took_s: float) -> float:
     """Return the least window after an attempt has lapsed, which has used `took_s` for nothing."""
     # A rising load would outgrow a small step, and each lapse is a further wait in its queues.
     return max(MAX_LATE_S, GROWTH * took_s)
+
+
+def gather_s(took_s: float, left_s: float) -> float:
+    """Return how long a put that has lapsed after `took_s` may wait for others that will lapse."""
+    return max(0.0, min(took_s, GATHER_SHARE * left_s))
 
 
 def within_s(window_s: float, left_s: float, is_final: bool) -> float:

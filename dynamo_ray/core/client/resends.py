@@ -14,6 +14,7 @@ from dynamo_ray.core.messages.unions import ClientRequest
 
 ROUNDS = 3
 PAUSE_S = 0.05
+MOST_EXTENDED = 2  # time-outs
 ANEW = Reason.OVERLOAD, Reason.UPDATE, Reason.SECOND_PUT
 TO_THE_SAME = Reason.FLAG, Reason.FEWER_OPTIONS, Reason.LAPSED
 
@@ -28,12 +29,19 @@ class Resends(Generic[C]):
     again: bool = False  # writes are flagged as retries
     known_options: int = len(RequestOptions._fields)  # how many options are safe to send
     least_window_s: float = 0.0
+    lapsed_until: float = 0.0  # the time for a LAPSED resend
     overloads: int = 0  # resends for OVERLOAD
     updates: int = 0  # resends for UPDATE
-    lapses: int = 0  # resends for LAPSED
+    extended_s: float = 0.0  # what lapses have added to a default time-out
 
     def message_for(self, message: ClientRequest) -> ClientRequest:
         return replies.resent(message, self.again, self.known_options)
+
+    def extend(self, wanted_s: float, timeout_s: float) -> float:
+        """Return how much of `wanted_s` may still be added to a time-out, and count it."""
+        more_s = max(0.0, min(wanted_s, MOST_EXTENDED * timeout_s - self.extended_s))
+        self.extended_s += more_s
+        return more_s
 
     def coordinator_for(
         self, reason: Reason, all_: Coordinators[C], pending: list[Attempt[C]], now: float
@@ -50,7 +58,9 @@ class Resends(Generic[C]):
             free.sort(key=self.tried.count)
         return free[0] if free else None
 
-    def pause_s(self, reason: Reason, coordinator: C, timeout_s: float) -> float:
+    def pause_s(self, reason: Reason, coordinator: C, timeout_s: float, now: float) -> float:
+        if reason is Reason.LAPSED:
+            return max(0.0, self.lapsed_until - now)
         if reason in TO_THE_SAME or reason is Reason.SECOND_PUT:
             return 0.0
         if reason is Reason.OVERLOAD:

@@ -136,10 +136,25 @@ def test_attempt_after_a_lapse_is_hedged_as_quickly_as_a_first_one():
     assert hedge.coordinator == "c2" and call.now < 0.05
 
 
-@pytest.mark.parametrize("context, hedge_s", [(None, 1.0), (b"", 0.4)])
-def test_long_window_postpones_the_hedge_unless_a_row_with_a_context_would_wait(context, hedge_s):
+def test_small_puts_that_lapse_one_by_one_are_resent_together():
+    calls = [started(timeout_s=2.0)[0] for _ in range(3)]
+    coordinators = calls[0].call.coordinators
+    for call, at, load in zip(calls, [0.2, 0.25, 0.3], [20, 19, 0], strict=True):
+        call.call.coordinators, call.now = coordinators, at
+        coordinators.load[call.all[0]] = load
+        call.on_reply(TOO_LATE)
+    (sent_at,) = {round(call.pending[-1].sent_at, 6) for call in calls}
+    assert 0.3 < sent_at <= 0.4
+
+
+@pytest.mark.parametrize(
+    "context, size, hedge_s", [(None, 1, 1.0), (b"", 1, 0.4), (None, 10_000, 0.4)]
+)
+def test_long_window_postpones_the_hedge_only_of_small_values_without_a_context(
+    context, size, hedge_s
+):
     keys = [b"%d" % number for number in range(100)]
-    large = ClientPut(keys, keys, [None, context] * 50, keys, [0] * 100)
+    large = ClientPut(keys, [bytes(size)] * 100, [None, context] * 50, keys, [0] * 100)
     call, first = started(large, timeout_s=2.0)
     (hedge,) = call.on_silence("c1") or call.on_silence("c1") or call.on_silence("c1")
     assert first.window_s >= 2 and call.now == pytest.approx(hedge_s, abs=0.21)
@@ -147,15 +162,26 @@ def test_long_window_postpones_the_hedge_unless_a_row_with_a_context_would_wait(
 
 
 @pytest.mark.parametrize(
-    "timeout_s, lefts_s", [(DefaultTimeout(2), [2, 2, 1.5, 1, 0.5]), (2.0, [1.5, 1, 0.5])]
+    "timeout_s, lefts_s", [(DefaultTimeout(2), [2] * 8 + [1.5, 1, 0.5]), (2.0, [1.5, 1, 0.5])]
 )
-def test_only_a_default_timeout_makes_up_for_lapses_and_only_twice(timeout_s, lefts_s):
+def test_only_a_default_timeout_makes_up_for_lapses_and_at_most_triples(timeout_s, lefts_s):
     call, _ = started(timeout_s=timeout_s)
     for left_s in lefts_s:
         call.now += 0.5
         call.on_reply(TOO_LATE)
         assert call.pending[-1].timeout_s == pytest.approx(left_s)
         assert call.pending[-1].window_s <= left_s + 0.001
+
+
+@pytest.mark.parametrize("hedge_reply", [TOO_LATE, UNKNOWN])
+def test_lapsed_attempt_is_repeated_with_a_new_timeout_once_its_hedge_has_failed(hedge_reply):
+    call, first = started(timeout_s=DefaultTimeout(2))
+    call.on_silence("c1")
+    call.now = 1.5
+    assert call.on_reply(TOO_LATE, first) == []
+    call.now = 3.0
+    call.on_reply(hedge_reply)
+    assert call.pending[-1].timeout_s == pytest.approx(2)
 
 
 def test_window_follows_the_round_trips_and_the_size():
