@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 
 import typer
@@ -31,17 +32,20 @@ def delete_cluster(
     from dynamo_ray.cluster.finding.choice import token_variable
 
     choice = chosen_by_name(ctx.obj, name)
-    with token_variable(None):
-        stopped = deleting.find_stopped(name, data_dir, ray_address)
-    choice.check_full_access(stopped.secrets)
-    where = f" on {', '.join(stopped.machines)} and any added machines" if stopped.machines else ""
-    size = render.size(size_of(stopped.folder))
-    if not confirmed(change, f"delete cluster {name} for good: {size} in {stopped.folder}{where}"):
+    machines: Sequence[str] = ()
+    if (folder := deleting.half_deleted(name, data_dir)) is None:
+        with token_variable(None):
+            stopped = deleting.find_stopped(name, data_dir, ray_address)
+        choice.check_full_access(stopped.secrets)
+        folder, machines = stopped.folder, stopped.machines
+    where = f" on {', '.join(machines)} and any added machines" if machines else ""
+    size = render.size(size_of(folder))
+    if not confirmed(change, f"delete cluster {name} for good: {size} in {folder}{where}"):
         return
     with token_variable(None):
-        deleting.delete_cluster(name, data_dir=stopped.folder, ray_address=ray_address)
+        deleting.delete_cluster(name, data_dir=folder, ray_address=ray_address)
     if as_json:
-        render.show_result("delete_cluster/1", name=name, data_dir=str(stopped.folder))
+        render.show_result("delete_cluster/1", name=name, data_dir=str(folder))
     else:
-        left = "; other files in its folder stay" if stopped.folder.exists() else ""
+        left = "; other files in its folder stay" if folder.exists() else ""
         render.log(f"{name} is deleted{left}")

@@ -42,7 +42,16 @@ from dynamo_ray.errors import (
     DataDirectoryError,
 )
 from dynamo_ray.profiles.copies import delete_copy
-from dynamo_ray.profiles.files import Profile, check_name, existing_ray, forget, remove_profile
+from dynamo_ray.profiles.files import (
+    Profile,
+    check_name,
+    existing_ray,
+    forget,
+    last_record,
+    note_deleted,
+    remove_profile,
+    user_path,
+)
 from dynamo_ray.profiles.locks import is_held, starting
 from dynamo_ray.profiles.lookup import is_kept, missing, mount_missing, unused_default
 from dynamo_ray.profiles.other_machines import check_not_elsewhere
@@ -71,6 +80,8 @@ def delete_cluster(
     Raises ClusterExistsError if the cluster is running, ClusterNotFoundError if it does not exist,
     UnavailableError if a machine does not answer, and DataDirectoryError.
     """
+    if folder := half_deleted(name, data_dir):
+        return _delete_traces(name, folder)
     stopped = _find(name, data_dir, ray_address)
     with starting(name, name), starting(str(stopped.folder), name):
         find_stopped(name, data_dir, ray_address)  # it may have been started since
@@ -92,10 +103,25 @@ def delete_cluster(
                     "%s had no nodes; if they ran on another machine, delete that folder there",
                     stopped.folder,
                 )
+        remove_profile(name, ray_goes_on=True)  # after a reboot, Ray's folder and token are left
+        note_deleted(name, stopped.folder)
         directory.delete_record(stopped.folder)
-        with suppress(OSError):  # keep the directory if it contains unrelated files
-            remove_if_empty(stopped.folder)
-    remove_profile(name, ray_goes_on=True)  # after a reboot, Ray's folder and token are left
+    _delete_traces(name, stopped.folder)
+
+
+def half_deleted(name: str, data_dir: str | os.PathLike[str] | None = None) -> Path | None:
+    """Return the folder of a cluster whose deletion was interrupted after its last file."""
+    with suppress(BadRequestError):
+        if (record := last_record(name)) and record.is_deleted:
+            folder = Path(record.data_dir)
+            is_meant = os.path.realpath(user_path(data_dir or folder)) == os.path.realpath(folder)
+            return folder if is_meant and read_stored(folder) is None else None
+    return None
+
+
+def _delete_traces(name: str, folder: Path) -> None:
+    with suppress(OSError):  # keep the directory if it contains unrelated files
+        remove_if_empty(folder)
     end_leftover_ray(name)
     clear_abandoned()
     if not (is_kept(name) or mount_missing(name)):  # otherwise another directory has it too

@@ -41,6 +41,7 @@ class Profile:
 
     `mount` is the mount point of the data disk, used to detect that the disk is missing.
     `is_unfinished` is True while a cluster startup has neither completed nor been rolled back.
+    `is_deleted` is True from the deletion of its data until that of this record.
     """
 
     name: str
@@ -52,6 +53,7 @@ class Profile:
     ray: dict[str, Any] = field(default_factory=dict)
     mount: str = ""
     is_unfinished: bool = False
+    is_deleted: bool = False
 
     @property
     def can_move(self) -> bool:
@@ -188,6 +190,14 @@ def note_undone(name: str) -> None:
         _delete(STOPPED, name=name)
 
 
+def note_deleted(name: str, folder: Path) -> None:
+    """Record that a cluster's data in `folder` is gone, so that a repeated deletion can finish."""
+    with suppress(BadRequestError, OSError):
+        record = load_stopped(name)
+        if record and os.path.realpath(record.data_dir) == os.path.realpath(folder):
+            _save(STOPPED, replace(record, is_deleted=True))
+
+
 def data_dirs_of(cluster_id: str) -> list[str]:
     """Return the recorded data directories of the cluster with this id, the latest first."""
     return [one.data_dir for one in load_all() if one.cluster_id == cluster_id]
@@ -198,9 +208,9 @@ def load_stopped(name: str) -> Profile | None:
 
 
 def forget(name: str) -> None:
-    _delete(RUNNING, STOPPED, FOUND, name=name)
     shutil.rmtree(home() / "restarts" / name, ignore_errors=True)
     shutil.rmtree(home() / NODES / name, ignore_errors=True)
+    _delete(RUNNING, FOUND, STOPPED, name=name)  # a repeated deletion needs the last one
 
 
 def access_to(ray_address: str, name: str) -> dict[str, Any]:

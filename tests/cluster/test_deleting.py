@@ -143,6 +143,27 @@ def test_deletion_that_is_interrupted_inside_a_directory_can_be_repeated(
     assert not carts.exists()
 
 
+@pytest.mark.parametrize("step", ["remove_if_empty", "end_leftover_ray", "forget"])
+def test_deletion_that_is_interrupted_after_the_last_file_can_be_repeated(
+    at_home, carts, monkeypatch, step
+):
+    def interrupted(*_):
+        if not (carts / "CLUSTER.json").exists():
+            raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(deleting, step, interrupted)
+        dynamo_ray.delete_cluster("carts")
+    dynamo_ray.delete_cluster("carts")
+    assert not [*at_home.rglob("*carts*")]
+
+
+def test_cluster_whose_folder_was_moved_is_not_reported_as_deleted(carts, tmp_path):
+    carts.rename(tmp_path / "moved")
+    with pytest.raises(dynamo_ray.ClusterNotFoundError):
+        dynamo_ray.delete_cluster("carts")
+
+
 def test_leftovers_among_profiles_and_data_do_not_keep_a_cluster(
     at_home: Path, carts: Path
 ) -> None:
