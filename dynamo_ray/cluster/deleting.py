@@ -124,7 +124,9 @@ def _delete_traces(name: str, folder: Path) -> None:
         remove_if_empty(folder)
     end_leftover_ray(name)
     clear_abandoned()
-    if not (is_kept(name) or mount_missing(name)):  # otherwise another directory has it too
+    if is_kept(name) or mount_missing(name):  # another directory has that name too
+        note_deleted(name, folder, is_over=True)
+    else:
         forget(name)
 
 

@@ -41,7 +41,7 @@ class Profile:
 
     `mount` is the mount point of the data disk, used to detect that the disk is missing.
     `is_unfinished` is True while a cluster startup has neither completed nor been rolled back.
-    `is_deleted` is True from the deletion of its data until that of this record.
+    `is_deleted` is True from the deletion of its data until the end of that command.
     """
 
     name: str
@@ -190,12 +190,12 @@ def note_undone(name: str) -> None:
         _delete(STOPPED, name=name)
 
 
-def note_deleted(name: str, folder: Path) -> None:
+def note_deleted(name: str, folder: Path, is_over: bool = False) -> None:
     """Record that a cluster's data in `folder` is gone, so that a repeated deletion can finish."""
     with suppress(BadRequestError, OSError):
         record = load_stopped(name)
         if record and os.path.realpath(record.data_dir) == os.path.realpath(folder):
-            _save(STOPPED, replace(record, is_deleted=True))
+            _save(STOPPED, replace(record, is_deleted=not is_over))
 
 
 def data_dirs_of(cluster_id: str) -> list[str]:

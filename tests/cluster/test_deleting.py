@@ -158,6 +158,16 @@ def test_deletion_that_is_interrupted_after_the_last_file_can_be_repeated(
     assert not [*at_home.rglob("*carts*")]
 
 
+def test_deletion_of_one_directory_does_not_stand_for_another_of_that_name(carts, tmp_path):
+    identity_of(other := tmp_path / "other", "n1")
+    save_profile(Profile("carts", "", [], "", str(other)))
+    remove_profile("carts")
+    dynamo_ray.delete_cluster("carts", data_dir=other)
+    assert carts.exists() and not other.exists()
+    dynamo_ray.delete_cluster("carts")
+    assert not carts.exists()
+
+
 def test_cluster_whose_folder_was_moved_is_not_reported_as_deleted(carts, tmp_path):
     carts.rename(tmp_path / "moved")
     with pytest.raises(dynamo_ray.ClusterNotFoundError):
