@@ -29,13 +29,14 @@ class Room(Protocol):
 
 
 class Passes:
-    """The progress of one log's recovery. Partitions without keys do not count."""
+    """The progress of one log's recovery. Partitions that never have keys do not count."""
 
     def __init__(self, room: Room) -> None:
         self.put_off: list[int] = []
         """The partitions that the current pass has left to the next."""
         self._room = room
-        self._finished: list[dict[bytes, bytes]] = []
+        self._finished: dict[int, dict[bytes, bytes]] = {}
+        self._kept: set[int] = set()  # those that had keys when others were put off
 
     def make_room(self, loader: StateLoader) -> None:
         """Put partitions off while the memory is short."""
@@ -46,12 +47,15 @@ class Passes:
                 return
             loader.skip(leaving)
             self.put_off += leaving
+            self._kept = self._kept.union(loading).difference(leaving)
 
     def end_pass(self, loader: StateLoader) -> list[int]:
         """Finish the current pass, and return the partitions of the next."""
-        self._finished += [loader.maps[partition] for partition in loader.filled()]
-        self._room.on_pass_end(self._finished, (len(self._finished) or 1) / self._count(0))
-        waiting, self.put_off = self.put_off, []
+        # Those that have ended empty count, since as many of the others will.
+        self._finished |= {one: loader.maps[one] for one in (*self._kept, *loader.filled())}
+        tables = list(self._finished.values())
+        self._room.on_pass_end(tables, (len(tables) or 1) / self._count(0))
+        waiting, self.put_off, self._kept = self.put_off, [], set()
         return waiting
 
     def _share_of(self, loader: StateLoader) -> float:

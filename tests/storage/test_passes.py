@@ -148,3 +148,16 @@ def test_read_that_fails_inside_a_segment_makes_the_node_doubt_its_data(
     found = store.recover(room=room)
     assert len(held(found)) < 80 and found.doubted == frozenset(range(PARTITIONS))
     assert store.new_incarnation(2000, b"r" * 8) and store.append([record(80)])
+
+
+def test_partitions_that_end_empty_count_as_loaded(monkeypatch) -> None:
+    """Otherwise the node would expect more data than there is, and allow itself more memory."""
+    disk = MemoryDisk()
+    store = started(disk, 12_000)
+    for partition in range(PARTITIONS):
+        store.append([record(partition)])
+    for partition in range(1, PARTITIONS):
+        store.append([record(partition)._replace(state=None)])
+    read_in_parts(monkeypatch, 1)
+    Store.open(disk.killed(), opening()).recover(room=(room := KeyRoom(PARTITIONS // 2)))
+    assert room.shares[0] == 0.5
