@@ -13,7 +13,8 @@ ENVIRONMENT = "DYNAMO_RAY_NODE_MEMORY"
 # Default share of the machine's memory for all its storage nodes together. The rest is left for
 # Ray, its object store, applications, and a node that is starting.
 SHARE = "50%"
-# The share in place of a size that is too large. A recovery may take a fifth more.
+RECOVERY_RATIO = 1.2  # of a recovery's peak to the limit
+# The share in place of a size that is too large. It leaves room for a recovery.
 MOST_PERCENT = 80
 SIZE_PATTERN = re.compile(r"\s*([0-9]+(?:\.[0-9]+)?)\s*(%|[kmgt]i?|)b?\s*", re.IGNORECASE)
 # The minimum memory for a node's data, on top of the memory of an empty process.
@@ -55,14 +56,18 @@ class MemoryBudget:
         return min(share, self._bytes or share)
 
     def advice(self, nodes: int) -> list[str]:
-        """Warn if the limit was not obeyed, because `nodes` nodes could not all reach it."""
-        if not self._is_beyond(nodes):
+        """Warn if `nodes` nodes could not all reach the limit, or not restart once they have."""
+        wanted = self._bytes * max(1, nodes) or self._share
+        if not 0 < self._total < RECOVERY_RATIO * wanted:
             return []
-        each = f" for each of {nodes} nodes" if nodes > 1 else ""
+        each = f" for each of {nodes} nodes" if nodes > 1 and self._bytes else ""
+        result = "a full node may run out of memory when it restarts"
+        if self._is_beyond(nodes):
+            result = f"the limit is {MOST_PERCENT}% of that"
         return [
             f"node_memory is {self._text}{each}, but the machine or container has only"
-            f" {self._total // MIB:,} MiB, so the limit is {MOST_PERCENT}% of that; choose a size"
-            " that fits with `dynamo-ray settings node_memory=SIZE`"
+            f" {self._total // MIB:,} MiB, so {result}; choose a size that fits into"
+            f" {MOST_PERCENT}% with `dynamo-ray settings node_memory=SIZE`"
         ]
 
     def _is_beyond(self, nodes: int) -> bool:

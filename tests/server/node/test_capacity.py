@@ -337,11 +337,13 @@ def test_default_memory_bound_is_divided_among_nodes_on_a_machine(
 @pytest.mark.parametrize(
     ("given", "nodes", "bound", "warns"),
     [
-        ("2GiB", 1, 2048, False),
+        ("1700MiB", 1, 1700, False),
+        ("2GiB", 1, 2048, True),
         ("8GiB", 1, 0.8 * 2048, True),
-        ("1GiB", 2, 1024, False),
+        ("1GiB", 2, 1024, True),
         ("1GiB", 4, 0.2 * 2048, True),
-        ("100%", 1, 2048, False),
+        ("80%", 1, 0.8 * 2048, False),
+        ("100%", 1, 2048, True),
     ],
 )
 def test_memory_limit_beyond_the_container_gives_way_to_a_share_with_a_warning(
