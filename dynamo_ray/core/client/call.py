@@ -497,8 +497,9 @@ class Call(Generic[C]):
     def _make_up_for_lapse(self, now: float) -> None:
         """Start a default time-out again: without a window, the attempt might have been in time."""
         whole_s = self.timeouts.left_s(self.since, self.timeout_s, now)
-        more_s = self._resends.extend(whole_s - self._left_s(now), whole_s)
-        self._deadline = Deadline(self._deadline.ends_at + more_s, GRACE_S)
+        left_s = max(0.0, self._left_s(now))  # a blocked event loop may have overrun it
+        if more_s := self._resends.extend(whole_s - left_s, whole_s):
+            self._deadline = Deadline(now + left_s + more_s, GRACE_S)
 
     def _left_s(self, now: float) -> float:
         return self._deadline.ends_at - now

@@ -173,6 +173,13 @@ def test_only_a_default_timeout_makes_up_for_lapses_and_at_most_triples(timeout_
         assert call.pending[-1].window_s <= left_s + 0.001
 
 
+def test_lapse_that_a_blocked_event_loop_reads_late_still_gets_a_new_default_timeout():
+    call, _ = started(timeout_s=DefaultTimeout(2))
+    call.now = 7.0
+    call.on_reply(TOO_LATE)
+    assert call.pending[-1].timeout_s == pytest.approx(2)
+
+
 @pytest.mark.parametrize("hedge_reply", [TOO_LATE, UNKNOWN])
 def test_lapsed_attempt_is_repeated_with_a_new_timeout_once_its_hedge_has_failed(hedge_reply):
     call, first = started(timeout_s=DefaultTimeout(2))
