@@ -81,7 +81,9 @@ def delete_cluster(
     UnavailableError if a machine does not answer, and DataDirectoryError.
     """
     if folder := half_deleted(name, data_dir):
-        return _delete_traces(name, folder)
+        with starting(name, name), starting(str(folder), name):
+            if half_deleted(name, data_dir):  # it may have been started since
+                return _delete_traces(name, folder)
     stopped = _find(name, data_dir, ray_address)
     with starting(name, name), starting(str(stopped.folder), name):
         find_stopped(name, data_dir, ray_address)  # it may have been started since
@@ -106,13 +108,14 @@ def delete_cluster(
         remove_profile(name, ray_goes_on=True)  # after a reboot, Ray's folder and token are left
         note_deleted(name, stopped.folder)
         directory.delete_record(stopped.folder)
-    _delete_traces(name, stopped.folder)
+        _delete_traces(name, stopped.folder)
 
 
 def half_deleted(name: str, data_dir: str | os.PathLike[str] | None = None) -> Path | None:
     """Return the folder of a cluster whose deletion was interrupted after its last file."""
+    check_may_manage()
     with suppress(BadRequestError):
-        if (record := last_record(name)) and record.is_deleted:
+        if (record := last_record(name)) and record.is_deleted and (data_dir or not is_kept(name)):
             folder = Path(record.data_dir)
             is_meant = os.path.realpath(user_path(data_dir or folder)) == os.path.realpath(folder)
             return folder if is_meant and read_stored(folder) is None else None

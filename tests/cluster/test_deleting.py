@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -158,11 +159,16 @@ def test_deletion_that_is_interrupted_after_the_last_file_can_be_repeated(
     assert not [*at_home.rglob("*carts*")]
 
 
-def test_deletion_of_one_directory_does_not_stand_for_another_of_that_name(carts, tmp_path):
+@pytest.mark.parametrize("is_cut", [False, True])
+def test_deletion_of_one_directory_does_not_stand_for_another_of_that_name(
+    carts, tmp_path, monkeypatch, is_cut
+):
     identity_of(other := tmp_path / "other", "n1")
     save_profile(Profile("carts", "", [], "", str(other)))
     remove_profile("carts")
-    dynamo_ray.delete_cluster("carts", data_dir=other)
+    with monkeypatch.context() as patch, suppress(ZeroDivisionError):
+        patch.setattr(deleting, "end_leftover_ray", lambda _: 1 / (not is_cut))
+        dynamo_ray.delete_cluster("carts", data_dir=other)
     assert carts.exists() and not other.exists()
     dynamo_ray.delete_cluster("carts")
     assert not carts.exists()
