@@ -14,8 +14,7 @@ ENVIRONMENT = "DYNAMO_RAY_NODE_MEMORY"
 # Ray, its object store, applications, and a node that is starting.
 SHARE = "50%"
 RECOVERY_RATIO = 1.2  # of a recovery's peak to the limit
-# The share in place of a size that is too large. It leaves room for a recovery.
-MOST_PERCENT = 80
+OTHERS_BYTES = 2**30  # Ray's own processes and the coordinators
 SIZE_PATTERN = re.compile(r"\s*([0-9]+(?:\.[0-9]+)?)\s*(%|[kmgt]i?|)b?\s*", re.IGNORECASE)
 # The minimum memory for a node's data, on top of the memory of an empty process.
 MIN_DATA_BYTES = 64 * 2**20
@@ -28,7 +27,7 @@ class MemoryBudget:
     """A storage node's memory limit, parsed from a text such as "2GB" or "50%".
 
     A percentage refers to the machine's memory, and is shared by all nodes on the machine. A
-    size that those nodes cannot all have gives way to MOST_PERCENT.
+    size that those nodes cannot all have gives way to the most that is safe.
     """
 
     def __init__(self, given: str = "") -> None:
@@ -46,7 +45,8 @@ class MemoryBudget:
         number, unit = float(found[1]), found[2].lower()
         self._bytes = 0 if unit == "%" else int(number * UNITS[unit])
         self._text, self._total = text.strip(), memory()
-        self._share = int(self._total * (number if unit == "%" else MOST_PERCENT) / 100)
+        self._safe = max(self._total // 2, int((self._total - OTHERS_BYTES) / RECOVERY_RATIO))
+        self._share = int(self._total * number / 100) if unit == "%" else self._safe
 
     def bound(self, nodes: int) -> int:
         """Return the per-node limit in bytes if this machine runs `nodes` nodes; 0 if unknown."""
@@ -58,16 +58,16 @@ class MemoryBudget:
     def advice(self, nodes: int) -> list[str]:
         """Warn if `nodes` nodes could not all reach the limit, or not restart once they have."""
         wanted = self._bytes * max(1, nodes) or self._share
-        if not 0 < self._total < RECOVERY_RATIO * wanted:
+        if not 0 < self._safe < wanted:
             return []
         each = f" for each of {nodes} nodes" if nodes > 1 and self._bytes else ""
         result = "a full node may run out of memory when it restarts"
         if self._is_beyond(nodes):
-            result = f"the limit is {MOST_PERCENT}% of that"
+            result = "a lower limit applies"
         return [
             f"node_memory is {self._text}{each}, but the machine or container has only"
-            f" {self._total // MIB:,} MiB, so {result}; choose a size that fits into"
-            f" {MOST_PERCENT}% with `dynamo-ray settings node_memory=SIZE`"
+            f" {self._total // MIB:,} MiB, so {result}; choose at most"
+            f" {self._safe // max(1, nodes) // MIB}MiB with `dynamo-ray settings node_memory=SIZE`"
         ]
 
     def _is_beyond(self, nodes: int) -> bool:

@@ -334,15 +334,21 @@ def test_default_memory_bound_is_divided_among_nodes_on_a_machine(
     assert MemoryBudget().bound(3) == 0
 
 
+def test_limit_beyond_a_large_machine_leaves_only_room_for_ray_and_a_restart(monkeypatch):
+    monkeypatch.setattr("dynamo_ray.server.host.memory", lambda: 25 << 30)
+    assert MemoryBudget("16GiB").bound(2) == 10 << 30
+    assert not MemoryBudget("10GiB").advice(2) and MemoryBudget("11GiB").advice(2)
+
+
 @pytest.mark.parametrize(
     ("given", "nodes", "bound", "warns"),
     [
-        ("1700MiB", 1, 1700, False),
+        ("1GiB", 1, 1024, False),
         ("2GiB", 1, 2048, True),
-        ("8GiB", 1, 0.8 * 2048, True),
+        ("8GiB", 1, 1024, True),
         ("1GiB", 2, 1024, True),
-        ("1GiB", 4, 0.2 * 2048, True),
-        ("80%", 1, 0.8 * 2048, False),
+        ("1GiB", 4, 256, True),
+        ("50%", 1, 1024, False),
         ("100%", 1, 2048, True),
     ],
 )
