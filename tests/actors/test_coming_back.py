@@ -118,6 +118,7 @@ every_step = pytest.mark.parametrize("part", range(PARTS))
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(3000)
 @every_step
 def test_first_start_stop_and_deletion_finish_when_they_are_repeated(home, part):
     for step in count(part, PARTS):
