@@ -19,7 +19,8 @@ from dynamo_ray.core.replica.unpersisted import Changes
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.deltas import is_delta
 from dynamo_ray.core.versions.version import clock_of
-from dynamo_ray.native import compiled_node, module, new_map
+from dynamo_ray.native import module, new_map
+from dynamo_ray.native.node_path import compiled_node
 from dynamo_ray.server.node.durable_log import size_of
 from dynamo_ray.storage.codec import Columns, encode_columns
 from dynamo_ray.storage.frames import BATCH, DELTAS

@@ -14,8 +14,9 @@ from dynamo_ray.core.replica.blocks import read_block
 from dynamo_ray.core.replica.fingerprints import Fingerprints, Selection
 from dynamo_ray.core.replica.forest import Hasher
 from dynamo_ray.core.versions.version import hide_expired, is_simple
-from dynamo_ray.native import CompiledHasher, module, new_map
+from dynamo_ray.native import module, new_map
 from dynamo_ray.native.blocks import CompiledFingerprints
+from dynamo_ray.native.node_path import CompiledHasher
 from tests.native.node_paths import NODES, WALL_MS, Served, compiled, frame_of, history
 
 pytestmark = compiled

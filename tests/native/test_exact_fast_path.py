@@ -24,7 +24,8 @@ from dynamo_ray.core.messages.exact import ClientExact, ExactDone, FetchedExact,
 from dynamo_ray.core.messages.paxos import Vote
 from dynamo_ray.core.messages.read_replies import MAX_VALUE_BYTES, encode_read_reply
 from dynamo_ray.errors import OperationTimeoutError, UnavailableError
-from dynamo_ray.native import compiled_node, new_map
+from dynamo_ray.native import new_map
+from dynamo_ray.native.node_path import compiled_node
 from dynamo_ray.wire.frames import HEADER_BYTES, FrameReader, pack
 from tests.core.histories import placement
 from tests.native import coordinator_paths

@@ -9,7 +9,8 @@ import pytest
 from dynamo_ray.core.replica.forest import DirtyKeys, Hasher, MerkleForest
 from dynamo_ray.core.replica.merkle import BUCKETS, WIDTH
 from dynamo_ray.core.versions.version import is_simple
-from dynamo_ray.native import CompiledHasher, module, new_map
+from dynamo_ray.native import module, new_map
+from dynamo_ray.native.node_path import CompiledHasher
 from dynamo_ray.wire.frames import HEADER_BYTES
 from tests.native.node_paths import (
     NODES,

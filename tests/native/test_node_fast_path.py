@@ -16,7 +16,8 @@ from dynamo_ray.core.node.fast_path import FastPathHooks
 from dynamo_ray.core.replica.fast_path import FastResults
 from dynamo_ray.core.settings import Limits
 from dynamo_ray.core.versions.mint import CONCURRENT
-from dynamo_ray.native import compiled_node, module, new_map
+from dynamo_ray.native import module, new_map
+from dynamo_ray.native.node_path import compiled_node
 from dynamo_ray.wire.frames import HEADER_BYTES, FrameReader
 from tests.native.node_paths import (
     NODES,

@@ -10,7 +10,7 @@ from dynamo_ray.core.messages.exact import FetchExact
 from dynamo_ray.core.messages.messages import Fetch, Merge, Mint
 from dynamo_ray.core.node.fast_path import FastPathHooks
 from dynamo_ray.core.replica.fast_path import FastChanges, FastResults, Serving
-from dynamo_ray.native import CompiledNode
+from dynamo_ray.native.node_path import CompiledNode
 from dynamo_ray.process import runtime
 from dynamo_ray.server.member import Member
 from dynamo_ray.server.node.housekeeping import Housekeeping

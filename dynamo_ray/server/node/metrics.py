@@ -12,7 +12,7 @@ from dynamo_ray.core.messages.ranges import Range
 from dynamo_ray.core.messages.watches import Notices
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.metrics.histogram import Histogram
-from dynamo_ray.native import CompiledNode
+from dynamo_ray.native.node_path import CompiledNode
 from dynamo_ray.process import runtime
 
 MINT, MERGE, FETCH, OPERATE, VOTE = FAST = "mint", "merge", "fetch", "operate", "vote"

@@ -61,7 +61,7 @@ from dynamo_ray.core.node.census import Census, scan_states
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.node.status import counters_of, status_of
 from dynamo_ray.core.replica.replica import Replica
-from dynamo_ray.native import CompiledNode, compiled_node
+from dynamo_ray.native.node_path import CompiledNode, compiled_node
 from dynamo_ray.process import runtime
 from dynamo_ray.server.host import MemoryBudget
 from dynamo_ray.server.listening import listen
