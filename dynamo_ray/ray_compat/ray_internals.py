@@ -188,6 +188,25 @@ def skip_missing_metrics_agent(block: ExitStack) -> None:
         block.enter_context(_replaced(kind, name, with_port(getattr(kind, name), port)))
 
 
+@_falls_back(None)  # workers with a `runtime_env` then import Ray twice
+def start_workers_directly(block: ExitStack) -> None:
+    """Give a new raylet our setup_worker.py in place of Ray's, until `block` is closed."""
+    kind, script = _ray("_private.node").Node, Path(__file__).with_name("setup_worker.py")
+    original = kind.start_raylet
+
+    def start_raylet(node: Any, *args: object, **options: object) -> object:
+        with suppress(OSError, *CHANGED):
+            usual = Path(node._ray_params.setup_worker_path)
+            if usual == Path(node._ray_params.worker_path).with_name(script.name):
+                # A copy, because this package may be replaced while that Ray runs.
+                copy = Path(node.get_session_dir_path(), script.name)
+                copy.write_bytes(script.read_bytes())
+                node._ray_params.setup_worker_path = str(copy)
+        return original(node, *args, **options)
+
+    block.enter_context(_replaced(kind, "start_raylet", start_raylet))
+
+
 @_needed_to("launch a Ray cluster (one that you start with `ray start` works)")
 def command_line() -> Any:
     return _ray("scripts.scripts").cli

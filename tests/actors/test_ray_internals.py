@@ -42,7 +42,7 @@ FALLBACKS = {
     "skip_uv_upload uses_token reread_token_settings other_versions connected_worker"
     " create_in keep_output_from_drivers filter_messages task_worker tell_driver"
     " tell_ancestors_driver print_messages_to_stderr use_ports skip_wait_for_agent"
-    " skip_missing_metrics_agent pass_to_workers pin_package".split()
+    " skip_missing_metrics_agent pass_to_workers pin_package start_workers_directly".split()
 )
 
 
@@ -118,6 +118,7 @@ def test_installed_ray_provides_the_private_apis_that_the_package_uses(ray_here,
     with ExitStack() as block:
         strictly("skip_uv_upload", block)
         strictly("use_ports", block, {})
+    assert (Path(strictly("session_dir")) / "setup_worker.py").exists()
     assert Path(strictly("session_dir")).parent == Path(ray_here)
     assert [strictly("kv_put", "a", one, b"test", False) for one in "12"] == [False, True]
     assert strictly("kv_list", "a", b"test") == [b"a"] and strictly("kv_get", "a", b"test") == b"1"

@@ -35,6 +35,7 @@ PROFILES = {"profiles", "profiles.restarts"}
 # Each module of these packages is a layer, as is each package in core/.
 DIVIDED = {"process", "ray_compat"}
 LAYERS |= {name: set() for name in (*DIVIDED, GREEN, MEMORY, LAZY_IMPORTS, RAY_OPTIONS, "moved")}
+LAYERS["ray_compat.setup_worker"] = set()  # a script
 LAYERS |= {
     RUNTIME: SYSTEM,
     WORKER_THREAD: {GREEN},

@@ -60,6 +60,9 @@ RAY_SETTINGS = {
     # By default, each of Ray's processes logs kilobytes of statistics a minute, without rotation.
     "RAY_event_stats_print_interval_ms": "86400000",
     "RAY_USAGE_STATS_ENABLED": "0",
+    # Members cannot use the workers that Ray would start in advance, one for each core.
+    "RAY_enable_worker_prestart": "0",
+    "RAY_prestart_worker_first_driver": "0",
 }
 # Ray replaces 127.0.0.1 with the machine's own address, except with this setting, which is meant
 # for macOS.
@@ -97,7 +100,7 @@ def start_here(options: Mapping[str, Any] = QUIET) -> None:
         _apply_settings()
     temp_dir = _new_temp_dir(options.get("_temp_dir") or PARENT)
     settings: dict[str, Any] = {
-        "num_cpus": cores(),  # Ray starts a worker for each
+        "num_cpus": cores(),
         "include_dashboard": False,
         "object_store_memory": OBJECT_STORE_BYTES,
         **with_defaults(options),
@@ -117,6 +120,7 @@ def start_here(options: Mapping[str, Any] = QUIET) -> None:
             ray_internals.use_ports(block, dict(ports))
             ray_internals.skip_wait_for_agent(block)
             ray_internals.skip_missing_metrics_agent(block)
+            ray_internals.start_workers_directly(block)
             ray.init(address="local", **settings)
     except Exception as error:  # Ray has no specific type for this error
         if STARTUP_TIMEOUT not in str(error) and not failed_starts.cause(temp_dir):

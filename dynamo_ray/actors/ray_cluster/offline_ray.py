@@ -45,4 +45,5 @@ if __name__ == "__main__":
     with offline(), ExitStack() as patches:
         _ray_internals().skip_wait_for_agent(patches)
         _ray_internals().skip_missing_metrics_agent(patches)
+        _ray_internals().start_workers_directly(patches)
         _ray_internals().command_line()(prog_name="ray")
