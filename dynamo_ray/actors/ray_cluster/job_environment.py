@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import importlib
 import logging
+import subprocess
+import sys
 from functools import lru_cache
 from importlib.util import find_spec
 
@@ -17,6 +19,7 @@ import ray
 from dynamo_ray.actors import placement, scheduling
 from dynamo_ray.actors.actor_stub import MEMBERS
 from dynamo_ray.actors.replies import replies
+from dynamo_ray.core.release import VERSION
 
 INHERITED = {"env_vars", "config", "excludes", "_ray_commit"}
 _log = logging.getLogger("dynamo_ray.start")
@@ -42,12 +45,15 @@ def _is_installed(fields: tuple[str, ...], node_ids: frozenset[str]) -> bool:
 
     class Probe:  # a nested class is pickled by value
         def installed(self) -> set[str]:
+            extras = {"lua"} if find_spec("lupa") else set()
             try:
                 importlib.import_module(MEMBERS)
             except ImportError:
                 return set()
-            version = importlib.import_module("dynamo_ray.core.release").VERSION
-            return {version, "lua"} if find_spec("lupa") else {version}
+            # Ray adds the folder of the job's script to the path, but that may be deleted.
+            code = "import dynamo_ray; print(dynamo_ray.__version__)"
+            done = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True)
+            return {done.stdout.decode().strip(), *extras}
 
     probes = {
         one: scheduling.create_actor(
@@ -58,7 +64,8 @@ def _is_installed(fields: tuple[str, ...], node_ids: frozenset[str]) -> bool:
     found = replies({one: probes[one].installed.remote() for one in probes}, placement.INSPECT_S)
     for probe in probes.values():
         ray.kill(probe)
-    if found and all(one >= Probe().installed() for one in found.values()):
+    needed = {VERSION, "lua"} if find_spec("lupa") else {VERSION}
+    if found and all(one >= needed for one in found.values()):
         return True
     _log.warning(
         "members will need this job's runtime_env (%s) whenever they restart; to avoid that,"
