@@ -23,6 +23,8 @@ SMALL_MESSAGE_MS, MIN_BYTES_PER_MS = 2, 4096
 MAX_WAIT_MS = 10  # a longer wait for a reply is due to other processes, a disk or the distance
 ROUNDING_MS = 1  # times are rounded down, so a timer may seem to fire this much early
 NEVER = -(1 << 62)
+# A part's `wake_ms` is the time from which a tick has work for it. These two are its extremes.
+NEXT_TICK, NO_TICK = 0, 1 << 62
 
 
 def pause_after(took_s: float, share: float) -> float:
@@ -66,6 +68,10 @@ class IdleTime:
     def lesser_share(self) -> float:
         """The share of commands and snapshots, which also load other threads and processes."""
         return 1.0 if self.share >= 1 else self.share / 2
+
+    @property
+    def is_measured(self) -> bool:
+        return self._samples == FIRST_SAMPLES
 
     def on_sample(self, now_s: float, busy_s: float, is_quiet: bool) -> None:
         """Update the share. `busy_s` is the event loop's total `busy_time_s`."""

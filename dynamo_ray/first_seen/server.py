@@ -54,6 +54,10 @@ class FirstSeenRequests(Service):
         entry = Entry(message.caller, message.digests)
         self._after_event(log, log.on_add_keys(answer, entry, deadline))
 
+    @property
+    def is_idle(self) -> bool:
+        return not self._busy
+
     def on_tick(self, now: float) -> None:
         if self._busy:
             self._schedule()

@@ -318,6 +318,7 @@ class Coordinator:
 class InlineServer:
     chunks: int
     ends: int
+    turns: int
     def __init__(self, now: _Clock | None = None, wall_ms: _Clock | None = None, /) -> None: ...
     def admit_callers(
         self, epoll: int, local: InlineConnection, nodes: tuple[object, ...], has_calls: bool, /
@@ -326,6 +327,7 @@ class InlineServer:
 
 class InlineConnection:
     is_closed: bool
+    pinger: object
     def __init__(
         self,
         server: InlineServer,
@@ -337,6 +339,7 @@ class InlineConnection:
     def bind(self, path: Node | Coordinator | None, handler: object, index: int, /) -> None: ...
     def receive(self, chunk: bytes, /) -> None: ...
     def receive_more(self, chunk: bytes, /) -> None: ...
+    def beat(self) -> float | None: ...
     def signal(self) -> bool: ...
 
 class Poller:

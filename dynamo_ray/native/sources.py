@@ -16,6 +16,7 @@ from dynamo_ray.core import lateness
 from dynamo_ray.core.client import attempts, call, coordinators, mint_windows
 from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
 from dynamo_ray.core.exact import ballots, bulk_rules, content, due_index, gc_rules, version_floors
+from dynamo_ray.core.membership import detector
 from dynamo_ray.core.membership.cluster_time import TOLERANCE_S
 from dynamo_ray.core.messages import exact, messages, paxos, read_replies
 from dynamo_ray.core.replica import fast_path, merkle, unpersisted
@@ -41,6 +42,9 @@ def formats_header() -> str:
         **_offsets(frames.WIRE_HEADER, "FRAME_{}_AT", "_ LENGTH CRC"),
         "FRAME_HEAD": frames.WIRE_HEADER.size,
         "PING": frames.PING,
+        "PASSIVE_INTERVALS": detector.PASSIVE_INTERVALS,
+        "MAX_SKIPPED_PINGS": detector.MAX_SKIPPED_PINGS,
+        "CONGESTED_S": lateness.CONGESTED_S,
         "FRAME_PREFIX": frames.WIRE_PREFIX,
         **_offsets(frames.LOG_HEADER, "LOG_{}_AT", log_fields),
         "LOG_HEAD_CRC_AT": frames.LOG_HEADER.size,

@@ -85,6 +85,10 @@ class RedisPort(Service):
     def on_levels(self, nodes_support: Callable[[Level], bool]) -> None:
         self.is_supported = nodes_support(Level.REDIS)
 
+    @property
+    def is_idle(self) -> bool:
+        return self.server is None or not self.server.connections
+
     def on_tick(self, now: float) -> None:
         if self.server is not None:
             self.server.on_tick(now)

@@ -44,6 +44,10 @@ class FeatureNegotiation:
         nodes = [member.node for member in self._server.ring.members]
         return self._levels.all_support(level, self._server.view, nodes)
 
+    @property
+    def is_idle(self) -> bool:
+        return not self._levels.without_level(self._server.view)
+
     def on_tick(self) -> None:
         for record in self._levels.without_level(self._server.view):
             peer = self._server.peers.get(record.member)

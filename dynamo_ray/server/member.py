@@ -9,14 +9,12 @@ from __future__ import annotations
 
 import asyncio
 import json
-import logging
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
-from dynamo_ray.core.membership.delays import Stalls
 from dynamo_ray.core.membership.detector import FailureDetector
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, View
 from dynamo_ray.core.membership.own_record import OwnRecord
@@ -44,12 +42,12 @@ from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.process import runtime
 from dynamo_ray.server.background_tasks import BackgroundTasks
-from dynamo_ray.server.fail_stop import stop_if_invariant_failed
 from dynamo_ray.server.gossip_driver import GossipDriver
 from dynamo_ray.server.member_secrets import MemberSecrets
 from dynamo_ray.server.member_status import MemberStatus
 from dynamo_ray.server.peer_driver import PeerDriver
 from dynamo_ray.server.process_metrics import ProcessMetrics
+from dynamo_ray.server.ticks import Ticks
 from dynamo_ray.server.time_driver import TimeDriver
 from dynamo_ray.server.view_replies import ViewReplies
 from dynamo_ray.wire import rekeying
@@ -62,13 +60,11 @@ from dynamo_ray.wire.lasting_task import LastingTask
 from dynamo_ray.wire.listener import Listener, ListenerConfig, serve
 from dynamo_ray.wire.options import Options, ignore
 from dynamo_ray.wire.peers import Hooks, Peer
-from dynamo_ray.wire.tick_alignment import TickSchedule, phase_of
+from dynamo_ray.wire.tick_alignment import phase_of
 
 # Maximum backoff between connection attempts. An unanswered attempt lasts two seconds and sends two
 # requests, a second apart. So a node that becomes reachable again is connected within 2 s.
 RETRY_S = 0.5
-
-_log = logging.getLogger("dynamo_ray.server")
 
 
 def monotonic_ms() -> int:
@@ -93,6 +89,7 @@ class Member:
         _own_record   decides whether another record of this member must be refuted
         time          keeps the cluster's time
         _secrets      logs in at nodes, and checks that they are this cluster's
+        _ticks        calls `on_tick` when `wake_at` has come
         _status       describes the member
         _tasks        holds its background tasks
     """
@@ -125,12 +122,11 @@ class Member:
             view, self.peers, self._accepted, self._rng, self.learn, self._on_exchanged
         )
 
-        self._schedule = TickSchedule()
-        self._stalls = Stalls()
-        self._status = MemberStatus(self, self._stalls)
+        self._ticks = Ticks(self, self._run_tick)
+        self._status = MemberStatus(self, self._ticks.stalls)
         self._process_metrics = ProcessMetrics()
         self._tasks = BackgroundTasks()
-        self._ticks: LastingTask | None = None  # only inside a client, whose loop is a program's
+        self._lasting: LastingTask | None = None  # only inside a client, whose loop is a program's
         self._closing = False
         self._flusher: FlushScheduler | None = None
 
@@ -163,7 +159,22 @@ class Member:
         """Called when the set of suspected nodes changes. `new` holds the nodes that were added."""
 
     def on_tick(self) -> None:
-        """Called every `tick_s` seconds, for periodic work."""
+        """Called every `tick_s` seconds from `wake_at` on, and otherwise once a second."""
+
+    def wake_at(self) -> float:
+        """Return the monotonic time from which a tick has work; 0 for the next one."""
+        # In a client, other threads make requests without waking the loop.
+        if self.listener is None or self.time.has_jumped:
+            return 0.0
+        return self.detector.wake_at
+
+    def on_awake(self, now: float) -> None:
+        """Called in place of a tick that is left out, perhaps during inline serving."""
+        self.detector.on_awake(now)
+
+    def can_wait_for(self, node: bytes) -> bool:
+        """Return whether a usual heartbeat of `node` is no news."""
+        return node not in self.detector.suspected
 
     def on_view(self, ring_changed: bool) -> None:
         """Called when the membership view changes. `ring_changed` is True if the ring did too."""
@@ -189,16 +200,16 @@ class Member:
     def join(self, record: MemberRecord) -> None:
         """Join the cluster: publish `record`, connect to all nodes, and start the periodic tick."""
         self._own_record.on_join()
-        self._schedule.phase = phase_of(record.name, record.role == NODE_ROLE)
+        self._ticks.schedule.phase = phase_of(record.name, record.role == NODE_ROLE)
         self._set_record(record)
         self._follow_view(ring_changed=True)
         self._spread()
-        self.spawn(self._tick_loop())
+        self.spawn(self._ticks.run())
 
     def start_embedded(self) -> None:
         """Start this member without a listening port, as a coordinator inside a client does."""
+        self._lasting = LastingTask(lambda: self.spawn(self._ticks.run()), self._peer_driver.pause)
         self._follow_view()
-        self._ticks = LastingTask(lambda: self.spawn(self._tick_loop()), self._peer_driver.pause)
 
     async def wait_for_nodes(self, timeout_s: float, at_least: int | None = None) -> None:
         self._follow_view()
@@ -207,8 +218,8 @@ class Member:
     async def close(self) -> None:
         self._closing = True
         self._gossip.close()
-        if self._ticks is not None:
-            self._ticks.cancel()
+        if self._lasting is not None:
+            self._lasting.cancel()
         self._tasks.cancel()
         self._peer_driver.close()
         if self.listener is not None:
@@ -312,6 +323,7 @@ class Member:
             on_down=lambda reason: self._on_down(node),
             on_heard=partial(self._on_heard, node),
             handler=self._on_call,
+            can_wait=partial(self.can_wait_for, node) if self._lasting is None else None,
         )
         return Peer(
             (record.host, record.port),
@@ -415,20 +427,6 @@ class Member:
             self._loop = asyncio.get_running_loop()
             self._flusher = scheduler_for(self._loop)
         self._flusher.before_flush(act, self._loop)
-
-    async def _tick_loop(self) -> None:
-        tick_s = self.settings.times.tick_s
-        while True:
-            now = runtime.monotonic()
-            try:
-                self._run_tick(now)
-            except Exception as error:
-                stop_if_invariant_failed(error)
-                _log.exception("unexpected error in the periodic tick; retrying at the next tick")
-            wait_s = self._schedule.wait_s(tick_s)
-            due = runtime.monotonic() + wait_s
-            await runtime.sleep(wait_s)
-            self._stalls.on_tick(runtime.monotonic(), due)
 
     def _run_tick(self, now: float) -> None:
         before = self.detector.suspected

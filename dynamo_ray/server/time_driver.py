@@ -73,8 +73,12 @@ class TimeDriver:
             if node not in known:
                 self.ask(node)
 
+    @property
+    def has_jumped(self) -> bool:
+        return self.machine.has_jumped(_own_offset())
+
     def on_tick(self, now_s: float) -> None:
-        if self.machine.has_jumped(_own_offset()):
+        if self.has_jumped:
             self._update()
         elif now_s >= self._next_s:
             self._next_s = now_s + EVERY_S

@@ -92,6 +92,7 @@ class Plan:
     """If True, nodes take frequent snapshots and use short log segments, for faults to damage."""
     native: bool = False
     inline_serving: bool = False
+    all_ticks: bool = False  # members leave out none, and checkers/ticks.py checks each
     """If True, C code serves requests straight from the sockets, bypassing asyncio callbacks."""
     embedded: int = 0
     """The number of clients in each workload that coordinate their own requests (Dynamo §6.4)."""
@@ -418,6 +419,7 @@ def _with_any_settings(world: World) -> Plan:
     plan = _random_base_plan(world.stream("settings"))
     plan = replace(plan, native=world.stream("lane").random() < 0.5)
     plan = replace(plan, inline_serving=plan.native and world.stream("leases").random() < 0.7)
+    plan = replace(plan, all_ticks=world.stream("ticks").random() < 0.25)
     exact = world.stream("exact")
     if exact.random() < EXACT_SHARE:
         plan = with_exact_keys(plan, exact)

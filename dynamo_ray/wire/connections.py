@@ -83,6 +83,8 @@ class Connection(LendableConnection):
         self.callback_faults = 0
         self.on_close = on_close
         self.on_pinged: Callable[[Connection], None] = ignore  # called when the other side pings
+        # This side's own connection to the same node, if `on_pinged` lets that one ping less.
+        self.delegator: Callable[[], Connection | None] = lambda: None
         # Flags that go with each answer to a ping: this side's, and the other side's latest.
         self.own_condition: Callable[[], int] = int
         self.condition: int | None = None
@@ -223,8 +225,30 @@ class Connection(LendableConnection):
             if self._calls.limit(call, self._clock() + timeout_s):
                 self._set_timer(timeout_s)
 
-    def copy_clock_reading(self, other: Connection) -> None:
-        self.remote_ms, self.heard_at = other.remote_ms, other.heard_at
+    def set_clock_reading(self, remote_ms: int, at: float, pinged_at: float | None = None) -> None:
+        """Take the other side's time, which has arrived `at`, perhaps in answer to a ping."""
+        if pinged_at is not None:
+            self.round_trip_s = at - pinged_at
+            # If this side read the answer late, the new reading would make all deadlines early by
+            # as much. So the previous one stands, as far as the round trip allows it to be right.
+            gain_ms = self.remote_ms + int((at - self.heard_at) * 1000 * MIN_RATE) - remote_ms
+            if 0 < gain_ms <= 1000 * min(self.round_trip_s, MAX_GAIN_S):
+                remote_ms += gain_ms
+        self.remote_ms, self.heard_at = remote_ms, at
+
+    def lend_answers(self) -> tuple[int, InlineConnection | None] | None:
+        """Return the terms on which C code may answer pings, or None while Python must do it."""
+        if self.on_pinged is ignore:
+            return self.own_condition(), None
+        other = self.delegator()
+        return (self.own_condition(), other.inline) if other and other.inline else None
+
+    @property
+    def awaits_pong(self) -> bool:
+        return bool(self._pings)
+
+    def await_pong(self, call: int, sent_at: float, on_pong: Callable[[float], None]) -> None:
+        self._pings[call] = sent_at, on_pong
 
     def ping(self, on_pong: Callable[[float], None] = ignore) -> bool:
         """Send a ping, and call `on_pong` with the local monotonic time when the reply arrives.
@@ -236,7 +260,7 @@ class Connection(LendableConnection):
             return False
         calls = self._calls
         calls.last += 2
-        self._pings[calls.last] = (self._clock(), on_pong)
+        self.await_pong(calls.last, self._clock(), on_pong)
         self._queue_first(pack((calls.last, PING, self._now_ms())))
         return True
 
@@ -371,23 +395,15 @@ class Connection(LendableConnection):
         if ping is None:
             self.late_replies += 1
             return
-        remote_ms, heard_at = self.remote_ms, self.heard_at
-        if self._take_clock_reading(fields):
-            sent_at, on_pong = ping
+        sent_at, on_pong = ping
+        if self._take_clock_reading(fields, sent_at):
             self.condition = fields[1] if len(fields) > 1 and type(fields[1]) is int else 0
-            self.round_trip_s = self.heard_at - sent_at
-            # If this side read the answer late, the new reading would make all deadlines early by
-            # as much. So the previous one stands, as far as the round trip allows it to be right.
-            gain_ms = remote_ms + int((self.heard_at - heard_at) * 1000 * MIN_RATE) - self.remote_ms
-            if 0 < gain_ms <= 1000 * min(self.round_trip_s, MAX_GAIN_S):
-                self.remote_ms += gain_ms
             on_pong(self.heard_at)
 
-    def _take_clock_reading(self, fields: list[Any]) -> bool:
+    def _take_clock_reading(self, fields: list[Any], pinged_at: float | None = None) -> bool:
         if not fields or type(fields[0]) is not int:
             return False
-        self.remote_ms = fields[0]
-        self.heard_at = self._clock()
+        self.set_clock_reading(fields[0], self._clock(), pinged_at)
         return True
 
     def _resume_reading(self) -> None:

@@ -67,6 +67,11 @@ class InlineLoop(asyncio.SelectorEventLoop):
         self._waits = _Selector(compiled, self.inline_server, self._connections, self._on_error)
         super().__init__(self._waits)
 
+    @property
+    def activity(self) -> int:
+        """A number that changes whenever callbacks run, or C code serves a request."""
+        return self.inline_server.turns + self.inline_server.chunks
+
     def call_on_wait(self, on_wait: OnWait | None) -> None:
         """Run `on_wait` before each I/O wait. It may return a function to run after the wait."""
         self._waits.on_wait = on_wait
@@ -80,6 +85,7 @@ class InlineLoop(asyncio.SelectorEventLoop):
         """
         timer = InlineTimer(due, postponed, callback, self._waits.timers)
         timer.pending.add(timer)
+        self._waits.first_due = min(self._waits.first_due, due)
         return timer
 
     def admit_callers(
@@ -115,7 +121,7 @@ class InlineLoop(asyncio.SelectorEventLoop):
         return self._wrap(self.inline_server, connection)
 
     def close_inline(self, inline: InlineConnection, fd: int) -> None:
-        inline.is_closed = True
+        inline.is_closed, inline.pinger = True, None
         if self._connections.get(fd) is inline:
             del self._connections[fd]
 
@@ -146,6 +152,7 @@ class _Selector(selectors.DefaultSelector):  # on Linux, this is EpollSelector
         self.on_wait: OnWait | None = None
         self._inline_server, self._on_error = inline_server, on_error
         self.timers: set[InlineTimer] = set()
+        self.first_due = math.inf  # no timer is earlier
         self._poller = compiled.Poller(self.epoll, inline_server, connections, on_error)
         self._has_events = select.poll()
         self._has_events.register(self.epoll, select.POLLIN)
@@ -171,19 +178,27 @@ class _Selector(selectors.DefaultSelector):  # on Linux, this is EpollSelector
         ends_at = math.inf if timeout is None else runtime.monotonic() + timeout
         try:
             while True:
-                timer, now = min(self.timers, key=lambda one: one.due), runtime.monotonic()
-                if timer.due <= now:
-                    if (due := timer.postponed()) is None:
-                        timer.fire()
+                if (due := self.first_due) <= (now := runtime.monotonic()):
+                    if self._fire_or_postpone(now):
                         return self._wait(0)
-                    timer.due = due
-                elif ends_at <= timer.due or self.on_wait is not None:
-                    return self._wait(max(0.0, min(ends_at, timer.due) - now))
-                elif (events := self._poller.serve(timer.due - now)) is not None:
+                elif ends_at <= due or self.on_wait is not None:
+                    return self._wait(max(0.0, min(ends_at, due) - now))
+                elif (events := self._poller.serve(due - now)) is not None:
                     return events
         except BaseException:  # raised by a signal handler, for example
             self._inline_server.end()
             raise
+
+    def _fire_or_postpone(self, now: float) -> bool:
+        """Handle the timers that are due, and return whether any has fired."""
+        count = len(self.timers)
+        for timer in [one for one in self.timers if one.due <= now]:
+            if (due := timer.postponed()) is None:
+                timer.fire()
+            else:
+                timer.due = due
+        self.first_due = min([one.due for one in self.timers], default=math.inf)
+        return len(self.timers) < count
 
     def _wait_with_callers(self, on_wait: OnWait, timeout: float | None) -> float | None:
         """Block until an I/O event or `timeout`, lending sockets to application threads meanwhile.

@@ -2,6 +2,8 @@
 
 While connected, the other side is pinged regularly. If no data arrives for several pings in a row,
 the connection is closed and reopened, because TCP can stay stalled long after a network fault.
+
+A member's pings are sent in C while they bring no news (native/loop/heartbeats.h).
 """
 
 from __future__ import annotations
@@ -15,6 +17,8 @@ from random import Random
 from typing import Any
 
 from dynamo_ray.core.backoff import Backoff
+from dynamo_ray.core.membership.detector import MAX_SKIPPED_PINGS, PASSIVE_INTERVALS
+from dynamo_ray.process import runtime
 from dynamo_ray.wire import rekeying
 from dynamo_ray.wire.calls import Channel, OnFailure, OnReply
 from dynamo_ray.wire.connections import Connection, Handler
@@ -26,6 +30,7 @@ from dynamo_ray.wire.errors import (
     UnreachableError,
     WireError,
 )
+from dynamo_ray.wire.event_loop import InlineTimer
 from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import PEER, Credentials
 from dynamo_ray.wire.options import DEFAULTS, Options, ignore
@@ -34,12 +39,12 @@ from dynamo_ray.wire.tick_alignment import until_next_tick
 
 _log = logging.getLogger("dynamo_ray.wire")
 Address = tuple[str, int]
+# The time of our ping (None for one of theirs), the time at which it was heard, and their clock.
+Heard = tuple[float | None, float, int]
 MIN_MISSED_PINGS = 3  # tolerate at least this many missed pings, however long the interval
-PASSIVE_INTERVALS = 2  # resume pinging if the other side has not pinged for this many intervals
 MAX_HANDSHAKE_S = 30.0  # the upper limit of the handshake timeout, which doubles on overload
 PAUSE_S = 1.0  # outlasts the usual shutdown of a loop, and delays no more than a client's backoff
 HURRIED_S = 0.1  # the pause between attempts while a caller has no other connection
-MAX_SKIPPED_PINGS = 5  # in a row; the limit ensures that our own connection is tested too
 
 
 @dataclass(frozen=True)
@@ -48,6 +53,7 @@ class Hooks:
     on_down: Callable[[str], None] = ignore
     on_heard: Callable[[float], None] = ignore
     handler: Handler = ignore
+    can_wait: Callable[[], bool] | None = None  # whether `on_heard` may come a second late
 
 
 NO_HOOKS = Hooks()
@@ -83,7 +89,7 @@ class Peer(Channel):
         self._paused_until = -math.inf  # in the loop's time
         self._hurried_at: float | None = None  # to when `hurry` may advance the next attempt
         self._attempt: asyncio.Task[None] | None = None
-        self._timer: asyncio.TimerHandle | None = None  # for the next attempt or the next ping
+        self._timer: asyncio.TimerHandle | InlineTimer | None = None  # for an attempt or a ping
         self._missed = 0
         self._arrived = 0
         self._is_pinged, self._skipped_pings = False, 0
@@ -111,6 +117,7 @@ class Peer(Channel):
     def delegate_pings(self, incoming: Connection) -> None:
         """Treat the peer's pings on `incoming` as proof that it is alive, and ping it less."""
         incoming.on_pinged = self._on_pinged
+        incoming.delegator = lambda: self.connection
 
     def start(self) -> None:
         if not self.closed and not self._is_active():
@@ -285,7 +292,7 @@ class Peer(Channel):
         can_skip = self._can_skip_ping(connection)
         interval_s = self._interval_s * (PASSIVE_INTERVALS if can_skip else 1)
         due_s = until_next_tick(interval_s, self._phase_s)
-        self._timer = self._loop.call_later(due_s, self._heartbeat)
+        self._timer = self._call_heartbeat(connection, due_s)
         arrived, self._arrived = connection.chunks != self._arrived, connection.chunks
         if connection.arrived_at > connection.heard_at:  # data that was not an answer to a ping
             self._hooks.on_heard(connection.arrived_at)
@@ -298,13 +305,45 @@ class Peer(Channel):
         if self._missed >= self._max_missed:
             connection.abort(f"no response for {self._missed} ping intervals")
 
+    def _call_heartbeat(self, connection: Connection, after_s: float) -> Any:
+        loop: Any = self._loop
+        if (inline := connection.inline) is None or self._hooks.can_wait is None:
+            return loop.call_later(after_s, self._heartbeat)
+        inline.pinger, due = self, runtime.monotonic() + after_s
+        return loop.call_unless_postponed(due, inline.beat, self._heartbeat)
+
+    def lend_pings(self) -> tuple[float, float, int, bool, bool, int] | None:
+        """Return the terms on which C code may ping, or None while Python must do it."""
+        connection, can_wait = self.connection, self._hooks.can_wait
+        if connection is None or connection.condition is None or connection.awaits_pong:
+            return None
+        if self._missed or connection.login.key != self.credentials.key:
+            return None
+        if can_wait is None or not can_wait():
+            return None
+        schedule, skips = (self._interval_s, self._phase_s), (self._is_pinged, self._skipped_pings)
+        return *schedule, connection.condition, connection.is_idle, *skips
+
+    def take_back_pings(
+        self, heard: list[Heard], call: int, sent_at: float, is_pinged: int, skipped: int
+    ) -> None:
+        """Act on what the C code has `heard`, and await the answer to its ping `call`, unless 0."""
+        connection, on_heard = self.connection, self._hooks.on_heard
+        assert connection is not None
+        self._is_pinged, self._skipped_pings = bool(is_pinged), skipped
+        if call:
+            connection.await_pong(call, sent_at, on_heard)
+        for pinged_at, heard_at, remote_ms in heard:
+            connection.set_clock_reading(remote_ms, heard_at, pinged_at)
+            on_heard(heard_at)
+
     def _on_pinged(self, incoming: Connection) -> None:
         # A side pings only after its last ping was answered, so this shows that both ways work.
         self._is_pinged, connection = True, self.connection
         if connection is None:
             return
         if connection.is_idle:
-            connection.copy_clock_reading(incoming)
+            connection.set_clock_reading(incoming.remote_ms, incoming.heard_at)
             self._hooks.on_heard(incoming.heard_at)
         else:
             connection.ping(self._hooks.on_heard)

@@ -253,6 +253,10 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             self._perform(operation, operation.state_machine.on_removed(frozenset(gone)))
         return out + self._effects()
 
+    @property
+    def is_idle(self) -> bool:
+        return super().is_idle and self.delayed_repairs.is_idle and not self.skipped.owners
+
     def on_tick(self, now: float, wall_ms: int) -> list[CoordinatorEffect]:
         out = super().on_tick(now, wall_ms)
         for operation in list(self._groups):

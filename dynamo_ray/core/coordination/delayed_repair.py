@@ -56,6 +56,10 @@ class DelayedRepairs:
                 rows.append(row)
         return with_rows(repair, COLUMNS[Merge], rows) if rows else None
 
+    @property
+    def is_idle(self) -> bool:
+        return not (self._due or self._new)
+
     def on_tick(self) -> list[list[bytes]]:
         """Return the keys whose delayed read repair is due, in batches that each fit one reply."""
         due, self._due, self._new = self._due, self._new, {}

@@ -235,6 +235,11 @@ class BaseCoordinator(ABC, Generic[G, S]):
         if silent := [sent for sent in group.calls.values() if sent.node in new]:
             self._on_silent(group, silent)
 
+    @property
+    def is_idle(self) -> bool:
+        lateness = self.speculation.lateness
+        return not (self._groups or self.in_flight or lateness.slow or lateness.congested())
+
     def on_tick(self, now: float, wall_ms: int) -> list[CoordinatorEffect]:
         self._now, self._wall_ms = now, wall_ms
         self.speculation.on_tick(now)

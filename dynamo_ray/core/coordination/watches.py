@@ -72,6 +72,10 @@ class CoordinatorWatches:
             self._on_ended(node, self._nodes[node].reset())
         return self._effects(now)
 
+    @property
+    def is_idle(self) -> bool:
+        return self._clients.is_idle and not any(one.wants_poll for one in self._nodes.values())
+
     def on_tick(self, now: float) -> list[WatchEffect]:
         self._clients.on_tick(now)
         return self._effects(now)

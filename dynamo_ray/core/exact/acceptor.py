@@ -421,6 +421,11 @@ class Acceptor:
         # A proposer that has just been frozen dates too early, so an owner's own timer overrules.
         return since, min(seen_ms, now_ms - age_ms), True
 
+    @property
+    def awaits_clock(self) -> bool:
+        """Whether `resume_leases` has work."""
+        return bool(self._awaiting_clock)
+
     def resume_leases(self, now_ms: int) -> None:
         """Correct the timers of some leases that this node met before it knew the time."""
         waiting = self._awaiting_clock

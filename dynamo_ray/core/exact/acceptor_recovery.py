@@ -215,6 +215,10 @@ class VoteRecovery:
             self._stalled_ms.pop(partition, None)
         return lost
 
+    @property
+    def is_idle(self) -> bool:
+        return not (self._acceptor.without_votes or self._recoveries or self._begun)
+
     def on_tick(self, now_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
         if not self._id:
             return []

@@ -152,6 +152,10 @@ class BulkProposer(Proposer):
         out = [effect for id_ in list(self._bulks) for effect in self._abandon(id_)]
         return out + super().on_ring(ring, owned)
 
+    @property
+    def is_idle(self) -> bool:
+        return not self._bulks and super().is_idle
+
     def on_tick(self, now_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
         self.now_ms = max(self.now_ms, now_ms)
         out: list[Effect] = []

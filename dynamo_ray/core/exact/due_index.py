@@ -53,6 +53,11 @@ class DueIndex:
             for key, partition in keys.items():
                 yield (partition, key), bucket * BUCKET_MS
 
+    def first_due_ms(self) -> int | None:
+        if self._buckets and self._first not in self._buckets:
+            self._first = min(self._buckets)
+        return self._first * BUCKET_MS if self._buckets else None
+
     def pop_due(self, now_ms: int, most: int) -> Keys:
         """Remove and return up to `most` keys whose time bucket is due, earliest bucket first."""
         due: Keys = {}

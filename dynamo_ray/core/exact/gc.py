@@ -27,6 +27,7 @@ from dynamo_ray.core.exact.registers import Keys
 from dynamo_ray.core.exact.removal import Remover
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import Effect, Wake
+from dynamo_ray.core.pace import NEXT_TICK, NO_TICK
 
 # Without clients' operations, a step removes this many keys of each kind, and checks this many.
 REMOVALS_PER_STEP, CHECKS_PER_STEP = 128, 1024
@@ -83,6 +84,14 @@ class GarbageCollector:
         self._ring = ring
         before, self._ranks = self._ranks, self._find_ranks()
         self._unseen.update(p for p in self._ranks if p not in before)
+
+    @property
+    def wake_ms(self) -> int:
+        acceptor = self._acceptor
+        has_keys = acceptor.registers.changed or self._unseen or self._walking[1]
+        if has_keys or any(self._queues.values()) or self._compactions or acceptor.cutoffs:
+            return NEXT_TICK
+        return NO_TICK if (due_ms := acceptor.timers.first_due_ms()) is None else due_ms
 
     def on_tick(self, now_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
         if unreachable != self._unreachable:

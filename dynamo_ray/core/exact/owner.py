@@ -44,7 +44,7 @@ from dynamo_ray.core.messages.paxos import (
     Voted,
 )
 from dynamo_ray.core.messages.unions import AcceptorRequest, NodeRequest, PeerResult
-from dynamo_ray.core.pace import RateLimiter
+from dynamo_ray.core.pace import NEXT_TICK, RateLimiter
 from dynamo_ray.core.settings import Settings
 
 TOO_MANY_OPERATIONS = Refused(
@@ -268,6 +268,15 @@ class ExactOwner:
     def on_time(self, clock: LeaseClock | None, wall_offset_ms: int) -> None:
         """Take the clock for leases, and the settled time minus the monotonic time."""
         self.acceptor.clock, self.acceptor.wall_offset_ms = clock, wall_offset_ms
+
+    @property
+    def wake_ms(self) -> int:
+        acceptor = self.acceptor
+        has_work = acceptor.retained or acceptor.awaits_clock
+        is_founding = acceptor.founding and self._founded_at is None
+        if has_work or is_founding or not (self.proposer.is_idle and self._recovery.is_idle):
+            return NEXT_TICK
+        return self._gc.wake_ms
 
     def on_tick(self, now_ms: int, wall_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
         self.acceptor.wall_offset_ms = wall_ms - now_ms

@@ -270,6 +270,10 @@ class Proposer:
                 out += pending.fail(Code.OTHER_EPOCH, self.quorum, 0)
         return out
 
+    @property
+    def is_idle(self) -> bool:
+        return not (self._queues or self._rounds)
+
     def on_tick(self, now_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
         """Fail the operations that have timed out, and stop waiting for silent owners."""
         self.now_ms = max(self.now_ms, now_ms)

@@ -46,6 +46,10 @@ class Timers:
     def unschedule(self, place: KeyRef) -> None:
         self._due.discard(*place)
 
+    def first_due_ms(self) -> int | None:
+        """Return the time from which `pop_due` may return a key, or None if there is none."""
+        return self._due.first_due_ms()
+
     def pop_due(self, now_ms: int, most: int) -> Keys:
         """Unschedule and return up to `most` due keys. A long timer may fire early."""
         return self._due.pop_due(now_ms, most)

@@ -48,6 +48,10 @@ class OwnerWatches:
                 self._subscribers.notify((key, version))
         return [*self._subscribers.take_replies(self._now_ms / 1000)]
 
+    @property
+    def is_idle(self) -> bool:
+        return self._subscribers.is_idle
+
     def on_tick(self, now_ms: int) -> list[Reply | Wake]:
         awaited = self._registers.awaited
         for partition in [one for one in awaited if not self._acceptor.votes_for(one)]:

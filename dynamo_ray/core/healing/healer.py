@@ -42,7 +42,7 @@ from dynamo_ray.core.messages.paxos import (
     Vote,
 )
 from dynamo_ray.core.messages.unions import HealingRequest, NodeReply, NodeRequest, PeerResult
-from dynamo_ray.core.pace import RateLimiter
+from dynamo_ray.core.pace import NEXT_TICK, RateLimiter
 from dynamo_ray.core.settings import Settings
 
 FAILURE_PAUSE_MS = 100  # so that a failing disk is not tried for one partition after another
@@ -101,6 +101,13 @@ class Healer:
         return self._schedule.failed
 
     # ---- events
+
+    @property
+    def wake_ms(self) -> int:
+        has_work = self._missed or any(self._reports.to.values()) or any(self._schedule)
+        if has_work or self._has_demand or self._without_votes or not self._runner.is_idle:
+            return NEXT_TICK
+        return self._periodic_ms or NEXT_TICK
 
     def on_tick(
         self, now_ms: int, unreachable: frozenset[bytes], earlier: frozenset[bytes], has_room: bool

@@ -34,6 +34,10 @@ class Runner:
         self._replies[node] = reply
         return self.advance(now_ms)
 
+    @property
+    def is_idle(self) -> bool:
+        return self._steps is None
+
     def advance(self, now_ms: int) -> list[Effect]:
         """Perform steps until one has to wait."""
         self.now_ms = max(self.now_ms, now_ms)

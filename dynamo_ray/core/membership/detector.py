@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
-from math import ceil, dist, exp, log1p
+from math import ceil, dist, exp, inf, log1p
 from typing import NamedTuple
 
 from dynamo_ray.core.settings import Times
@@ -25,6 +25,9 @@ DEVIATIONS = 5.22599
 MAX_TIMEOUT_FACTOR = 4.0  # the maximum timeout, as a multiple of suspect_s
 WINDOW = 200  # number of intervals kept, which is 20 s of heartbeats
 PINGS_PER_BEAT = 10  # with up to this many nodes, every node is pinged on every heartbeat
+# A node that is pinged by the other one looks at its own connection only every so many beats, and
+# skips so many pings in a row, at most.
+PASSIVE_INTERVALS, MAX_SKIPPED_PINGS = 2, 5
 LN_10 = 2.302585092994046
 
 
@@ -112,6 +115,18 @@ class FailureDetector:
         new = frozenset({node}) - self.suspected
         self.suspected |= new
         return new
+
+    @property
+    def wake_at(self) -> float:
+        """The time from which a tick may suspect a node; 0 while one is suspected."""
+        if self.suspected:
+            return 0.0
+        last = min([history.last for history in self._histories.values()], default=inf)
+        return last + self._min_timeout_s
+
+    def on_awake(self, now: float) -> None:
+        """Note that this process has not stalled, although a tick was left out."""
+        self._last_tick = now
 
     def on_tick(self, now: float) -> frozenset[bytes]:
         if self._is_stalled(now):

@@ -157,6 +157,10 @@ class Subscribers:
             assert self.count >= 0
             self._end(watch)
 
+    @property
+    def is_idle(self) -> bool:
+        return not (self._by_id or self._dropped)
+
     def on_tick(self, now: float) -> None:
         for one in self._deadlines.pop_due(now):
             if one.held is None:

@@ -39,7 +39,7 @@ from dynamo_ray.core.messages.unions import (
     PeerResult,
 )
 from dynamo_ray.core.node.write_admission import WriteAdmission
-from dynamo_ray.core.pace import IdleTime, Pacer, RateLimiter
+from dynamo_ray.core.pace import NEXT_TICK, IdleTime, Pacer, RateLimiter
 from dynamo_ray.core.repair.contact import Contact
 from dynamo_ray.core.repair.emptying import Emptying
 from dynamo_ray.core.repair.handoff import Handoff
@@ -94,6 +94,15 @@ class BackgroundWork:
         self.sweeper = Sweeper(replica, self.reaper, settings.times)
         self.source = TransferSource(replica, settings)
         self.target = TransferTarget(replica, granted)
+
+    @property
+    def wake_ms(self) -> int:
+        is_idle = self._replica.is_idle and self.source.is_idle and self.target.is_idle
+        is_idle &= self.sync.current is None and self.idle_time.is_measured
+        if not is_idle or self.is_catching_up or self.emptying.is_closed:
+            return NEXT_TICK
+        sweep_ms = self.sweeper.wake_ms(self._admission.memory.is_full)
+        return min(sweep_ms, self.reaper.wake_ms, self.rounds.wake_ms)
 
     def deliver_hints(self, now_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
         """Send a block of hinted copies to each owner that can take one, once per tick."""

@@ -281,6 +281,10 @@ class ConfirmedBookmarks:
         slot = self._slots.setdefault(now_ms // self._slot_ms, {})
         slot[bookmark.node] = max(bookmark, slot.get(bookmark.node, bookmark))
 
+    @property
+    def is_idle(self) -> bool:
+        return not self._slots
+
     def take_due(self, now_ms: int) -> list[Bookmark]:
         last = now_ms // self._slot_ms - (SLOTS_PER_LIFETIME - 1)
         due = [number for number in self._slots if number <= last]

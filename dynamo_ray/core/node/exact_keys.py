@@ -31,7 +31,7 @@ from dynamo_ray.core.messages.watches import Poll
 from dynamo_ray.core.node.background import BackgroundWork
 from dynamo_ray.core.node.log_wait import LogWait
 from dynamo_ray.core.node.write_admission import READ_ONLY, WriteAdmission
-from dynamo_ray.core.pace import PriorityLimiter
+from dynamo_ray.core.pace import NEXT_TICK, NO_TICK, PriorityLimiter
 from dynamo_ray.core.repair.transfer_target import UNKNOWN_TRANSFER
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
@@ -115,6 +115,13 @@ class ExactKeys:
             effects = [*effects, *self._watches.on_changed()]
         return effects
 
+    @property
+    def wake_ms(self) -> int:
+        is_logged = self._log_wait.is_idle(*self._owner.registers.positions)
+        if self.pending or not (is_logged and self._watches.is_idle):
+            return NEXT_TICK
+        return min(self._owner.wake_ms, self.healer.wake_ms)
+
     def on_tick(self, now_ms: int, wall_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
         self._log_wait.on_tick(*self._owner.registers.positions)
         self._admission.is_vote_log_stuck = self._log_wait.is_stuck
@@ -143,6 +150,7 @@ class NoExactKeys:
     """Refuses exact keys until the node votes, which an upgrade can delay (features.py)."""
 
     healer = None
+    wake_ms = NO_TICK
     pending = ()
 
     def on_request(self, to: ReplyTo, *_: object) -> Sequence[Effect]:

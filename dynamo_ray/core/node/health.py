@@ -53,6 +53,10 @@ class NodeHealth:
     def on_missed(self, partitions: Sequence[int]) -> None:
         self._rounds.on_missed(partitions)
 
+    def on_awake(self, now_s: float) -> None:
+        """Note that the node has not stalled, although a tick was left out."""
+        self._ticked_s = now_s
+
     def on_tick(self, now_s: float) -> None:
         self._rounds.is_unused &= not self._node.replica.queue.held
         self._check_absence(now_s)

@@ -18,6 +18,9 @@ class LogWait:
         self._position = 0
         self._ticks = 0
 
+    def is_idle(self, done: int, last: int) -> bool:
+        return done >= last and not self._ticks
+
     def on_tick(self, done: int, last: int) -> None:
         """Take the positions of the last record that holds up no reply, and of the newest."""
         if done >= min(self._position, last):  # a failed append lowers `last`

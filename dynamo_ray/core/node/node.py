@@ -71,6 +71,7 @@ from dynamo_ray.core.node.ranges import RangeQueries
 from dynamo_ray.core.node.repair_requests import RepairRequests
 from dynamo_ray.core.node.request_checks import check_deadline, is_client_work, is_corrupt_block
 from dynamo_ray.core.node.write_admission import READ_ONLY, WriteAdmission
+from dynamo_ray.core.pace import NEXT_TICK
 from dynamo_ray.core.repair.emptying import DRAINED
 from dynamo_ray.core.replica.replica import CORRUPT, Replica
 from dynamo_ray.core.settings import Durability, Settings
@@ -122,6 +123,7 @@ class Node:
         # The latest times that events have brought, for events that come without one.
         self._now_ms = 0
         self._wall_ms = 0
+        self._had_events = True  # since the last tick; or that one had effects, or lacked a node
         if exact is not None:
             self.begin_exact(exact)
         self.on_placement(placement)
@@ -229,6 +231,7 @@ class Node:
 
     def finish(self, effects: Sequence[Effect]) -> list[NodeEffect]:
         """Turn the effects of the node's parts into those that its server performs now."""
+        self._had_events = True
         out: list[NodeEffect] = []
         for effect in self.exact_keys.with_pending(effects):
             if isinstance(effect, Reply):
@@ -346,6 +349,15 @@ class Node:
             self.on_time(time, now_s)
         self.background.reaper.on_time(wall_ms, time.passed_ms(now_s), unreachable)
 
+    @property
+    def wake_ms(self) -> int:
+        """The time from which a tick has work, beyond aging the caches, which can wait a second."""
+        is_logged = self._log_wait.is_idle(self.replies.answerable, self.replica.queue.last)
+        has_fault = self.admission.log_failed or self.has_unlogged or not self.replica.knows_time
+        if self._had_events or has_fault or not (is_logged and self._ranges.is_idle):
+            return NEXT_TICK
+        return min(self.background.wake_ms, self.exact_keys.wake_ms)
+
     def on_tick(self, now_ms: int, wall_ms: int, unreachable: frozenset[bytes]) -> list[NodeEffect]:
         self._now_ms = now_ms
         self._wall_ms = wall_ms
@@ -359,7 +371,9 @@ class Node:
         if self.is_closed:
             effects += self.background.emptying.on_tick(now_ms, unreachable, self._is_empty())
         effects += self.exact_keys.on_tick(now_ms, wall_ms, unreachable)
-        return self.finish(effects)
+        out = self.finish(effects)
+        self._had_events = bool(effects or out or unreachable)
+        return out
 
     def on_wake(self, now_ms: int) -> list[NodeEffect]:
         """Handle the timer of a `Wake`. Each part gets every timer, and checks what is due."""
@@ -414,7 +428,7 @@ class Node:
         has_new_ring = placement.ring is not self._ring
         self._ring = placement.ring
         self._view = placement.view
-        self._is_view_saved = False
+        self._is_view_saved, self._had_events = False, True
         self.is_removed = self.replica.node in placement.view.removals
         self.replica.on_placement(placement)
         self.background.on_placement(placement)

@@ -61,6 +61,10 @@ class RangeQueries:
         """Refuse all waiting range requests, because the ring has changed since they arrived."""
         self._waiting = deque((to, None) for to, _ in self._waiting)
 
+    @property
+    def is_idle(self) -> bool:
+        return not self._waiting
+
     def on_tick(self, now_ms: int) -> Sequence[Effect]:
         self._indexes[True].on_tick(now_ms)
         # A node's state machines all receive each other's timers, so duplicate timers can build up

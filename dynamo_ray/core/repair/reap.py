@@ -66,6 +66,7 @@ from dynamo_ray.core.membership.cluster_time import TOLERANCE_S
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import Effect, Send, Wake
 from dynamo_ray.core.messages.repair import Confirm, Confirmed, Reap
+from dynamo_ray.core.pace import NEXT_TICK, NO_TICK
 from dynamo_ray.core.repair.backed_up import BackedUp
 from dynamo_ray.core.replica.blocks import read_block
 from dynamo_ray.core.replica.replica import Replica
@@ -312,6 +313,10 @@ class Reaper:
 
     # ---- steps 1 to 3: the two rounds
 
+    @property
+    def wake_ms(self) -> int:
+        return NEXT_TICK if self._round or self._reaping else self._queue.wake_ms
+
     def on_tick(self, now_ms: int) -> list[Effect]:
         self._queue.on_tick(now_ms)
         return self._begin_round()
@@ -452,6 +457,14 @@ class BatchQueue:
     def clear(self) -> None:
         for batches in self.filling, self.ready, self.waiting, self._under_way:
             batches.clear()
+
+    @property
+    def wake_ms(self) -> int:
+        if not self._under_way:
+            return NEXT_TICK if self.key_count else NO_TICK
+        batches = *self.filling.values(), *self.waiting
+        due_ms = min((batch.due_ms or NEXT_TICK for batch in batches), default=NEXT_TICK)
+        return NEXT_TICK if self.ready else due_ms
 
     def on_tick(self, now_ms: int) -> None:
         """Move the batches whose time has come to `ready`."""

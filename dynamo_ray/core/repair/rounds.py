@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.membership.ring import Ring
-from dynamo_ray.core.pace import NEVER
+from dynamo_ray.core.pace import NEVER, NEXT_TICK, NO_TICK
 
 FIRST_ROUND_S = 2.0  # lets the other nodes of a new cluster start
 NOTICE_S = 2.0  # within which a coordinator notices that a node is back
@@ -182,6 +182,15 @@ class RepairSchedule:
         """The monotonic time of the most overdue partition's last anti-entropy comparison."""
         oldest = (next(iter(other.led.values())) for other in self._others.values() if other.led)
         return min(oldest, default=self._now_ms)
+
+    @property
+    def wake_ms(self) -> int:
+        others = self._others.values()
+        if self._now_ms == NEVER or self._running or any(x.queue or x.demanded for x in others):
+            return NEXT_TICK
+        if not any(other.led for other in others):
+            return NO_TICK
+        return max(self._first_round_ms, self.oldest_ms + self._repair_ms)
 
     def on_tick(
         self, now_ms: int, unreachable: frozenset[bytes], is_quiet: bool = True, idle: float = 1.0

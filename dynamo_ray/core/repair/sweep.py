@@ -8,9 +8,11 @@ low pace.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from math import ceil
 from typing import Any
 
 from dynamo_ray.core.messages.effects import Effect, Wake
+from dynamo_ray.core.pace import NEXT_TICK
 from dynamo_ray.core.repair.forget import drop, purge
 from dynamo_ray.core.repair.reap import Reaper
 from dynamo_ray.core.replica.replica import Replica
@@ -41,12 +43,23 @@ class Sweeper:
         self.kept_for_backups = 0
         """The dead keys that waited for `grace_s` in the last scan."""
 
-    def on_tick(self, now_ms: int, is_full: bool) -> list[Effect]:
+    def wake_ms(self, is_full: bool) -> int:
+        if self._dead is not None or self._clocks is not None:
+            return NEXT_TICK
+        return min(self._dead_due_ms(is_full), self._clocks_due_ms)
+
+    def _dead_due_ms(self, is_full: bool) -> int:
         pause_s = min(FULL_SCAN_S if is_full else SCAN_S, self._longest_pause_s)
-        if self._dead is None and now_ms >= self._began_ms + pause_s * 1000:
+        return self._began_ms + ceil(pause_s * 1000)
+
+    @property
+    def _clocks_due_ms(self) -> int:
+        return self._clocks_began_ms + ceil(min(CLOCK_SCAN_S, self._longest_pause_s) * 1000)
+
+    def on_tick(self, now_ms: int, is_full: bool) -> list[Effect]:
+        if self._dead is None and now_ms >= self._dead_due_ms(is_full):
             self._dead, self._began_ms = self._scan_for_dead(), now_ms
-        pause_s = min(CLOCK_SCAN_S, self._longest_pause_s)
-        if self._clocks is None and now_ms >= self._clocks_began_ms + pause_s * 1000:
+        if self._clocks is None and now_ms >= self._clocks_due_ms:
             self._clocks, self._clocks_began_ms = self._scan_clocks(), now_ms
         effects = self._step(now_ms)
         self._clocks = _advance(self._clocks, CLOCK_STEP_COST)

@@ -65,9 +65,11 @@ class TransferTarget:
         self._tokens = 0
         self._now_ms = 0
         self._keys = self._walk()
+        self._is_clean = self._was_clean_so_far = False
 
     def on_placement(self, placement: Placement) -> None:
         self._placement, view = placement, placement.view
+        self._is_clean = self._was_clean_so_far = False
         self._offered -= self._replica.owned
         if self._granted:
             slots, copies = placement.inherited(self._replica.node), placement.ring.copies
@@ -154,6 +156,11 @@ class TransferTarget:
         self._replica.doubted -= {grant.partition}
         return [Reply(grant.to, TransferCommitted(), self._replica.queue.last, durable=True)]
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether the last walk over the partitions of other nodes has found no key."""
+        return self._is_clean
+
     def on_tick(self, now_ms: int, retried_ms: int = 0) -> list[Effect]:
         """Clean up some keys. Their puts are remembered from the wall time `retried_ms` on."""
         self._now_ms = now_ms
@@ -199,9 +206,11 @@ class TransferTarget:
             if owned is not self._replica.owned:
                 owned = self._replica.owned
                 others = sorted(frozenset(range(len(maps))) - owned)
+            self._is_clean, self._was_clean_so_far = self._was_clean_so_far, True
             for at in range(0, len(others) or 1, PARTITIONS_PER_TICK):
                 some = others[at : at + PARTITIONS_PER_TICK]
                 for partition in compress(some, map(maps.__getitem__, some)):
+                    self._is_clean = self._was_clean_so_far = False
                     yield from self._unneeded_copies(partition)
                 yield None
 

@@ -116,6 +116,10 @@ class MerkleForest:
         if self._passes.pop(partition, None) is not None:
             self._stale[partition][:] = b"\1" * BUCKETS
 
+    @property
+    def is_idle(self) -> bool:
+        return not self._passes
+
     def on_tick(self) -> None:
         self._ticks += 1
         self._effort = COST_PER_TICK

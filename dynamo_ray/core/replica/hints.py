@@ -85,6 +85,10 @@ class Hints:
         """Take no copies beyond W while `memory` exceeds `max_bytes`."""
         self._max_memory = max_bytes
 
+    @property
+    def is_idle(self) -> bool:
+        return not (self._has_refused or any(self._for_owner.values()))
+
     def on_tick(self) -> None:
         # Each change of `is_full` makes all coordinators rebuild their routes.
         is_low = self.room < RESUME_SHARE * min(self._max_beyond_w, self._max_memory)

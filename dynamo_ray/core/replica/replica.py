@@ -484,6 +484,11 @@ class Replica:
             node for node, record in records if published_level(record) < Level.BLOCKS
         )
 
+    @property
+    def is_idle(self) -> bool:
+        has_work = self._corrections.waiting or self.in_doubt
+        return self.hints.is_idle and self.forest.is_idle and not has_work
+
     def on_tick(self, now_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
         """Age the caches, and send the copies kept for other nodes to those that are reachable."""
         self._full.clear()

@@ -24,7 +24,6 @@ static bool wants(InlineConnection *conn, Slice payload, uint64_t call, uint64_t
         return (size_t)conn->index < coord->peer_count &&
                find_call(&coord->peers[conn->index].calls, call) != NULL;
     if (may_skip(coord, conn, payload)) return true;
-    if (kind == PING) return coord->serving.server != NULL; /* if idle, Python costs less */
     if (kind != CLIENT_EXACT) return kind == CLIENT_GET || kind == CLIENT_PUT;
     if (payload.size > PREVIEW_BYTES) return true;
     return read_client_frame(&coord->parsed, &coord->limits, payload.ptr, payload.size);
@@ -211,9 +210,8 @@ int answer_inline(Coordinator *coord, Pending *req) {
     return 1;
 }
 
-/* Answer a client's ping, as Connection._on_ping does. Clients ping when answers are late. If that
- * ended inline serving, answers would stay late. Returns 1, 0 for other messages, or -1 on error.
- */
+/* Answer a ping that lies between a client's requests; loop/heartbeats.h takes the others. If it
+ * ended inline serving, late answers would stay late. Returns 1, 0 for other messages, or -1. */
 static int answer_ping(Coordinator *coord, InlineConnection *conn, Slice payload) {
     Reader reader = {payload.ptr, payload.ptr + payload.size, false};
     size_t fields = read_array(&reader);

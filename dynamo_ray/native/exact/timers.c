@@ -294,6 +294,11 @@ static PyObject *timers_pop_due(Timers *self, PyObject *args) {
     return due;
 }
 
+static PyObject *timers_first_due_ms(Timers *self, PyObject *Py_UNUSED(unused)) {
+    if (self->bucket_count == 0) Py_RETURN_NONE;
+    return PyLong_FromLongLong(self->buckets[self->bucket_count - 1]->number * BUCKET_MS);
+}
+
 static void move_timer(Cell *cell, long long *budget) {
     uintptr_t before = (uintptr_t)cell->timer;
     Timer *timer = cell->timer = slab_move(cell->timer, budget);
@@ -335,6 +340,7 @@ static PyMethodDef timers_methods[] = {
     {"schedule", (PyCFunction)timers_schedule, METH_VARARGS, NULL},
     {"unschedule", (PyCFunction)timers_unschedule, METH_O, NULL},
     {"defragment", (PyCFunction)timers_defragment, METH_VARARGS, NULL},
+    {"first_due_ms", (PyCFunction)timers_first_due_ms, METH_NOARGS, NULL},
     {"pop_due", (PyCFunction)timers_pop_due, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},
 };

@@ -112,6 +112,7 @@ bool server_end(InlineServer *server) {
     }
     Py_ssize_t conns = PyList_GET_SIZE(server->conns); /* a flush may have borrowed more */
     if (conns) server->ends++;
+    server->turns++;
     /* Return the sockets first, because releasing a fast path may send messages. */
     for (Py_ssize_t i = 0; i < conns; i++) {
         InlineConnection *conn = (InlineConnection *)PyList_GET_ITEM(server->conns, i);
@@ -123,6 +124,9 @@ bool server_end(InlineServer *server) {
         if (!held.ops->release(held.path)) keep_error(&error);
         Py_DECREF(held.path);
     }
+    for (Py_ssize_t i = 0; i < conns; i++)
+        if (!return_heartbeats((InlineConnection *)PyList_GET_ITEM(server->conns, i)))
+            keep_error(&error);
     for (Py_ssize_t i = 0; i < conns; i++) {
         InlineConnection *conn = (InlineConnection *)PyList_GET_ITEM(server->conns, i);
         if (!pass_buffer(conn, &conn->skipped)) keep_error(&error);
@@ -171,6 +175,10 @@ int serve_event(InlineConnection *conn) {
 
 bool server_receive(InlineConnection *conn, Slice chunk) {
     InlineServer *server = conn->server;
+    Py_ssize_t beats = take_heartbeats(conn, chunk);
+    if (beats < 0) return server_end(server); /* that keeps the exception, and returns false */
+    chunk = (Slice){chunk.ptr + beats, chunk.size - (size_t)beats};
+    if (beats && chunk.size == 0) return !server->must_end || server_end(server);
     int rc = is_wanted(conn, chunk) && frame_size(chunk.ptr) <= chunk.size ? borrow_conn(conn) : 0;
     if (rc == 1) rc = acquire_path(conn);
     Py_ssize_t handled = rc == 1 ? serve_input(conn, chunk) : rc;
@@ -232,6 +240,17 @@ static PyObject *conn_signal(InlineConnection *conn, PyObject *Py_UNUSED(unused)
     return ok ? PyBool_FromLong(rc) : NULL;
 }
 
+/* beat(): the `postponed` of a Peer's timer. */
+static PyObject *conn_beat(InlineConnection *conn, PyObject *Py_UNUSED(unused)) {
+    InlineServer *server = conn->server;
+    if (server->is_busy) Py_RETURN_NONE;
+    double next_at;
+    server->is_busy = true;
+    int rc = send_heartbeat(conn, &next_at);
+    server->is_busy = false;
+    return rc < 0 ? NULL : rc == 0 ? Py_NewRef(Py_None) : PyFloat_FromDouble(next_at);
+}
+
 /* InlineConnection(server, connection, write=None, cipher=None): see BorrowedSocket. */
 static PyObject *conn_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(kwargs)) {
     PyObject *server, *connection, *write = Py_None, *cipher = Py_None;
@@ -251,6 +270,8 @@ static int conn_traverse(InlineConnection *conn, visitproc visit, void *arg) {
     Py_VISIT(conn->connection);
     Py_VISIT(conn->path);
     Py_VISIT(conn->handler);
+    Py_VISIT(conn->pinger);
+    Py_VISIT(conn->ping_answers.delegator);
     Py_VISIT(conn->sock.write);
     return 0;
 }
@@ -260,6 +281,8 @@ static int conn_clear(InlineConnection *conn) {
     conn->is_closed = true;
     Py_CLEAR(conn->path);
     Py_CLEAR(conn->handler);
+    Py_CLEAR(conn->pinger);
+    Py_CLEAR(conn->ping_answers.delegator);
     Py_CLEAR(conn->sock.write);
     return 0;
 }
@@ -273,6 +296,7 @@ static void conn_dealloc(InlineConnection *conn) {
     PyMem_Free(conn->input.ptr);
     PyMem_Free(conn->skipped.ptr);
     PyMem_Free(conn->answers.ptr);
+    PyMem_Free(conn->own_pings.heard.ptr);
     Py_TYPE(conn)->tp_free(conn);
 }
 
@@ -281,6 +305,8 @@ static PyMethodDef conn_methods[] = {
     {"receive", (PyCFunction)conn_receive, METH_O, "Handle bytes that the connection received."},
     {"receive_more", (PyCFunction)conn_receive_more, METH_O,
      "Handle bytes, of which other connections have more."},
+    {"beat", (PyCFunction)conn_beat, METH_NOARGS,
+     "Send the ping that is due, and return the time of the next, or None if Python must do it."},
     {"signal", (PyCFunction)conn_signal, METH_NOARGS,
      "Handle a thread's signal, or return False if Python must do it."},
     {NULL, NULL, 0, NULL},
@@ -289,6 +315,8 @@ static PyMethodDef conn_methods[] = {
 static PyMemberDef conn_members[] = {
     {"is_closed", T_BOOL, offsetof(InlineConnection, is_closed), 0,
      "True if input must be ignored."},
+    {"pinger", T_OBJECT, offsetof(InlineConnection, pinger), 0,
+     "The Peer whose pings C code may send, or None."},
     {NULL, 0, 0, 0, NULL},
 };
 
@@ -361,6 +389,8 @@ static PyMethodDef server_methods[] = {
 static PyMemberDef server_members[] = {
     {"chunks", T_ULONGLONG, offsetof(InlineServer, chunks), READONLY,
      "The number of socket reads that were handled without ending inline serving."},
+    {"turns", T_ULONGLONG, offsetof(InlineServer, turns), READONLY,
+     "How often Python could take over, whether anything was borrowed or not."},
     {"ends", T_ULONGLONG, offsetof(InlineServer, ends), READONLY,
      "How often inline serving has ended."},
     {NULL, 0, 0, 0, NULL},

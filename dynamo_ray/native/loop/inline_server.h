@@ -8,6 +8,7 @@
  * the log. Everything else must wait for the end of inline serving. */
 #pragma once
 
+#include "loop/heartbeats.h"
 #include "loop/socket.h"
 
 typedef struct InlineServer InlineServer;
@@ -35,6 +36,9 @@ typedef struct InlineConnection {
     Buffer input;   /* read but not yet handled; for a local connection, its answers */
     Buffer skipped; /* whole frames from before `input`, which are left for Python */
     BorrowedSocket sock;
+    PyObject *pinger; /* the Peer whose pings C code may send, or NULL */
+    OwnPings own_pings;
+    PingAnswers ping_answers;
     Allowance allowance;
     int64_t small_keys; /* in this client's small requests that are unanswered and have no handle */
     Buffer answers;     /* for this client, until the inline server has read all sockets */
@@ -83,6 +87,7 @@ struct InlineServer {
     bool is_busy;
     bool has_callers; /* other threads may use the inline server, so it must not call Python */
     int epoll;
+    uint64_t turns;        /* how often Python could take over */
     uint64_t chunks, ends; /* the chunks served without Python; how often Python took over */
 };
 

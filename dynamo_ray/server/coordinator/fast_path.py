@@ -106,6 +106,7 @@ class CoordinatorFastPath:
         self._nodes: list[bytes] = []
         self._connections: list[Connection | None] = []
         self._routing = server.coordinator.routing  # as the C code knows it
+        self.was_used = False  # since the last tick
         self._old_clients: list[Connection] = []  # those that cannot decode `PutDone.degraded`
         self._has_routes = False
         self._is_draining = False
@@ -201,6 +202,7 @@ class CoordinatorFastPath:
         """
         if self._is_draining:
             return False
+        self.was_used = True
         self._update_routes()
         self._compiled.begin(now, wall_time_ms)
         return True
@@ -221,6 +223,7 @@ class CoordinatorFastPath:
         """
         if self._is_draining:
             return None
+        self.was_used = True
         self._update_routes()
         self.usual_allowance = None
         self._compiled.time_offset_s = self._server.time.offset_s
@@ -413,6 +416,10 @@ class CoordinatorFastPath:
         _, (puts, _), *_ = self.stats()
         self._server.coordinator.on_fast_puts(puts)
 
+    @property
+    def is_idle(self) -> bool:
+        return not (self.was_used or self._compiled.in_flight or self._compiled.lingering)
+
     def on_tick(self, now: float) -> None:
         if self._server.bypassed:
             self._count_puts()
@@ -432,6 +439,7 @@ class CoordinatorFastPath:
             pass
         self._server.coordinator.on_stale_reads(*self._compiled.stale_reads())
         self._late.collect(now)
+        self.was_used = False
 
     def update_distance(self, node: bytes) -> None:
         if node in self._indexes:

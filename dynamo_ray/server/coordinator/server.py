@@ -19,6 +19,7 @@ from dynamo_ray.core.coordination.nearness import node_ranks
 from dynamo_ray.core.coordination.node_conditions import NodeConditions
 from dynamo_ray.core.coordination.requests import RoutingContext
 from dynamo_ray.core.coordination.steps import TraceRecorder
+from dynamo_ray.core.lateness import KEPT_WAITS
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.levels import FIRST_REVISION, Level, config_bits, published_configs
 from dynamo_ray.core.membership.membership import COORDINATOR_ROLE, NODE_ROLE, MemberRecord, View
@@ -96,6 +97,8 @@ class CoordinatorServer(SlowPath):
         self._fast_path = fast_path_for(self)
         self._unawaited_replies = 0
         self._must_rank = True  # the nodes' places or distances have changed since the last tick
+        self._ticked_requests = 0
+        self._busy_ticks = 0  # until the estimates, which count ticks, have forgotten all requests
         self._check_level()
 
     def on_message(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
@@ -287,8 +290,26 @@ class CoordinatorServer(SlowPath):
         self.ordinary.on_exchanged(node)
         self.exact.on_exchanged(node)
 
+    def wake_at(self) -> float:
+        parts = self.coordinator, self.exact_requests, self.watches.machine, self._features
+        has_work = self._must_rank or self.bypassed or self._conditions.behind
+        if has_work or self._busy_ticks or self._has_served:
+            return 0.0
+        return super().wake_at() if all([x.is_idle for x in (*parts, *self.add_ons)]) else 0.0
+
+    @property
+    def _has_served(self) -> bool:
+        is_idle_in_c = self._fast_path is None or self._fast_path.is_idle
+        return self.requests != self._ticked_requests or not is_idle_in_c
+
+    def can_wait_for(self, node: bytes) -> bool:
+        is_slow = any(node in one.lateness.slow for one in self._speculations)
+        return super().can_wait_for(node) and not is_slow
+
     def on_tick(self) -> None:
         now = runtime.monotonic()
+        self._busy_ticks = KEPT_WAITS if self._has_served else max(0, self._busy_ticks - 1)
+        self._ticked_requests = self.requests
         if self._fast_path is not None:
             self._fast_path.on_tick(now)
         else:

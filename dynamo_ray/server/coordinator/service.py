@@ -53,6 +53,11 @@ class Service:
     def on_levels(self, nodes_support: Callable[[Level], bool]) -> None:
         """Turn this service's features on or off, according to whether all nodes support them."""
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether the service can do with one tick per second."""
+        return True
+
     def on_tick(self, now: float) -> None:
         """Run the service's periodic work. `now` is the monotonic time in seconds."""
 

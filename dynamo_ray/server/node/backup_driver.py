@@ -37,6 +37,10 @@ class BackupDriver:
     def report(self) -> dict[str, str]:
         return self._record.report(self._storage.store.identity.incarnation)
 
+    @property
+    def is_idle(self) -> bool:
+        return not self._record.has_gap
+
     def on_tick(self, now_s: float, is_mixed: bool) -> None:
         """Update and save the record. `is_mixed` says that some node runs an earlier release."""
         time = self._member.time

@@ -21,6 +21,10 @@ class CommandDriver:
         self._queue = CommandQueue[Request].of(node)
         self._is_busy = False  # in a step or a pause
 
+    @property
+    def is_idle(self) -> bool:
+        return not self._is_busy
+
     def on_message(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
         to_sort = partition_to_sort(kind, fields, self._member.ring.partitions)
         if due := self._queue.add((connection, call, kind, fields), to_sort, runtime.monotonic()):

@@ -145,6 +145,12 @@ class DiskCheckDriver:
             self._ask(node)
             self._advance()
 
+    @property
+    def is_idle(self) -> bool:
+        is_checked = self.may_serve and self.check.has_passed and not self.check.unheard
+        is_required = self._confirmed.is_idle and self._node.own_confirms == self._own_confirms
+        return is_checked and is_required and None not in self._told.values()
+
     def on_tick(self) -> None:
         now_ms, check = monotonic_ms(), self.check
         self._require_due()

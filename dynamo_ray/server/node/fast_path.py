@@ -45,6 +45,8 @@ class NodeFastPath:
         self._housekeeping, self._dispatch = housekeeping, dispatch
         self._compiled = compiled
         self._began = 0.0
+        self.has_lent_log = False
+        """Whether the C code may have appended records of which Python knows nothing yet."""
         self.lend_exact: Callable[[], object] = lambda: None
         """Hands the state machine for exact keys to the C code (inline_writes.py)."""
 
@@ -118,7 +120,9 @@ class NodeFastPath:
         if not self._hooks.may_log_at_once or not self._log.may_append_now(1):
             return None
         changes = max(0, min(MAX_INLINE_CHANGES, self._hooks.room_for_puts))
-        return self._log.storage.store.lend_log(self._housekeeping.trusted_bytes, changes)
+        log = self._log.storage.store.lend_log(self._housekeeping.trusted_bytes, changes)
+        self.has_lent_log = log is not None
+        return log
 
     def take_back_log(
         self, changes: FastChanges | None, logged: int, size: int, position: int, is_torn: bool
@@ -129,6 +133,7 @@ class NodeFastPath:
         segment's new length, and `position` is its last sequence number. `is_torn` means that the
         last append failed midway and must be truncated.
         """
+        self.has_lent_log = False
         self._log.storage.take_back_log(size, position, is_torn)
         if changes is not None:
             self._log.storage.appended = self._hooks.on_inline_logged(changes)

@@ -26,6 +26,10 @@ class NodeFeatureNegotiation(FeatureNegotiation):
     def on_view(self) -> None:
         self._features.on_view(self._server.view, self.nodes_support)
 
+    @property
+    def is_idle(self) -> bool:
+        return not (self._features.is_held_back or self.is_mixed)
+
     def on_tick(self) -> None:
         if self._features.is_held_back:
             super().on_tick()

@@ -37,13 +37,16 @@ class FileWatch:
         self._is_rewriting = False
         self._config_file = config_file_of(log.storage.disk.name)
 
-    def on_tick(self) -> None:
+    def check_holder(self) -> None:
         storage = self._driver.storage
         if holder := storage.store.lost_to:  # rule one-holder
             runtime.end_process(
                 f"{holder} has taken over {storage.disk.name}, so this node's data is out of date"
                 " and it stops; run the cluster on only one of the machines that share its folder"
             )
+
+    def on_tick(self) -> None:
+        self.check_holder()
         if (now_s := runtime.monotonic()) < self._next_check_s:
             return
         self._next_check_s = now_s + CHECK_EVERY_S

@@ -17,11 +17,17 @@ class FsyncWatch:
         self._log, self._registers = log, registers
         self._ordinary, self._exact = FsyncTimes(), FsyncTimes()
         self._unsynced = UnsyncedWrites()
+        self._written_at: float | None = None  # of the first write since the last tick, if known
+
+    def on_written(self, now: float) -> None:
+        """Note that the log has a write that no tick has seen."""
+        self._written_at = self._written_at or now
 
     def on_tick(self) -> None:
         now, fsyncs = runtime.monotonic(), self._log.storage.fsyncs
         self._ordinary.on_tick(now, fsyncs.count, fsyncs.total_s, self._log.is_syncing)
-        self._unsynced.on_tick(now, self._log.node.synced, last_acknowledged(self._log.node))
+        seen_at, self._written_at = self._written_at or now, None
+        self._unsynced.on_tick(seen_at, self._log.node.synced, last_acknowledged(self._log.node))
         if (votes := self._registers.log) is not None:
             fsyncs = votes.fsyncs
             self._exact.on_tick(now, fsyncs.count, fsyncs.total_s, self._registers.is_writing)

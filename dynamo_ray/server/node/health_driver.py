@@ -48,6 +48,13 @@ class HealthDriver:
             return {}
         return {"left_s": round(max(0.0, ends_s - runtime.wall_s()), 1) if ends_s else None}
 
+    @property
+    def is_idle(self) -> bool:
+        return not self._relayed.owners
+
+    def on_awake(self, now_s: float) -> None:
+        self._health.on_awake(now_s)
+
     def on_tick(self) -> None:
         now_s = runtime.monotonic()
         self._health.on_tick(now_s)

@@ -56,6 +56,12 @@ class Housekeeping:
             self._next_check_s = 0.0
             self._check_if_due(asyncio.get_running_loop().time())
 
+    @property
+    def is_idle(self) -> bool:
+        is_compact = self._defragmenter is None or self._defragmenter.is_idle
+        is_checked = bool(self._next_check_s) and self._capacity.has_room
+        return is_compact and is_checked and not any(one.running for one in self._schedulers)
+
     def on_tick(self, now_s: float) -> None:
         if self._defragmenter is not None:
             self._defragmenter.on_tick(now_s)

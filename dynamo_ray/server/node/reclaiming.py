@@ -56,6 +56,10 @@ class Defragmenter:
         self._pass: Iterator[bool] | None = None
         self._next_pass_s = 0.0
 
+    @property
+    def is_idle(self) -> bool:
+        return self._pass is None and self._library.slab_usage()[2] <= SLACK_BYTES
+
     def on_tick(self, now_s: float) -> None:
         used, scattered, empty = self._library.slab_usage()
         if empty > SLACK_BYTES:

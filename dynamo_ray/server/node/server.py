@@ -414,6 +414,28 @@ class NodeServer(Member):
 
     # ---- ticks
 
+    def wake_at(self) -> float:
+        drivers = self.disk_check, self.health, self.housekeeping, self._features, self._backups
+        is_idle = all([one.is_idle for one in drivers]) and self._commands.is_idle
+        if not (is_idle and self.node.is_view_saved) or self.log.is_syncing or self._unreachable():
+            return 0.0
+        at = min(super().wake_at(), max(0, self.node.wake_ms) / 1000)
+        if self._has_unsynced:
+            passed_s = asyncio.get_running_loop().time() - self.log.synced_at
+            at = min(at, runtime.monotonic() + self.settings.times.sync_s - passed_s)
+        return at
+
+    @property
+    def _has_unsynced(self) -> bool:
+        return self.log.wants_sync or (self.fast_path is not None and self.fast_path.has_lent_log)
+
+    def on_awake(self, now: float) -> None:
+        super().on_awake(now)
+        self.health.on_awake(now)
+        self._files.check_holder()
+        if self._has_unsynced:
+            self._fsyncs.on_written(now)
+
     def on_tick(self) -> None:
         if self._closing:
             return

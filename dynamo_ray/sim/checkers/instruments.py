@@ -43,6 +43,7 @@ from dynamo_ray.server.node.register_store import RegisterStore
 from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.server.node.storage import NodeStorage
 from dynamo_ray.sim.checkers.mints import PutId
+from dynamo_ray.sim.checkers.ticks import check_ticks
 from dynamo_ray.sim.checkers.witness import witness_of
 from dynamo_ray.sim.faults.releases import restrict
 from dynamo_ray.sim.hosts import Hosts, NodeHost
@@ -76,6 +77,7 @@ def install(patches: Patches, cluster: Hosts) -> None:
     _observe_clients(patches, cluster)
     _observe_nodes(patches, cluster)
     _observe_logs(patches, cluster)
+    check_ticks(patches, cluster)
     patches.set(runtime, end_process=lambda why: _current_node(cluster).fail(why))
     patches.set(disk_check, restart=lambda verdict: _current_node(cluster).restart_for(verdict))
     # Simulated states are small, so lower the size threshold to exercise delta records.

@@ -358,6 +358,7 @@ class Stream(asyncio.Transport):
 
     def _receive(self, chunk: bytes) -> None:
         if self.inline is None:
+            self.process.turns += 1
             self._protocol.data_received(chunk)
             return
         try:

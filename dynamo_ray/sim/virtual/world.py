@@ -19,6 +19,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain
 from math import ulp
 from random import Random
@@ -177,14 +178,12 @@ class World:
             self.enter(process)
         self.events += 1
         try:
-            if (
-                process is not None
-                and process.is_serving_inline
-                and not hasattr(callback, "is_served_inline")
-            ):
-                process.end_inline_serving()
-                if entry.callback is None:  # that has cancelled this timer
-                    return
+            if process is not None and not hasattr(callback, "is_served_inline"):
+                process.turns += 1
+                if process.is_serving_inline:
+                    process.end_inline_serving()
+                    if entry.callback is None:  # that has cancelled this timer
+                        return
             if entry.context is None:
                 callback(*entry.args)
             else:
@@ -323,6 +322,29 @@ class Sockets(Protocol):
     def connect(self, process: Process, host: str, port: int, /) -> Any: ...
 
 
+class InlineTimer:
+    """A timer that can postpone itself without ending inline serving, as in wire/event_loop.py."""
+
+    def __init__(
+        self, process: Process, due: float, postponed: Callable[[], float | None], callback: Any
+    ) -> None:
+        self._process, self._postponed, self._callback = process, postponed, callback
+        self._entry = process.call_later(due - runtime.monotonic(), self._on_due)
+
+    def cancel(self) -> None:
+        self._entry.cancel()
+
+    def _on_due(self) -> None:
+        process, due = self._process, self._postponed()
+        process.is_serving_inline = True
+        if due is None:
+            self._entry = process.call_soon(self._callback)
+        else:
+            self._entry = process.call_later(due - runtime.monotonic(), self._on_due)
+
+    _on_due.is_served_inline = True  # type: ignore[attr-defined]
+
+
 class Process(asyncio.AbstractEventLoop):
     """A simulated process: an asyncio event loop with only the methods that dynamo_ray uses."""
 
@@ -349,6 +371,8 @@ class Process(asyncio.AbstractEventLoop):
         self.inline_server: Any = None
         """The C server that handles network input without asyncio callbacks, or None if unused."""
         self.is_serving_inline = False
+        self.turns = 0
+        """The number of callbacks that Python has handled."""
         self._readers: dict[int, Callable[[], None]] = {}
         self._signals: dict[int, Any] = {}
         if self.clocks.is_stopped:
@@ -358,6 +382,13 @@ class Process(asyncio.AbstractEventLoop):
         """Pass the input of future connections directly to the C fast path, if it is compiled."""
         if (compiled := module()) is not None:
             self.inline_server = compiled.InlineServer(runtime.monotonic, runtime.wall_ms)
+            self.call_unless_postponed = partial(InlineTimer, self)
+
+    @property
+    def activity(self) -> int | None:
+        """A number that changes whenever callbacks run, as in wire/event_loop.py."""
+        server = self.inline_server
+        return None if server is None else self.turns + server.turns + server.chunks
 
     def open_inline(self, connection: Any, stream: Any) -> Any:
         if self.inline_server is not None and (compiled := module()) is not None:
@@ -373,7 +404,7 @@ class Process(asyncio.AbstractEventLoop):
         return self._signals[fd]
 
     def close_inline(self, inline: Any, fd: int) -> None:
-        inline.is_closed = True
+        inline.is_closed, inline.pinger = True, None
         self._signals.pop(fd, None)
 
     def on_signal(self, fd: int) -> None:
