@@ -196,12 +196,11 @@ def start_workers_directly(block: ExitStack) -> None:
 
     def start_raylet(node: Any, *args: object, **options: object) -> object:
         with suppress(OSError, *CHANGED):
-            usual = Path(node._ray_params.setup_worker_path)
-            if usual == Path(node._ray_params.worker_path).with_name(script.name):
-                # A copy, because this package may be replaced while that Ray runs.
-                copy = Path(node.get_session_dir_path(), script.name)
-                copy.write_bytes(script.read_bytes())
-                node._ray_params.setup_worker_path = str(copy)
+            # A copy, because this package may be replaced while that Ray runs.
+            copy = Path(node.get_session_dir_path(), script.name)
+            copy.write_bytes(script.read_bytes())
+            os.symlink(node._ray_params.setup_worker_path, f"{copy}.usual")
+            node._ray_params.setup_worker_path = str(copy)
         return original(node, *args, **options)
 
     block.enter_context(_replaced(kind, "start_raylet", start_raylet))

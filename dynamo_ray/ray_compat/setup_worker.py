@@ -1,8 +1,9 @@
 """A script that takes the place of Ray's `setup_worker.py`, in a Ray that dynamo_ray starts.
 
 Ray runs it before each worker with a `runtime_env`. Ray's own imports all of Ray, which takes as
-long as the worker's start. This one only sets variables, and leaves all other cases to that one.
-It must keep its name, by which the raylet skips it, and import nothing of dynamo_ray.
+long as the worker's start. This one only sets variables, and leaves all other cases to that one,
+to which the link `setup_worker.py.usual` leads. It must keep its name, by which the raylet skips
+it, and import nothing of dynamo_ray.
 """
 
 from __future__ import annotations
@@ -28,9 +29,7 @@ def plain_variables(arguments: list[str]) -> dict[str, str] | None:
 
 def main(arguments: list[str]) -> None:
     if (variables := plain_variables(arguments)) is None:
-        worker = next(one for one in arguments if one.endswith(".py"))
-        own = os.path.join(os.path.dirname(worker), os.path.basename(__file__))
-        os.execv(sys.executable, [sys.executable, own, *arguments])
+        os.execv(sys.executable, [sys.executable, os.readlink(f"{__file__}.usual"), *arguments])
     rest = [one for one in arguments if not one.startswith((CONTEXT, LANGUAGE))]
     os.execve(sys.executable, [sys.executable, *rest], os.environ | variables)
 
