@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, Protocol
 
 from dynamo_ray.core.membership.delays import Stalls
@@ -34,9 +35,19 @@ class Ticking(Protocol):
         """Note that the process has run in time for a tick that was left out."""
 
 
+@contextmanager
+def _logging_errors() -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:
+        stop_if_invariant_failed(error)
+        _log.exception("unexpected error in the periodic tick; retrying at the next tick")
+
+
 class Ticks:
     """The times of one member's ticks, which `tick` performs.
 
+    _awake_at  the time at which the last tick began, or was left out
     _due       the time of the next tick, whether it will be left out or not
     _latest    the time from which none is left out, because of the periodic checks
     _wake_at   the member's last answer, and
@@ -46,18 +57,15 @@ class Ticks:
     def __init__(self, member: Ticking, tick: Callable[[float], None]) -> None:
         self._member, self._tick = member, tick
         self.schedule, self.stalls = TickSchedule(), Stalls()
-        self._due = self._latest = self._wake_at = 0.0
+        self._awake_at = self._due = self._latest = self._wake_at = 0.0
         self._activity: int | None = None
 
     async def run(self) -> None:
         self._loop: Any = asyncio.get_running_loop()
         while True:
-            now = runtime.monotonic()
-            try:
+            self._awake_at = now = runtime.monotonic()
+            with _logging_errors():
                 self._tick(now)
-            except Exception as error:
-                stop_if_invariant_failed(error)
-                _log.exception("unexpected error in the periodic tick; retrying at the next tick")
             if now >= self._latest:
                 rest_s = min(REST_S, self._member.settings.times.sync_s)
                 self._latest = runtime.monotonic() + rest_s
@@ -71,6 +79,7 @@ class Ticks:
         self._due = self.schedule.wait_s(self._member.settings.times.tick_s) + runtime.monotonic()
 
     async def _sleep(self) -> None:
+        self._activity = None  # the count does not change for the rest of this turn of the loop
         if self._member.listener is None or not hasattr(self._loop, "call_unless_postponed"):
             return await runtime.sleep(self._due - runtime.monotonic())
         woken = self._loop.create_future()
@@ -84,16 +93,18 @@ class Ticks:
 
     def _leave_out(self) -> float | None:
         """Return the time of the next tick if the present one is needless, and otherwise None."""
-        if self.is_needed(now := runtime.monotonic()):
-            return None
-        self.stalls.on_tick(now, self._due)
-        self._member.on_awake(now)
-        self._plan()
-        return self._due
+        with _logging_errors():
+            if not self.is_needed(now := runtime.monotonic()):
+                self.stalls.on_tick(now, self._due)
+                self._member.on_awake(now)
+                self._awake_at = now
+                self._plan()
+                return self._due
+        return None
 
     def is_needed(self, now: float) -> bool:
         # After a stall, several parts have to make up for it.
-        if now >= self._latest or now > self._due + self._member.settings.times.tick_s:
+        if now >= self._latest or now > self._awake_at + 2 * self._member.settings.times.tick_s:
             return True
         activity = getattr(self._loop, "activity", None)
         if activity is None or activity != self._activity:

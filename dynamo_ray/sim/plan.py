@@ -92,8 +92,8 @@ class Plan:
     """If True, nodes take frequent snapshots and use short log segments, for faults to damage."""
     native: bool = False
     inline_serving: bool = False
-    all_ticks: bool = False  # members leave out none, and checkers/ticks.py checks each
     """If True, C code serves requests straight from the sockets, bypassing asyncio callbacks."""
+    all_ticks: bool = False  # members leave out none, and checkers/ticks.py checks each
     embedded: int = 0
     """The number of clients in each workload that coordinate their own requests (Dynamo §6.4)."""
     hint_bytes: int = 1024 * 1024 * 1024

@@ -191,14 +191,20 @@ class _Selector(selectors.DefaultSelector):  # on Linux, this is EpollSelector
 
     def _fire_or_postpone(self, now: float) -> bool:
         """Handle the timers that are due, and return whether any has fired."""
-        count = len(self.timers)
+        has_fired = False
         for timer in [one for one in self.timers if one.due <= now]:
-            if (due := timer.postponed()) is None:
+            try:
+                due = timer.postponed()
+            except Exception as error:  # or the loop would end, and the process live on
+                asyncio.get_running_loop().call_soon(self._on_error, None, error)
+                due = None
+            if due is None:
                 timer.fire()
+                has_fired = True
             else:
                 timer.due = due
         self.first_due = min([one.due for one in self.timers], default=math.inf)
-        return len(self.timers) < count
+        return has_fired
 
     def _wait_with_callers(self, on_wait: OnWait, timeout: float | None) -> float | None:
         """Block until an I/O event or `timeout`, lending sockets to application threads meanwhile.

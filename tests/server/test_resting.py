@@ -3,15 +3,17 @@
 import asyncio
 from collections import Counter
 from contextlib import asynccontextmanager
+from math import inf
 
 import pytest
 
 from dynamo_ray.core.messages.conditions import HINTS_FULL
+from dynamo_ray.core.repair.rounds import RepairSchedule
 from dynamo_ray.native import has_poller
 from dynamo_ray.process import runtime
 from dynamo_ray.server.member import Member
 from dynamo_ray.wire.connections import Connection
-from tests.support.loopback import Loopback, in_both_ways, rest, run
+from tests.support.loopback import Loopback, in_both_ways, rest, run, until
 
 pytestmark = pytest.mark.skipif(not has_poller(), reason="needs the C extension, on Linux")
 
@@ -102,6 +104,45 @@ def test_rest_is_not_taken_for_a_stall_in_which_writes_were_missed(tmp_path):
             before = [one.status()["comparisons"] for one in work]
             await asyncio.sleep(10)
             assert [one.status()["comparisons"] for one in work] == before
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("is_in_tick", [False, True])
+@pytest.mark.parametrize("stall_s", [0.6, 1.0])
+def test_resting_node_notices_its_stall_in_which_it_may_have_missed_writes(
+    tmp_path, monkeypatch, is_in_tick, stall_s
+):
+    async def scenario():
+        async with resting(tmp_path) as cluster:
+            noticed, node = set(), cluster.nodes["n1"]
+            # Or the comparisons of the others, which share the stall, would wake it.
+            monkeypatch.setattr(RepairSchedule, "on_absent", lambda self, _: noticed.add(self))
+            for one in cluster.nodes.values():
+                monkeypatch.setattr(type(one.detector), "wake_at", inf)
+            stalls = [stall_s]
+
+            def check_usage(now_s, usual=node.housekeeping.check_usage):
+                usual(now_s)
+                if stalls:
+                    rest(stalls.pop())
+
+            if is_in_tick:
+                monkeypatch.setattr(node.housekeeping, "check_usage", check_usage)
+            else:
+                rest(stall_s)
+            await asyncio.sleep(3)
+            assert node.node.background.rounds in noticed
+
+    run(scenario())
+
+
+@in_both_ways
+def test_error_in_the_question_for_a_tick_is_logged_and_ticks_go_on(tmp_path, caplog, run):
+    async def scenario():
+        async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
+            vars(cluster.nodes["n1"])["wake_at"] = lambda: 1 / 0
+            await until(lambda: caplog.text.count("ZeroDivisionError") > 3)
 
     run(scenario())
 

@@ -110,7 +110,7 @@ class CoordinatorFastPath:
         self._old_clients: list[Connection] = []  # those that cannot decode `PutDone.degraded`
         self._has_routes = False
         self._is_draining = False
-        # Heartbeats end inline serving, and both they and clients grow with the cluster. So most
+        # Each tick ends inline serving, and the clients grow with the cluster. So most
         # clients share one allowance, until Python next runs.
         self.usual_allowance: Allowance | None = None
         speculations = server.coordinator.speculation, server.exact_requests.speculation
