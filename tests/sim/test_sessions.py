@@ -299,7 +299,8 @@ def test_clock_of_a_key_that_never_rests_does_not_grow_with_restarts(native):
             await asyncio.sleep(0.5)
         return context
 
-    with simulated(**QUICK, native=native, inline_serving=native) as store:
+    # A hedge that is minted just after the answer leaves its duplicate to anti-entropy, or a get.
+    with simulated(**QUICK, repair_s=5.0, native=native, inline_serving=native) as store:
         context = store.call(write_for(1, None))
         size = store.size(b"k")
         for _ in range(5):

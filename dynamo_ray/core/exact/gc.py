@@ -91,7 +91,9 @@ class GarbageCollector:
         has_keys = acceptor.registers.changed or self._unseen or self._walking[1]
         if has_keys or any(self._queues.values()) or self._compactions or acceptor.cutoffs:
             return NEXT_TICK
-        return NO_TICK if (due_ms := acceptor.timers.first_due_ms()) is None else due_ms
+        due_ms = acceptor.timers.first_due_ms()
+        survey_ms = self._survey_ms if self._backoffs else NO_TICK
+        return survey_ms if due_ms is None else min(due_ms, survey_ms)
 
     def on_tick(self, now_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
         if unreachable != self._unreachable:

@@ -105,7 +105,8 @@ class Healer:
     @property
     def wake_ms(self) -> int:
         has_work = self._missed or any(self._reports.to.values()) or any(self._schedule)
-        if has_work or self._has_demand or self._without_votes or not self._runner.is_idle:
+        is_waiting = self._has_demand or self._without_votes or not self._has_room
+        if has_work or is_waiting or not self._runner.is_idle:
             return NEXT_TICK
         return self._periodic_ms or NEXT_TICK
 

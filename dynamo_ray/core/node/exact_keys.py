@@ -118,16 +118,19 @@ class ExactKeys:
     @property
     def wake_ms(self) -> int:
         is_logged = self._log_wait.is_idle(*self._owner.registers.positions)
-        if self.pending or not (is_logged and self._watches.is_idle):
+        if self.pending or not (is_logged and self._watches.is_idle and self._has_room):
             return NEXT_TICK
         return min(self._owner.wake_ms, self.healer.wake_ms)
+
+    @property
+    def _has_room(self) -> bool:
+        return not (self._admission.memory.is_critical or self._admission.disk.is_critical)
 
     def on_tick(self, now_ms: int, wall_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
         self._log_wait.on_tick(*self._owner.registers.positions)
         self._admission.is_vote_log_stuck = self._log_wait.is_stuck
         effects = self._owner.on_tick(now_ms, wall_ms, unreachable)
-        has_room = not (self._admission.memory.is_critical or self._admission.disk.is_critical)
-        has_room &= not self._log_wait.is_stuck
+        has_room = self._has_room and not self._log_wait.is_stuck
         healing = self.healer.on_tick(now_ms, unreachable, self._replica.without_blocks, has_room)
         return [*effects, *self._owner.route_local(healing), *self._watches.on_tick(now_ms)]
 

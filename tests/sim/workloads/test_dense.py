@@ -39,7 +39,7 @@ def test_promises_hold_through_short_faults(seed: int, way: str) -> None:
     # The run is worth little unless its faults hit calls, and the checkers see each mint.
     assert {fault.kind for _, fault in run.nemesis.injected} == set(KINDS)
     assert result.resends["mint hedge"] > 10
-    assert result.resends["late coordinator"] > 3 or run.plan.embedded
+    assert run.plan.embedded or result.resends["late coordinator"] > 3
     batches = Counter((put.client, put.began) for put in run.calls().puts)
     assert max(batches.values()) > MAX_KEYS
     acknowledged = {put_id for put_id, put in mints.puts.items() if put.outcome == OK}

@@ -8,6 +8,7 @@ from random import Random
 import pytest
 
 from dynamo_ray import native
+from dynamo_ray.native import node_path
 from dynamo_ray.native.bulk_rules import CompiledBulkRules
 from dynamo_ray.sim.plan import (
     CHANGES,
@@ -100,7 +101,7 @@ def test_random_simulations_detect_a_missing_ballot_check_in_c_code(tmp_path, mo
         tmp_path, [("vote.c", "compare_ballots(latest_ballot(own), base) > 0", "0")]
     )
     disable_core_assertions(monkeypatch)
-    monkeypatch.setattr(native, "CompiledBulkRules", lambda _: CompiledBulkRules(rules))
+    monkeypatch.setattr(node_path, "CompiledBulkRules", lambda _: CompiledBulkRules(rules))
     assert run_exact(0).ok
     rules.switch_to(0)
     assert any(map(is_not_linearizable, range(300)))
