@@ -237,13 +237,18 @@ def test_busy_coordinator_answers_pings_with_its_time_and_goes_on_serving_inline
 
 def test_member_pings_at_most_twelve_nodes_at_once(monkeypatch):
     with new_model() as model:
-        cluster, moments, ping = Cluster(model, 15, pool=1), Counter(), Connection.ping
+        cluster, moments, usual = (
+            Cluster(model, 15, pool=1),
+            Counter(),
+            Connection.set_clock_reading,
+        )
         model.wait(0.5)
 
-        def counted(*args):
-            moments[round(model.now, 3)] += model.current in cluster.coordinators
-            return ping(*args)
+        def counted(connection, remote_ms, at, pinged_at=None):  # also for the pings of the C code
+            if pinged_at is not None:
+                moments[round(pinged_at, 3)] += model.current in cluster.coordinators
+            usual(connection, remote_ms, at, pinged_at)
 
-        monkeypatch.setattr(Connection, "ping", counted)
-        model.wait(0.6)
+        monkeypatch.setattr(Connection, "set_clock_reading", counted)
+        model.wait(1.6)
         assert set(moments.values()) == {0, 3, 12}
