@@ -44,7 +44,7 @@ def test_backup_create_verify_and_restore_round_trip(
     place = str(tmp_path / "backups")
     for i in range(5):
         assert dr("put", f"k{i}", f"v{i}").code == 0
-    assert dr("delete", "k4").code == 0
+    assert dr("delete", "k4").code == 0 and dr("get", "k4").code == 3
     created = dr("backup", "create", place)
     assert created.code == 0 and "backed up 5 keys, 4 values, 1 tombstones" in created.err
     where = created.out.decode().strip()
