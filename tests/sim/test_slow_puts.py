@@ -65,3 +65,17 @@ def test_no_put_fails_while_the_cluster_can_answer_within_the_timeout(
         slow_down(run)
         run.world.call(caller.worker.process, all_put(), 60)
         assert next(numbers) >= 2 * callers * keys
+
+
+@pytest.mark.parametrize("timeout_s", [None, 2.0])
+@pytest.mark.parametrize("pause_s", [0.5, 0.8, 1.2])
+def test_put_outlasts_a_pause_of_all_nodes_that_is_shorter_than_its_timeout(pause_s, timeout_s):
+    with started() as run:
+        caller = Caller(run)
+        caller.time(Caller.overwrite, 0.3)
+        for node in run.cluster.nodes:
+            node.process.pause()
+            run.world.after(pause_s, None, node.process.resume)
+        client, process = caller.worker.client, caller.worker.process
+        run.world.call(process, client.put(b"key", b"value", timeout_s=timeout_s), 60)
+        assert run.world.call(process, client.get(b"key"), 60).values == (b"value",)

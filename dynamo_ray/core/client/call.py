@@ -12,7 +12,8 @@ none. `_next` then acts on the most urgent reason:
       SILENT          attempt stays pending: a *hedge*
     FAILOVER        a lost connection or a refusal         the least tried    ROUNDS times to each
     TOO_FEW_OWNERS  no quorum, or a degraded read          an untried one     once
-    OVERLOAD        a refused key, or a second refusal     any, after a pause until the deadline
+    OVERLOAD        a refused key, a second refusal, or    any, after a pause until the deadline
+                      no quorum after an uncertain lapse
     UPDATE          an `update`'s write has timed out      any, after a pause UPDATE_TRIES in all
     SECOND_PUT      a survivor (second_puts.py)            any                once
 
@@ -325,6 +326,7 @@ class Call(Generic[C]):
             rows = [row for row in rows if row in codes or attempt.purpose is Reason.FLAG]
             self._open |= dict.fromkeys(rows, Reason.LAPSED)
             resends.causes[Reason.LAPSED] = attempt
+            resends.has_left_mint |= not self._maybe_applied.isdisjoint(rows)
             if rows:
                 self._make_up_for_lapse(now)
             took_s = max(attempt.window_s, now - attempt.sent_at)
@@ -362,6 +364,8 @@ class Call(Generic[C]):
         self._take(reply, taken)
 
     def _reason_after(self, attempt: Attempt[C], code: int) -> Reason | None:
+        if code == Code.UNAVAILABLE and self._resends.has_left_mint:
+            return Reason.OVERLOAD  # stalled nodes; only a success can still settle the outcome
         is_short = code == Code.UNKNOWN and isinstance(self.message, ClientPut)
         if (is_short or code in replies.NO_QUORUM) and attempt.purpose is not Reason.TOO_FEW_OWNERS:
             return Reason.TOO_FEW_OWNERS  # only once, or an outage would multiply the load
