@@ -23,6 +23,7 @@ from typing import Any, cast
 from dynamo_ray.core.scan.listing import ExactColumns
 from dynamo_ray.core.scan.partition_scan import Rows, lacking_writes
 from dynamo_ray.core.versions.columns import Shape, rows_with
+from dynamo_ray.core.versions.duplicate_puts import value_versions, visible_state
 from dynamo_ray.core.versions.version import Kind, MalformedStateError, decode, decode_strict
 from dynamo_ray.leftovers import is_leftover
 from dynamo_ray.native.columns import are_canonical, partitions_of, shapes_of
@@ -378,8 +379,11 @@ def _counting(partition: int, pages: Iterable[Rows], counts: Counter[str]) -> It
         live, dead = shapes.count(Shape.LIVE), shapes.count(Shape.DEAD)
         counts.update(keys=len(shapes), values=live, tombstones=dead)
         for row in rows_with(Shape.HARD, shapes):
-            versions = decode(page.states[row]).versions
-            counts.update("values" if x.kind == Kind.VALUE else "tombstones" for x in versions)
+            # A put that was minted twice counts as readers see it: once, or not at all if hidden.
+            state = page.states[row]
+            deletes = {x.put_id for x in decode(state).versions if x.kind != Kind.VALUE}
+            values = value_versions(visible_state(state, now_ms=0))
+            counts.update(values=len(values), tombstones=len(deletes))
         yield Columns([partition] * len(shapes), page.keys, page.states, ())
 
 
