@@ -28,7 +28,7 @@ from benchmarks.harness.retries import until
 from benchmarks.harness.schedule import Run, count_siblings, run_schedule
 from benchmarks.harness.workloads import Missing
 from benchmarks.peers.redis_servers import require_redis
-from benchmarks.questions.latency_across_failure.__main__ import selected
+from benchmarks.questions.latency_across_failure.__main__ import ORDINARY, selected
 from benchmarks.questions.latency_across_failure.clusters import dynamo_in, exact_keys_in
 from benchmarks.questions.latency_across_failure.etcd import running_etcd
 from benchmarks.questions.latency_across_failure.hangs import Hangs, hang_table
@@ -109,7 +109,7 @@ def test_results_table_computes_percentiles_from_the_pooled_samples_of_all_runs(
 
 
 def test_rows_are_selected_by_their_text() -> None:
-    assert selected(False, ["node hung", "Redis, replica k"]) == {
+    assert selected(ORDINARY, ["node hung", "Redis, replica k"]) == {
         "dynamo_ray": [Fault("node", HUNG)],
         "Redis": [Fault("replica", KILLED)],
     }

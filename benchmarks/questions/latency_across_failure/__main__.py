@@ -1,10 +1,11 @@
 """Times a get and then a put with its context beside Redis, while one server dies, hangs or stalls.
 
     python -m benchmarks latency_across_failure [--exact] [--only "node hung"] [--svg FILE]
-        [--rounds 3]
+        [--rounds 3] [--headline]
 
 With `--exact`, it compares gets and puts of exact keys with etcd instead. With `--hangs COUNT`,
-it reports the worst of many hung nodes, and the pace meanwhile.
+it reports the worst of many hung nodes, and the pace meanwhile. `--headline` prints the README's
+table, for which each store holds a million keys.
 
 Each round starts new servers, and has a healthy run and a run with each fault. A killed server gets
 SIGKILL a quarter of the way through a run, and stays dead. The other faults use SIGSTOP and
@@ -15,9 +16,11 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
+from typing import Any
 
 from benchmarks.harness.faults import (
     HUNG,
@@ -30,6 +33,7 @@ from benchmarks.harness.ray_cluster import own_ray
 from benchmarks.harness.workloads import Missing
 from benchmarks.peers.etcd.members import require_etcd
 from benchmarks.peers.redis_servers import require_redis
+from benchmarks.questions.latency_across_failure import headline
 from benchmarks.questions.latency_across_failure.clusters import dynamo_in, exact_keys_in
 from benchmarks.questions.latency_across_failure.etcd import running_etcd
 from benchmarks.questions.latency_across_failure.hangs import hang_table, measure_hangs
@@ -47,10 +51,12 @@ ORDINARY = {
 EXACT = {"exact keys": {"node": TOTAL}, "etcd": {"leader": TOTAL, "follower": (KILLED,)}}
 
 
-def selected(is_exact: bool, only: Sequence[str]) -> dict[str, list[Fault]]:
+def selected(
+    kinds_by_store: Mapping[str, Mapping[str, Sequence[str]]], only: Sequence[str]
+) -> dict[str, list[Fault]]:
     """Return each store's faults whose row contains one of the texts in `only`."""
     found: dict[str, list[Fault]] = {}
-    for name, roles in (EXACT if is_exact else ORDINARY).items():
+    for name, roles in kinds_by_store.items():
         for fault in (Fault(role, kind) for role, kinds in roles.items() for kind in kinds):
             if any(text in f"{name}, {fault}" for text in only):
                 found.setdefault(name, []).append(fault)
@@ -66,10 +72,17 @@ def _stores(folder: Path, is_exact: bool) -> Iterator[tuple[str, Starter]]:
             yield "etcd", running_etcd
         else:
             yield "dynamo_ray", partial(dynamo_in, folder)
+            yield headline.CLIENT_COORDINATES, partial(dynamo_in, folder, "client")
             require_redis(hiredis=True)
             yield "Redis", watched_redis
     except Missing as missing:
         print(f"skipped {'etcd' if is_exact else 'Redis'}: {missing}")
+
+
+def _for_headline(name: str, seconds: float) -> dict[str, Any]:
+    how = "client" if name == headline.CLIENT_COORDINATES else "server"
+    speed = partial(headline.measure_speed, seconds=seconds / 4, how=how)
+    return {"stored": headline.STORED, "measure_speed": speed}
 
 
 def main(argv: Sequence[str] | None = None) -> None:
@@ -84,15 +97,19 @@ def main(argv: Sequence[str] | None = None) -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=8, help="length of a run")
     parser.add_argument("--hangs", type=int, metavar="COUNT", help="only hang nodes, COUNT times")
+    parser.add_argument("--headline", action="store_true", help="print the README's table")
     options = parser.parse_args(argv)
+    if options.headline and (options.exact or options.hangs or options.only != [""]):
+        parser.error("--headline chooses its own rows, so leave out --exact, --hangs and --only")
+    if options.headline and not find_spec("glide"):
+        parser.error("--headline needs a concurrent client for Redis: pip install valkey-glide")
+    offered = headline.FAULTS if options.headline else EXACT if options.exact else ORDINARY
     if options.hangs is not None and (options.hangs < 1 or options.seconds < 1):
         parser.error("--hangs needs at least one hang, in a run of at least one second")
     if options.rounds < 1 or options.seconds < 0.1:
         parser.error("a measurement needs at least one round of 0.1 seconds")
-    if not (faults := selected(options.exact, options.only)):
-        rows = [
-            f"{name}, {one}" for name, its in selected(options.exact, [""]).items() for one in its
-        ]
+    if not (faults := selected(offered, options.only)):
+        rows = [f"{name}, {one}" for name, its in selected(offered, [""]).items() for one in its]
         parser.error(f"--only matches none of these rows: {'; '.join(rows)}")
     if options.svg and not any(is_drawn(one) for its in faults.values() for one in its):
         parser.error("--svg needs a row with a killed or hung node, master or leader")
@@ -107,8 +124,14 @@ def main(argv: Sequence[str] | None = None) -> None:
         for number in range(1, options.rounds + 1):
             for name, start in stores.items():
                 print(f"round {number} of {options.rounds}: {name}", file=sys.stderr)
-                measure_round(start, faults[name], options.seconds, results[name], options.exact)
+                more = _for_headline(name, options.seconds) if options.headline else {}
+                measure_round(
+                    start, faults[name], options.seconds, results[name], options.exact, **more
+                )
+    if options.headline:
+        print(*headline.headline_table(results), "", sep="\n")
     print(*table(results), sep="\n")
+    results.pop(headline.CLIENT_COORDINATES, None)  # the picture has two colours
     if options.svg:
         options.svg.write_text(svg_of(results, options.seconds), "utf-8")
 

@@ -14,7 +14,7 @@ from benchmarks.harness.scheduled_stores import Dynamo
 from benchmarks.harness.workloads import KEYS, KEYS_PER_CALL, VALUE, key_of
 from benchmarks.questions.latency_across_failure.etcd import Etcd
 from benchmarks.questions.latency_across_failure.sentinel import WatchedRedis
-from benchmarks.questions.latency_across_failure.table import Results
+from benchmarks.questions.latency_across_failure.table import Results, Speed
 
 WARM_UP_S = 0.5
 BATCHES = 30
@@ -29,12 +29,15 @@ def measure_round(
     seconds: float,
     results: Results,
     is_exact: bool = False,
+    stored: int = KEYS,
+    measure_speed: Callable[[Servers, Sequence[bytes]], Speed] | None = None,
 ) -> None:
     """Add a healthy run and a run with each fault to `results`. Only a kill ends the servers."""
     period_s = EXACT_PERIOD_S if is_exact else PERIOD_S
     count = round(seconds / period_s)
     keys = [
-        key_of(b"key", number) for number in range(max(KEYS_PER_CALL if is_exact else KEYS, count))
+        key_of(b"key", number)
+        for number in range(max(KEYS_PER_CALL if is_exact else stored, count))
     ]
     kills = [fault for fault in faults if fault.kind == KILLED]
     first = [None, *(fault for fault in faults if fault not in kills), *kills[:1]]
@@ -49,6 +52,9 @@ def measure_round(
                 run_schedule(store, keys[: round(WARM_UP_S / period_s)], period_s)
                 if fault is None and not is_exact:  # etcd has no call that reads so many keys
                     results.batches_s += [_time_batch(store, keys) for _ in range(BATCHES)]
+                if fault is None and measure_speed:
+                    results.speeds.append(measure_speed(store, keys))
+                    store.wait_until_healthy()
                 used = random.sample(keys, count)
                 run = run_with(fault, store, used, period_s)
                 if store.has_siblings:

@@ -51,13 +51,13 @@ class WatchedRedis:
 
     def kill(self, role: str) -> None:
         """Kill the "master" or a "replica"."""
-        self._servers.kill(self._port_of(role))
+        self._servers.kill(self.port_of(role))
 
     def pid_of(self, role: str) -> int:
-        with _client_of(self._port_of(role)) as server:
+        with _client_of(self.port_of(role)) as server:
             return int(server.info("server")["process_id"])
 
-    def _port_of(self, role: str) -> int:
+    def port_of(self, role: str) -> int:
         master = int(self._watchers.discover_master(SERVICE)[1])
         return master if role == "master" else max(set(self._servers.ports) - {master})
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import median
+from typing import NamedTuple
 
 from benchmarks.harness.faults import Fault
 from benchmarks.harness.report import number, percentile, times
@@ -22,12 +23,22 @@ HEADS = (
 )
 
 
+class Speed(NamedTuple):
+    """The median times of single calls, and the rates of concurrent ones."""
+
+    get_s: float
+    put_s: float
+    gets_per_s: float
+    puts_per_s: float
+
+
 @dataclass
 class Results:
     """All rounds of one store: its runs by fault, where None is healthy, and its batched gets."""
 
     runs: dict[Fault | None, list[Run]] = field(default_factory=dict)
     batches_s: list[float] = field(default_factory=list)
+    speeds: list[Speed] = field(default_factory=list)
 
 
 def table(stores: Mapping[str, Results]) -> list[str]:
@@ -47,11 +58,11 @@ def table(stores: Mapping[str, Results]) -> list[str]:
 
 
 def _cells(runs: Sequence[Run], healthy: Sequence[Run]) -> list[str]:
-    tail_s, usual_s = _tail_s(runs), _tail_s(healthy)
+    its_s, usual_s = tail_s(runs), tail_s(healthy)
     siblings = [run.siblings for run in runs if run.siblings is not None]
     return [
         *(f"{_ms(percentile(its, 500))} / {_ms(percentile(its, 999))}" for its in _pooled(runs)),
-        f"{times(tail_s / usual_s)} ×" if tail_s and usual_s else "–",
+        f"{times(its_s / usual_s)} ×" if its_s and usual_s else "–",
         f"{sum(run.failed for run in runs):,}",
         f"{sum(run.lost for run in runs):,}",
         f"{sum(siblings):,}" if siblings else "",
@@ -63,7 +74,7 @@ def _pooled(runs: Sequence[Run]) -> tuple[list[float], list[float]]:
     return [s for run in runs for s in run.gets_s], [s for run in runs for s in run.puts_s]
 
 
-def _tail_s(runs: Sequence[Run]) -> float | None:
+def tail_s(runs: Sequence[Run]) -> float | None:
     """Return the 99.9th percentile of the gets or of the puts, whichever is higher."""
     return max(filter(None, (percentile(its, 999) for its in _pooled(runs))), default=None)
 
