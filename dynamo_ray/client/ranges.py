@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping
-from contextlib import suppress
 from typing import Any, Generic, TypedDict, TypeVar
 
 from dynamo_ray.client.arguments import Key, bool_of, int_of, key_bytes, quorum_of, timeout_of
@@ -201,8 +200,11 @@ class Range(_BaseRange[T, Callable[[RowBuffer[T]], bool]], Iterator[T]):
 
     def __next__(self) -> T:
         while True:
-            with suppress(IndexError):  # another thread may have taken the last row
+            try:
                 row = self._rows.read.popleft()
+            except IndexError:  # a check would not do: another thread may take the last row
+                pass
+            else:
                 return row if self._decode is None else self._decode(row)
             if not self._fetch_more(self._rows):
                 raise StopIteration

@@ -18,7 +18,9 @@ SMOOTHING_S = 0.3
 FIRST_SAMPLES = 6
 WAIT_WEIGHT = 3  # a request waits for a processor at its client and its coordinator too
 TRANSFER_SHARE = 1.0  # divided among the sources on one machine (repair/contention.py)
-BUSY_BLOCK_KEYS = 300  # with clients, whose requests wait for the block in hand
+SLICE_KEYS = 300  # about a millisecond of bulk work, for which a small request may have to wait
+PASSING_KEYS = 16  # a request with so few keys passes the slices that wait
+SLICING_MS = 1000  # slices cost time, so batches get them only this long after such a request
 SMALL_MESSAGE_MS, MIN_BYTES_PER_MS = 2, 4096
 MAX_WAIT_MS = 10  # a longer wait for a reply is due to other processes, a disk or the distance
 ROUNDING_MS = 1  # times are rounded down, so a timer may seem to fire this much early
@@ -52,7 +54,7 @@ def busy_time_s(ran_s: float, waited_s: float) -> float:
 
 def block_keys(most: int, share: float) -> int:
     """Return the number of keys for a block, which has `most` at a node without clients."""
-    return most if share >= 1 else min(most, BUSY_BLOCK_KEYS)
+    return most if share >= 1 else min(most, SLICE_KEYS)
 
 
 class IdleTime:

@@ -55,7 +55,8 @@ class CompiledNode:
         self.hasher = CompiledHasher(compiled)
         self._epochs_key: tuple[tuple[bytes, ...], frozenset[int]] = (), frozenset()
         self._open_epochs: tuple[bytes | None, ...] = ()
-        # Process one request. Returns False, and changes nothing, if it needs the slow path.
+        # Process one request. Returns False, and changes nothing, if it needs the slow path; and
+        # None if it must wait, because the batch has had its slice (core/pace.py).
         self.take = self._compiled.take
         self.take_frames = self._compiled.take_frames
         # Finish the batch, and return its replies and changes for the state machine.

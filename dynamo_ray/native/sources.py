@@ -12,7 +12,7 @@ from pathlib import Path
 from struct import Struct, calcsize
 
 from dynamo_ray.core import frame_layouts as frames
-from dynamo_ray.core import lateness
+from dynamo_ray.core import lateness, pace
 from dynamo_ray.core.client import attempts, call, coordinators, mint_windows
 from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
 from dynamo_ray.core.exact import ballots, bulk_rules, content, due_index, gc_rules, version_floors
@@ -108,6 +108,9 @@ def formats_header() -> str:
         "OVERDUE_S": lateness.OVERDUE_S,
         "DROP_SHARE": lateness.DROP_SHARE,
         "FEW_KEYS": lateness.FEW_KEYS,
+        "SLICE_KEYS": pace.SLICE_KEYS,
+        "SLICING_MS": pace.SLICING_MS,
+        "PASSING_KEYS": pace.PASSING_KEYS,
         "LOAD_S_PER_KEY": lateness.LOAD_S_PER_KEY,
         "LATE_S_PER_BYTE": lateness.LATE_S_PER_BYTE,
         **_for_exact_writes(),

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from dynamo_ray.process import runtime
 from dynamo_ray.wire.calls import OnFailure, OnReply
 from dynamo_ray.wire.errors import CallError, Failure, FrameError
-from dynamo_ray.wire.frames import PING, InOrder, pack
+from dynamo_ray.wire.frames import PING, FrameReader, InOrder, pack
 from dynamo_ray.wire.handshake import ClientInfo, Welcome
 from dynamo_ray.wire.lending import LendableConnection
 from dynamo_ray.wire.options import Options, ignore
@@ -342,6 +342,16 @@ class Connection(LendableConnection):
         finally:
             flusher.receiving = False
             flusher.flush()
+
+    def receive_again(self, frames: list[bytes]) -> None:
+        """Handle whole frames that the interceptor has taken, and put off until now."""
+        stream, self._reader = self._reader, FrameReader()  # the stream may be within a frame
+        try:
+            # Once the connection is closed, a chunk ends at its first message for the handler.
+            for chunk in [b"".join(frames)] if self.closed_by is None else frames:
+                self.data_received(chunk)
+        finally:
+            self._reader = stream
 
     def connection_lost(self, error: Exception | None) -> None:
         if self._linger is not None:

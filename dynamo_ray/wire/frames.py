@@ -49,7 +49,11 @@ def pack(fields: Sequence[Any]) -> bytes:
     length = len(payload)
     if length > _KEEP_PACKER_BYTES:
         _packer = msgpack.Packer(autoreset=True)
-    return HEADER.pack(PREFIX, length, crc32(payload)) + payload
+    return framed(payload)
+
+
+def framed(payload: bytes | memoryview) -> bytes:
+    return HEADER.pack(PREFIX, len(payload), crc32(payload)) + payload
 
 
 class FrameReader:

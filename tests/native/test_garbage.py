@@ -5,6 +5,8 @@ import random
 import pytest
 
 from dynamo_ray.core.messages.messages import Merge, Mint
+from dynamo_ray.core.messages.ranges import strip_values
+from dynamo_ray.core.replica.key_index import KeyIndex
 from dynamo_ray.core.versions.duplicate_puts import with_replaced
 from dynamo_ray.core.versions.garbage import Due, Garbage, garbage_in
 from dynamo_ray.core.versions.pruning import idle_writers
@@ -44,6 +46,26 @@ def test_table_finds_the_same_garbage_as_python():
         assert end == 0 and Garbage(*found) == garbage_in(table, list(table)[::-1], due)
         kinds |= {kind for kind, some in enumerate(found) if some}
     assert len(kinds) == len(Garbage._fields)
+
+
+def test_table_counts_each_key_that_the_scan_for_clocks_must_see():
+    rng, table, counts = random.Random(2), new_map(), set()
+    for _ in range(500):
+        table[b"k"] = random_state(rng)
+        found = garbage_in(table, [b"k"], Due(rng.randint(1, 5), 0, 0, b""))
+        is_alive = not (table.tombstones or table.expiring)
+        assert table.unpacked == 1 or not (found.long_clocks or (found.expired and is_alive))
+        counts.add(table.unpacked)
+    del table[b"k"]
+    assert counts == {0, 1} and table.unpacked == 0
+
+
+def test_table_lists_states_without_their_values():
+    rng, table = random.Random(3), new_map()
+    table.update({b"%03d" % number: random_state(rng) for number in range(300)})
+    keys, states = KeyIndex([table]).ranged_without_values(b"", b"", 300)
+    assert keys == sorted(table) and max(map(len, states)) < 1000
+    assert states == [strip_values(table[key]) for key in keys]
 
 
 def test_scan_misses_no_key_although_the_table_shrinks_meanwhile():

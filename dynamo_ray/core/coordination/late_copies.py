@@ -16,7 +16,7 @@ from dynamo_ray.core.coordination.routing import Route
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import OperationEffect, Send
 from dynamo_ray.core.messages.messages import Mint, Minted
-from dynamo_ray.core.pace import BUSY_BLOCK_KEYS
+from dynamo_ray.core.pace import SLICE_KEYS
 
 
 class LateCopy(NamedTuple):
@@ -62,4 +62,4 @@ def batches(copies: Iterable[LateCopy], ring: Ring, max_bytes: int) -> Iterator[
         kind = ring.route_key(copy.partition), copy.holders
         alike.setdefault(kind, []).append((copy, len(copy.state)))
     for sized in alike.values():
-        yield from batches_of(sized, BUSY_BLOCK_KEYS, max_bytes)
+        yield from batches_of(sized, SLICE_KEYS, max_bytes)

@@ -120,7 +120,7 @@ class BackgroundWork:
             self.source.abort(only_closed=True)  # or writes stay blocked until the disk recovers
             return []
         effects: list[Effect] = [*self._replica.corrections(self._ring, unreachable)]
-        effects += self.sweeper.on_tick(now_ms, self._admission.memory.is_full)
+        effects += self.sweeper.on_tick(now_ms, self._admission.memory.is_full, self.was_quiet)
         effects += self.reaper.on_tick(now_ms)
         self.rounds.on_tick(now_ms, unreachable, self.was_quiet, self.idle_time.share)
         doubted = self._replica.in_doubt - self.source.inheriting

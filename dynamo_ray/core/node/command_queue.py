@@ -1,8 +1,11 @@
-"""The queue in which the requests of a backup, restore, scan or `verify` give way to clients.
+"""The queue in which bulk work gives way to small requests.
 
-A node takes one step at a time: it serves a request, or sorts some keys for it. Then it pauses, so
-that all commands together get only the time that clients leave (core/pace.py). Requests wait
-before they are validated, so their epochs and deadlines are checked when they take effect.
+A node takes one step at a time: it serves a slice of the work, or sorts some keys for it. Requests
+wait before they are validated, so their epochs and deadlines are checked when they take effect.
+
+A node has two of these queues. That of backups, restores, scans and `verify` pauses after a step,
+so that they get only the time that clients leave (core/pace.py). That of the members' batches,
+pages and blocks does not: a client waits for them, or their sender has paced them.
 """
 
 from __future__ import annotations
@@ -29,6 +32,10 @@ class CommandQueue(Generic[T]):
     @classmethod
     def of(cls, node: Node) -> CommandQueue[T]:
         return cls(node.replica.key_index, node.background.idle_time)
+
+    @classmethod
+    def without_pauses(cls, node: Node) -> CommandQueue[T]:
+        return cls(node.replica.key_index, IdleTime())
 
     def __len__(self) -> int:
         return len(self._waiting)

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.messages.effects import Effect, Reply, ReplyTo, Wake
 from dynamo_ray.core.messages.epochs import OTHER_EPOCH
-from dynamo_ray.core.messages.ranges import Range, Ranged, strip_values
+from dynamo_ray.core.messages.ranges import Range, Ranged
 from dynamo_ray.core.node.exact_pages import has_all_votes, live_summary_of
 from dynamo_ray.core.replica.key_index import KeyIndex
 from dynamo_ray.core.replica.pages import count_fitting
@@ -86,13 +86,16 @@ class RangeQueries:
 
     def _answer(self, to: ReplyTo, message: Range, now_ms: int) -> Sequence[Reply]:
         replica, exact, most = self._replica, self._exact, min(message.most, MAX_KEYS)
-        keys, states = self._indexes[message.exact].ranged(message.prefix, message.after, most)
+        index = self._indexes[message.exact]
+        read = index.ranged if message.exact else index.ranged_without_values
+        keys, states = read(message.prefix, message.after, most)
         is_last, doubted = len(keys) < most, sorted(self._doubted(message.exact))
         if not message.exact:
-            left = list(map(strip_values, states))
-            if (fits := count_fitting(left, PAGE_BYTES)) < len(keys):  # siblings can be many
-                keys, left, is_last = keys[:fits], left[:fits], False
-            return [Reply(to, Ranged(keys, left, is_last, doubted), replica.queue.pending_at(keys))]
+            if sum(map(len, states)) > PAGE_BYTES:  # siblings can be many
+                fits = count_fitting(states, PAGE_BYTES)
+                keys, states, is_last = keys[:fits], states[:fits], is_last and fits == len(keys)
+            page = Ranged(keys, states, is_last, doubted)
+            return [Reply(to, page, replica.queue.pending_at(keys))]
         if exact is None:
             return [Reply(to, Ranged([], [], True, doubted))]
         rows = zip(keys, states, strict=True)

@@ -2,13 +2,13 @@
 
 Two scans run side by side. One looks for dead keys every few seconds, and works as fast as it finds
 any, so that it keeps up with any rate of writes. The other looks for clocks to prune, at a fixed
-low pace.
+low pace. While the node has clients, a tick's share of either is cut into slices.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from math import ceil
+from math import ceil, inf
 from typing import Any
 
 from dynamo_ray.core.messages.effects import Effect, Wake
@@ -27,6 +27,7 @@ CLOCK_STEP_COST = 1000
 SLICE_COST, DEAD_KEY_COST, DECODE_COST, BYTES_PER_COST = 5, 2, 20, 512
 TABLE_KEYS_PER_COST, DICT_KEY_COST = 16, 2
 TABLE_SLICE, DICT_SLICE = 1000, 100
+SEARCH_COST, SEARCH_PAUSE_MS = 300, 10  # of a slice that finds nothing, and the pause after it
 MAX_HASTE = 16  # the factor by which the steps of a late scan grow
 
 
@@ -39,7 +40,9 @@ class Sweeper:
         self._began_ms = self._clocks_began_ms = -(1 << 62)
         self._wake_ms: int | None = None
         self._effects: list[Effect] = []
-        self._useful = 0  # the part of this step's cost that went into garbage
+        self._useful = 0  # the part of a slice's cost that went into garbage
+        self._dead_left = self._clocks_left = 0  # what the scans may still cost in this tick
+        self._is_quiet = True
         self.kept_for_backups = 0
         """The dead keys that waited for `grace_s` in the last scan."""
 
@@ -56,14 +59,14 @@ class Sweeper:
     def _clocks_due_ms(self) -> int:
         return self._clocks_began_ms + ceil(min(CLOCK_SCAN_S, self._longest_pause_s) * 1000)
 
-    def on_tick(self, now_ms: int, is_full: bool) -> list[Effect]:
+    def on_tick(self, now_ms: int, is_full: bool, is_quiet: bool = True) -> list[Effect]:
         if self._dead is None and now_ms >= self._dead_due_ms(is_full):
             self._dead, self._began_ms = self._scan_for_dead(), now_ms
         if self._clocks is None and now_ms >= self._clocks_due_ms:
             self._clocks, self._clocks_began_ms = self._scan_clocks(), now_ms
-        effects = self._step(now_ms)
-        self._clocks = _advance(self._clocks, CLOCK_STEP_COST)
-        return effects + self._take_effects()
+        self._dead_left, self._clocks_left = STEP_COST * self._haste(now_ms), CLOCK_STEP_COST
+        self._is_quiet = is_quiet
+        return self._step(now_ms)
 
     def on_wake(self, now_ms: int) -> list[Effect]:
         # Other parts of the node wake it too, and each step would start another chain of timers.
@@ -72,20 +75,37 @@ class Sweeper:
         self._wake_ms = None
         return self._step(now_ms) if self._replica.dots.begun else []
 
-    def _step(self, now_ms: int) -> list[Effect]:
-        # A loop that is busy with large batches of writes gives this scan few turns.
-        haste = min(MAX_HASTE, 1 + int((now_ms - self._began_ms) / 2000 / SCAN_S))
-        self._useful = 0
-        self._dead = _advance(self._dead, STEP_COST * haste)
-        if self._dead is not None and 3 * self._useful > STEP_COST * haste:
-            if self._wake_ms is None or now_ms > self._wake_ms:
-                self._wake_ms = now_ms + 1
-                self._effects.append(Wake(2))  # a timer may fire a millisecond early
-        return self._take_effects()
+    def _haste(self, now_ms: int) -> int:
+        # A loop that is busy with large batches of writes gives the scan for dead keys few turns.
+        return min(MAX_HASTE, 1 + int((now_ms - self._began_ms) / 2000 / SCAN_S))
 
-    def _take_effects(self) -> list[Effect]:
+    def _step(self, now_ms: int) -> list[Effect]:
+        haste = self._haste(now_ms)
+        self._dead, spent = self._advance(self._dead, self._dead_left, haste)
+        has_found = self._dead is not None and 3 * self._useful > spent
+        self._dead_left = STEP_COST * haste if has_found else self._dead_left - spent
+        self._clocks, spent = self._advance(self._clocks, self._clocks_left, 1)
+        self._clocks_left -= spent
+        has_more = (self._dead and self._dead_left > 0) or (self._clocks and self._clocks_left > 0)
+        if has_more and (self._wake_ms is None or now_ms > self._wake_ms):
+            pause_ms = 2 if has_found else SEARCH_PAUSE_MS
+            self._wake_ms = now_ms + pause_ms - 1  # a timer may fire a millisecond early
+            self._effects.append(Wake(pause_ms))
         effects, self._effects = self._effects, []
         return effects
+
+    def _advance(
+        self, scan: Iterator[int] | None, budget: int, haste: int
+    ) -> tuple[Iterator[int] | None, int]:
+        """Run a slice of a scan. Return the scan, or None once it has ended, and the cost."""
+        self._useful, spent, most = 0, 0, inf if self._is_quiet else SEARCH_COST * haste
+        if scan is None or budget <= 0:
+            return scan, 0
+        for cost in scan:
+            spent += cost
+            if spent >= budget or spent - self._useful >= most:
+                return scan, spent
+        return None, spent
 
     def _scan_for_dead(self) -> Iterator[int]:
         kept, reaper = 0, self._reaper
@@ -111,7 +131,7 @@ class Sweeper:
     def _scan_clocks(self) -> Iterator[int]:
         for partition, states in enumerate(self._replica.maps):
             leads = bool(states) and self._reaper.takes_clocks(partition)
-            for found, cost in self._slices(states) if states else ():
+            for found, cost in self._slices(states) if _may_have_clocks(states) else ():
                 yield cost
                 if not _may_have_dead(states):  # but a live key may have an expired sibling
                     yield from self._purge(partition, found.expired)
@@ -151,10 +171,6 @@ def _may_have_dead(states: Any) -> bool:
     return bool(states if isinstance(states, dict) else states.tombstones or states.expiring)
 
 
-def _advance(scan: Iterator[int] | None, budget: int) -> Iterator[int] | None:
-    """Run a scan until it has used `budget`. Return it, or None once it has ended."""
-    for cost in scan or ():
-        budget -= cost
-        if budget <= 0:
-            return scan
-    return None
+def _may_have_clocks(states: Any) -> bool:
+    """Return whether a partition may have a key with several writers or versions."""
+    return bool(states if isinstance(states, dict) else states.unpacked)

@@ -16,8 +16,12 @@ from heapq import merge
 from itertools import islice, takewhile
 from typing import Any
 
+from dynamo_ray.core.messages.ranges import strip_values
+from dynamo_ray.core.pace import SLICE_KEYS
+from dynamo_ray.core.versions.version import PAYLOAD_AT
+
 MAX_IDLE_MS = 600_000
-KEYS_PER_SLICE = 10_000  # about a millisecond
+KEYS_PER_SLICE = 10 * SLICE_KEYS  # sorting a key takes a tenth of the time of writing it
 
 
 class KeyIndex:
@@ -78,6 +82,17 @@ class KeyIndex:
         parts = [self._keys_in_order(p, prefix, after) for p in range(len(self._maps))]
         rows = list(islice(merge(*parts), most))
         return [key for key, _ in rows], [self._maps[partition][key] for key, partition in rows]
+
+    def ranged_without_values(
+        self, prefix: bytes, after: bytes, most: int
+    ) -> tuple[list[bytes], list[bytes]]:
+        """Return the same as `ranged` for ordinary keys, but with `strip_values` applied."""
+        self._was_used = True
+        if self._tables:
+            keys, states = self._tables[0].ranged(self._tables, prefix, after, most, True, True)
+        else:
+            keys, states = self.ranged(prefix, after, most)
+        return keys, [one if len(one) <= PAYLOAD_AT else strip_values(one) for one in states]
 
     def keys_after(
         self, partition: int, after: bytes, most: int, prefix: bytes = b""

@@ -8,10 +8,9 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
-from itertools import chain, islice
+from itertools import chain
 
 from dynamo_ray.core.membership.ring import Ring, partition_of, partitions_of
 from dynamo_ray.core.messages.exact import ExactDone
@@ -22,7 +21,11 @@ from dynamo_ray.core.scan.listing import Unsupported
 from dynamo_ray.core.scan.partition_scan import EpochMismatch, FetchView, RequestPage
 from dynamo_ray.core.scan.retries import StaleRingRetries
 from dynamo_ray.core.values import value
+from dynamo_ray.core.versions.columns import Shape, shapes_of
 from dynamo_ray.core.versions.merge import merge
+
+Columns = tuple[list[bytes], list[bytes]]  # keys, and their states
+LIVE, HARD = int(Shape.LIVE), int(Shape.HARD)
 
 
 @value
@@ -48,12 +51,20 @@ class PrefixListing:
     """The state machine that collects one page of the keys with a prefix from all nodes.
 
     `needed` is the read quorum per partition. `away` holds the unreachable nodes, which are
-    skipped. Values that have expired at the wall time `now_ms` are ignored.
+    skipped. Values that have expired at the wall time `now_ms` are ignored. `shapes` may be a
+    quicker `shapes_of`.
     """
 
     def __init__(
-        self, request: Range, needed: int, now_ms: int, ring: Ring, away: Collection[bytes]
+        self,
+        request: Range,
+        needed: int,
+        now_ms: int,
+        ring: Ring,
+        away: Collection[bytes],
+        shapes: Callable[[Sequence[bytes], int, bytes], bytes] = shapes_of,
     ) -> None:
+        self._shapes_of = shapes
         self._request, self._needed, self._now_ms = request, needed, now_ms
         self._retries = StaleRingRetries()
         self._pages: dict[bytes, Ranged] = {}
@@ -118,36 +129,7 @@ class PrefixListing:
         request, pages = self._request, self._pages.values()
         end = min((page.keys[-1] for page in pages if page.keys and not page.last), default=None)
         held: dict[bytes, bytes] = {}
-        votes: list[tuple[bytes, bytes]] = []
-        join = _later if request.exact else merge
-        listed = [*{*chain.from_iterable(page.keys for page in pages)}] if request.exact else []
-        partitions = dict(zip(listed, partitions_of(listed, self._ring.partitions), strict=True))
-        for node, page in self._pages.items():
-            count = len(page.keys) if end is None else bisect_right(page.keys, end)
-            rows = list(islice(zip(page.keys, page.states, strict=True), count))
-            if request.exact:
-                seen = set(map(partitions.__getitem__, page.keys))
-                voted = {one for one in seen if self._has_votes(node, page, one)}
-                if voted != seen:
-                    rows = [row for row in rows if partitions[row[0]] in voted]
-                votes += rows
-            for key, state in rows:
-                other = held.setdefault(key, state)
-                if other != state:
-                    held[key] = join(other, state)
-        for node, page in self._pages.items():
-            if page.cutoffs:
-                self._drop_removed(held, node, page)
-        is_visible = _may_exist if request.exact else partial(has_value, now_ms=self._now_ms)
-        keys = [key for key, state in held.items() if is_visible(state)]
-        if len(keys) < len(held):
-            # A tombstone at a minority may never be committed, so a get must decide about its key.
-            keys += [
-                key
-                for (key, state), count in Counter(votes).items()
-                if 2 * count <= self._ring.copies and held.get(key) == state
-                if not is_visible(state) and summary_from(state).ballot
-            ]
+        keys = self._exact_keys(held, end) if request.exact else self._ordinary_keys(end)
         keys.sort()
         is_last = end is None and len(keys) <= request.most
         keys = keys[: request.most]
@@ -157,6 +139,48 @@ class PrefixListing:
         expired = tuple(key for key in keys if request.exact and not _exists(held[key]))
         end = end or request.after
         return KeyPage(keys, end, is_last, received, incomplete, len(self._old), expired)
+
+    def _ordinary_keys(self, end: bytes | None) -> list[bytes]:
+        """Return the keys up to `end` whose merged states have a value."""
+        keys, states = _merged([_columns_until(page, end) for page in self._pages.values()])
+        shapes = self._shapes_of(states, self._now_ms, b"")
+        if shapes.count(LIVE) == len(shapes):
+            return keys
+        return [
+            key
+            for key, state, shape in zip(keys, states, shapes, strict=True)
+            if shape == LIVE or (shape == HARD and has_value(state, self._now_ms))
+        ]
+
+    def _exact_keys(self, held: dict[bytes, bytes], end: bytes | None) -> list[bytes]:
+        """Return the keys up to `end` that may exist, and put their latest summaries in `held`."""
+        votes: list[tuple[bytes, bytes]] = []
+        listed = [*{*chain.from_iterable(page.keys for page in self._pages.values())}]
+        partitions = dict(zip(listed, partitions_of(listed, self._ring.partitions), strict=True))
+        for node, page in self._pages.items():
+            rows = list(zip(*_columns_until(page, end), strict=True))
+            seen = set(map(partitions.__getitem__, page.keys))
+            voted = {one for one in seen if self._has_votes(node, page, one)}
+            if voted != seen:
+                rows = [row for row in rows if partitions[row[0]] in voted]
+            votes += rows
+            for key, state in rows:
+                other = held.setdefault(key, state)
+                if other != state:
+                    held[key] = _later(other, state)
+        for node, page in self._pages.items():
+            if page.cutoffs:
+                self._drop_removed(held, node, page)
+        keys = [key for key, state in held.items() if _may_exist(state)]
+        if len(keys) < len(held):
+            # A tombstone at a minority may never be committed, so a get must decide about its key.
+            keys += [
+                key
+                for (key, state), count in Counter(votes).items()
+                if 2 * count <= self._ring.copies and held.get(key) == state
+                if not _may_exist(state) and summary_from(state).ballot
+            ]
+        return keys
 
     def _drop_removed(self, held: dict[bytes, bytes], node: bytes, page: Ranged) -> None:
         """Remove from the listing `held` the keys that `node`'s reply (`page`) shows as deleted."""
@@ -192,6 +216,24 @@ class PrefixListing:
             for partition in range(ring.partitions)
         ]
         return min(received), sum(count < self._needed for count in received)
+
+
+def _columns_until(page: Ranged, end: bytes | None) -> Columns:
+    count = len(page.keys) if end is None else bisect_right(page.keys, end)
+    return list(page.keys[:count]), list(page.states[:count])
+
+
+def _merged(pages: Sequence[Columns]) -> Columns:
+    """Return each ordinary key of the pages once, with the merge of its states."""
+    if pages and all(page == pages[0] for page in pages[1:]):  # each node owns all keys
+        return pages[0]
+    held: dict[bytes, bytes] = {}
+    for keys, states in pages:
+        firsts = list(map(held.setdefault, keys, states))
+        for key, first, state in zip(keys, firsts, states, strict=True) if firsts != states else ():
+            if first != state:
+                held[key] = merge(first, state)
+    return list(held), list(held.values())
 
 
 def _later(one: bytes, other: bytes) -> bytes:

@@ -144,9 +144,12 @@ static Py_ssize_t receive(InlineConnection *conn, Slice chunk) {
     int rc = 1;
     node->now_ms = (uint64_t)(server->now * 1000);
     node->wall_ms = cluster_time_ms(server, node->time_offset_s);
+    node->slice_keys = 0;
+    node->is_postponed = false;
     while ((payload = frame_payload(chunk.ptr + handled, chunk.size - handled)).ptr != NULL &&
            (rc = serve_message(node, conn, payload, counts)) == 1)
         handled += FRAME_HEAD + payload.size;
+    node->keeps_slice = node->is_postponed;
     if (counts[0] + counts[1] + counts[2] == 0) return rc < 0 ? -1 : (Py_ssize_t)handled;
     /* Rule persist-first: no reply leaves before all that it shows is in the log. */
     if (rc >= 0) rc = change_count(node) ? log_batch(node) : node->serving.may_reply;

@@ -34,6 +34,12 @@ static bool can_serve(Node *node, const Request *request) {
     return true;
 }
 
+/* Return whether a request must wait for a later turn of the event loop (core/pace.py). */
+static bool exceeds_slice(const Node *node, const Request *request) {
+    return request->count > PASSING_KEYS && node->slice_keys &&
+           node->slice_keys + request->count > SLICE_KEYS && node->now_ms < node->slicing_until_ms;
+}
+
 #ifndef NDEBUG
 /* Return a sum over all that a request can change, which nearly every change alters. */
 static size_t footprint(Node *node) {
@@ -58,8 +64,10 @@ int handle_request(Node *node, const uint8_t *payload, size_t size) {
     size_t before = footprint(node);
 #endif
     /* Once the buffered replies exceed `batch_bytes`, the slow path applies flow control. */
-    if (reads + writes <= node->limits.batch_bytes && read_request(request, payload, size) &&
-        can_serve(node, request))
+    bool is_simple = reads + writes <= node->limits.batch_bytes &&
+                     read_request(request, payload, size) && can_serve(node, request);
+    node->is_postponed = is_simple && exceeds_slice(node, request);
+    if (is_simple && !node->is_postponed)
         rc = request->kind == MINT    ? mint(node, request)
              : request->kind == MERGE ? merge(node, request)
              : request->kind == FETCH ? fetch(node, request)
@@ -70,6 +78,9 @@ int handle_request(Node *node, const uint8_t *payload, size_t size) {
         node->reads.size = reads;
         node->writes.size = writes;
     }
+    if (rc == 1) node->slice_keys += request->count;
+    if (rc == 1 && request->count <= PASSING_KEYS)
+        node->slicing_until_ms = node->now_ms + SLICING_MS;
     assert(rc == 1 || footprint(node) == before); /* the slow path gets the request unchanged */
     return rc;
 }
@@ -85,7 +96,7 @@ static PyObject *node_take(Node *node, PyObject *payload) {
     if (!get_buffer(node, payload, &bytes)) return NULL;
     int rc = handle_request(node, bytes.buf, (size_t)bytes.len);
     PyBuffer_Release(&bytes);
-    return rc < 0 ? NULL : PyBool_FromLong(rc);
+    return rc < 0 ? NULL : node->is_postponed ? Py_NewRef(Py_None) : PyBool_FromLong(rc);
 }
 
 static PyObject *node_take_frames(Node *node, PyObject *chunk) {
@@ -167,6 +178,8 @@ static PyObject *node_begin(Node *node, PyObject *args) {
     refresh_cache(node);
     node->hints = Py_NewRef(hints);
     node->pruned = Py_NewRef(pruned);
+    if (!node->keeps_slice) node->slice_keys = 0;
+    node->keeps_slice = false;
     node->now_ms = now_ms;
     node->wall_ms = wall_ms;
     node->hint_room = hint_room;

@@ -81,6 +81,10 @@ typedef struct {
     NodeLimits limits;
     uint8_t prefix[PREFIX_SIZE]; /* begins the writer ids of this incarnation, if `may_mint` */
     bool in_batch, may_mint;
+    uint64_t slicing_until_ms;
+    size_t slice_keys; /* the keys of the requests since the event loop last looked for input */
+    bool is_postponed; /* the last request was declined only because the slice was full */
+    bool keeps_slice;  /* the next batch gets the rest of the inline server's chunk */
     Request request;
     PyObject *cached_owned, *cached_doubted; /* the frozensets that `complete` was computed from */
     uint8_t *complete;     /* caches `has_all_data` per partition, across batches */
@@ -122,7 +126,8 @@ static inline bool end_reply(Buffer *buffer, size_t start) {
 
 /* ---- node.c */
 
-/* Process one request. Returns 1 if done, 0 if it needs the slow path, and -1 on error. */
+/* Process one request. Returns 1 if done, -1 on error, and 0 if it needs the slow path or
+ * `is_postponed`. */
 int handle_request(Node *node, const uint8_t *payload, size_t size);
 
 /* Forget the batch's replies and changes, which have been sent and logged. The batch stays open. */

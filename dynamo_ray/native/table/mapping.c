@@ -376,8 +376,8 @@ static PyMethodDef table_methods[] = {
     {"read_block", table_read_block, METH_VARARGS | METH_STATIC,
      "read_block(tables, partitions, keys, max_bytes, logged): return the fields of a Block."},
     {"ranged", table_range, METH_VARARGS | METH_STATIC,
-     "ranged(tables, prefix, after, most, with_states): return (keys, states) for up to `most` "
-     "keys that start with `prefix` and sort after `after`, in key order."},
+     "ranged(tables, prefix, after, most, with_states, strips_simple=False): return (keys, states) "
+     "for up to `most` keys that start with `prefix` and sort after `after`, in key order."},
     {"count_dead", (PyCFunction)table_count_dead, METH_VARARGS,
      "count_dead(wall_ms, step): look at every step-th key. Return (keys seen, those without a "
      "value at that time, the memory of their blocks)."},
@@ -396,6 +396,8 @@ static PyMemberDef table_members[] = {
      "The memory of the blocks of keys without a value."},
     {"tombstones", T_UINT, offsetof(Table, tombstones), READONLY,
      "The number of keys without a value."},
+    {"unpacked", T_UINT, offsetof(Table, unpacked), READONLY,
+     "The number of keys that may have several writers or versions."},
     {"hashed", T_UINT, offsetof(Table, hashed), READONLY, "The number of keys with a fingerprint."},
     {"expiring", T_UINT, offsetof(Table, expiring), READONLY,
      "The number of keys whose values all expire."},

@@ -267,68 +267,92 @@ typedef struct {
     bool after;
 } Range;
 
-/* A cursor in a table's sorted index. `order` and `end` are its run's `idxs` and `count`. */
+/* A cursor in a table's sorted index, with the key at its position. */
 typedef struct {
-    const Table *table;
-    const uint32_t *order;
-    uint32_t off, end, run;
+    Slice key;
+    Table *table;
+    Position at;
 } Cursor;
 
 static bool has_prefix(Slice key, Slice prefix) {
     return key.size >= prefix.size && memcmp(key.ptr, prefix.ptr, prefix.size) == 0;
 }
 
-static Slice key_at(Cursor cursor) { return block_key_at(cursor.table, cursor.order[cursor.off]); }
+/* Read a cursor's key. Return false at the end of the table, or of the keys with `prefix`. */
+static bool load_key(Cursor *cursor, Slice prefix) {
+    Table *table = cursor->table;
+    Position at = cursor->at;
+    if (at.run == table->run_count) return false;
+    const Run *run = table->runs[at.run];
+    /* The other tables' turns leave time for these to arrive. */
+    if (at.off + 2 < run->count) __builtin_prefetch(&table->blocks[run->idxs[at.off + 2]]);
+    if (at.off + 1 < run->count) __builtin_prefetch(table->blocks[run->idxs[at.off + 1]]);
+    table->next_run = at.run;
+    table->next_off = at.off;
+    cursor->key = block_key_at(table, run->idxs[at.off]);
+    return has_prefix(cursor->key, prefix);
+}
 
 static void advance(Cursor *cursor) {
-    const Table *table = cursor->table;
-    if (++cursor->off < cursor->end || ++cursor->run >= table->run_count) return;
-    cursor->order = table->runs[cursor->run]->idxs;
-    cursor->off = 0;
-    cursor->end = table->runs[cursor->run]->count;
+    if (++cursor->at.off == cursor->table->runs[cursor->at.run]->count)
+        cursor->at = (Position){cursor->at.run + 1, 0};
 }
 
 /* Restore the min-heap property by sifting the item at index `off` down. */
 static void sift_down(Cursor *heap, size_t count, size_t off) {
     Cursor item = heap[off];
     for (size_t next; (next = 2 * off + 1) < count; off = next) {
-        if (next + 1 < count && compare_keys(key_at(heap[next + 1]), key_at(heap[next])) < 0)
-            next++;
-        if (compare_keys(key_at(item), key_at(heap[next])) <= 0) break;
+        if (next + 1 < count && compare_keys(heap[next + 1].key, heap[next].key) < 0) next++;
+        if (compare_keys(item.key, heap[next].key) <= 0) break;
         heap[off] = heap[next];
     }
     heap[off] = item;
 }
 
-/* Return whether the cursor points at a key that starts with `prefix`. */
-static bool in_range(Cursor cursor, Slice prefix) {
-    return cursor.off < cursor.end && has_prefix(key_at(cursor), prefix);
+/* Find a range's first key. A listing goes on about where its last page ended, and a search in each
+ * table would take longer than reading the page. */
+static Position start_of(const Table *table, const Range *range) {
+    enum { MAX_STEPS = 4 };
+    Position at = {table->next_run, table->next_off};
+    const Run *run = at.run < table->run_count ? table->runs[at.run] : NULL;
+    if (run != NULL && at.off < run->count &&
+        !is_before(table, run->idxs[at.off], range->start, range->after))
+        for (int step = 0; step < MAX_STEPS && at.off > 0; step++, at.off--)
+            if (is_before(table, run->idxs[at.off - 1], range->start, range->after)) return at;
+    return lower_bound(table, 0, range->start, range->after);
 }
 
 /* Update a table's sorted index, and append a cursor if any key is in range. False on error. */
 static bool add_cursor(Table *table, const Range *range, Cursor *cursors, size_t *count) {
     if (!order_update(table, UINT32_MAX)) return false;
-    Position start = lower_bound(table, 0, range->start, range->after);
-    if (start.run == table->run_count) return true;
-    const Run *run = table->runs[start.run];
-    cursors[*count] = (Cursor){table, run->idxs, start.off, run->count, start.run};
-    if (in_range(cursors[*count], range->prefix)) ++*count;
+    cursors[*count] = (Cursor){.table = table, .at = start_of(table, range)};
+    if (load_key(&cursors[*count], range->prefix)) ++*count;
     return true;
+}
+
+/* Return a block's state. A simple one loses its value, as in `strip_values`. */
+static PyObject *stripped_state(const Block *block) {
+    StateView view;
+    read_state(block, &view);
+    if (!is_simple(view.head, state_size(&view)) || view.head[KIND_AT] != VALUE)
+        return state_object(block);
+    PyObject *state = to_bytes((Slice){view.head, PAYLOAD_AT});
+    if (state != NULL) write_u32((uint8_t *)PyBytes_AS_STRING(state) + LENGTH_AT, 0);
+    return state;
 }
 
 /* Merge the cursors, adding up to `limit` keys to `keys`, and their states to `states` if set. */
 static bool collect(Cursor *heap, size_t count, Slice prefix, Py_ssize_t limit, PyObject *keys,
-                    PyObject *states) {
+                    PyObject *states, PyObject *(*state_of)(const Block *)) {
     for (size_t off = count / 2; off-- > 0;) sift_down(heap, count, off);
     while (count && PyList_GET_SIZE(keys) < limit) {
-        if (heap->off + PREFETCH < heap->end)
-            __builtin_prefetch(heap->table->blocks[heap->order[heap->off + PREFETCH]]);
-        const Block *block = heap->table->blocks[heap->order[heap->off]];
+        const Table *table = heap->table;
+        const Block *block = table->blocks[table->runs[heap->at.run]->idxs[heap->at.off]];
         if (!append_new(keys, key_object(block)) ||
-            (states != NULL && !append_new(states, state_object(block))))
+            (states != NULL && !append_new(states, state_of(block))))
             return false;
         advance(heap);
-        if (!in_range(*heap, prefix)) *heap = heap[--count];
+        if (!load_key(heap, prefix)) *heap = heap[--count];
         if (count) sift_down(heap, count, 0);
     }
     return true;
@@ -338,9 +362,9 @@ PyObject *table_range(PyObject *Py_UNUSED(unused), PyObject *args) {
     PyObject *tables, *keys = NULL, *states = NULL;
     Py_buffer prefix, after;
     Py_ssize_t limit;
-    int with_states;
-    if (!PyArg_ParseTuple(args, "O!y*y*np", &PyList_Type, &tables, &prefix, &after, &limit,
-                          &with_states))
+    int with_states, strips_simple = false;
+    if (!PyArg_ParseTuple(args, "O!y*y*np|p", &PyList_Type, &tables, &prefix, &after, &limit,
+                          &with_states, &strips_simple))
         return NULL;
     Range range = {{prefix.buf, (size_t)prefix.len}, {after.buf, (size_t)after.len}, true};
     if (compare_keys(range.start, range.prefix) < 0) {
@@ -361,7 +385,8 @@ PyObject *table_range(PyObject *Py_UNUSED(unused), PyObject *args) {
     if (ok && heap != NULL) keys = PyList_New(0);
     if (keys != NULL) states = PyList_New(0);
     if (states == NULL ||
-        !collect(heap, count, range.prefix, limit, keys, with_states ? states : NULL))
+        !collect(heap, count, range.prefix, limit, keys, with_states ? states : NULL,
+                 strips_simple ? stripped_state : state_object))
         Py_CLEAR(keys);
     PyMem_Free(heap);
     PyBuffer_Release(&prefix);

@@ -118,6 +118,7 @@ static void maybe_shrink(Table *table) {
 static void add_usage(Table *table, const Block *block) {
     uint64_t end = block_end_ms(block);
     if (end != NO_END) ++*(end ? &table->expiring : &table->tombstones);
+    table->unpacked += block_put_id(block).ptr == NULL;
     table->content += block_data_size(block);
     size_t memory = block_memory(block);
     table->memory += memory;
@@ -127,6 +128,7 @@ static void add_usage(Table *table, const Block *block) {
 static void sub_usage(Table *table, const Block *block) {
     uint64_t end = block_end_ms(block);
     if (end != NO_END) --*(end ? &table->expiring : &table->tombstones);
+    table->unpacked -= block_put_id(block).ptr == NULL;
     table->content -= block_data_size(block);
     size_t memory = block_memory(block);
     table->memory -= memory;
@@ -214,7 +216,7 @@ void clear_table(Table *table) {
     table->blocks = NULL;
     table->count = table->used = table->cap = table->bits = 0;
     table->content = table->memory = table->tombstone_memory = 0;
-    table->tombstones = table->expiring = table->hashed = 0;
+    table->tombstones = table->expiring = table->unpacked = table->hashed = 0;
     table->compactions++;
     order_clear(table);
 }

@@ -18,15 +18,17 @@ typedef struct {
     uint32_t count, used, cap;     /* keys; positions in use, including gaps; allocated positions */
     uint32_t compactions;          /* counts compactions, so that iterators can detect them */
     uint32_t tombstones, expiring; /* keys without a value; keys whose values all have an expiry */
+    uint32_t unpacked;             /* keys whose state is not packed (block.h) */
     uint8_t bits;                  /* the index has 1 << bits cells, or none if `bits` is 0 */
     bool has_registers;            /* the states are Paxos registers of exact keys */
     size_t content, memory;        /* total size of keys and states; memory used by blocks */
     size_t tombstone_memory;       /* the part of `memory` for keys without a value */
     struct Run **runs;             /* the sorted index for range queries (order.h) */
     uint32_t run_count, run_cap;
-    uint32_t sorted_end;    /* all positions below this one are in the sorted index */
-    uint32_t hashed;        /* the number of keys with a fingerprint */
-    uint64_t *fingerprints; /* parallel to `blocks`; NULL until a comparison needs them */
+    uint32_t sorted_end;         /* all positions below this one are in the sorted index */
+    uint32_t next_run, next_off; /* where the last range query has ended; only a guess */
+    uint32_t hashed;             /* the number of keys with a fingerprint */
+    uint64_t *fingerprints;      /* parallel to `blocks`; NULL until a comparison needs them */
 } Table;
 
 extern PyTypeObject TableType;

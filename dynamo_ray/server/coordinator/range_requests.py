@@ -16,6 +16,7 @@ from dynamo_ray.core.messages.ranges import ClientRange, Range, Ranged, RangeDon
 from dynamo_ray.core.scan.listing import Unsupported
 from dynamo_ray.core.scan.partition_scan import EpochMismatch, FetchView, RequestPage
 from dynamo_ray.core.scan.ranging import Answer, KeyPage, PrefixListing
+from dynamo_ray.native.columns import shapes_of
 from dynamo_ray.process import runtime
 from dynamo_ray.server.member import Member
 from dynamo_ray.server.member_requests import ask
@@ -78,7 +79,12 @@ class RangeRequests:
             most = min(most, settings.limits.batch_keys)
         request = Range(message.prefix, message.after, most, message.exact)
         machine = PrefixListing(
-            request, needed, server.time.wall_ms(), server.ring, server.detector.suspected
+            request,
+            needed,
+            server.time.wall_ms(),
+            server.ring,
+            server.detector.suspected,
+            shapes_of,
         )
         effects: Sequence[Any] = machine.start()
         while not isinstance(effects[0], KeyPage):

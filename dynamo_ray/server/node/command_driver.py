@@ -1,34 +1,33 @@
-"""Runs the steps and pauses of a node's CommandQueue (core/node/command_queue.py)."""
+"""Runs a node's bulk work in slices, between which the event loop serves small requests.
+
+The work waits in a CommandQueue (core/node/command_queue.py), which also sets the pauses.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any
 
 from dynamo_ray.core.node.command_queue import CommandQueue
-from dynamo_ray.core.node.node import Node
 from dynamo_ray.process import runtime
 from dynamo_ray.server.member import Member
-from dynamo_ray.server.node.requests import partition_to_sort
 
-Request = tuple[Any, int, int, list[Any]]  # the connection, call, kind and fields
+Slice = Callable[[], None]
 
 
-class CommandDriver:
-    def __init__(self, member: Member, node: Node, serve: Callable[[*Request], None]) -> None:
-        self._member, self._serve = member, serve
-        self._queue = CommandQueue[Request].of(node)
+class SliceDriver:
+    def __init__(self, member: Member, queue: CommandQueue[Slice]) -> None:
+        self._member, self._queue = member, queue
         self._is_busy = False  # in a step or a pause
 
     @property
     def is_idle(self) -> bool:
         return not self._is_busy
 
-    def on_message(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
-        to_sort = partition_to_sort(kind, fields, self._member.ring.partitions)
-        if due := self._queue.add((connection, call, kind, fields), to_sort, runtime.monotonic()):
-            self._serve(*due)
+    def add(self, work: Slice, to_sort: int | None = None) -> None:
+        """Run `work` in its turn, which may be now. It needs the partition `to_sort` in order."""
+        if due := self._queue.add(work, to_sort, runtime.monotonic()):
+            due()
         if not self._is_busy:
             self._step()
 
@@ -38,8 +37,8 @@ class CommandDriver:
             return
         began_s, member = runtime.monotonic(), self._member
         try:
-            if request := self._queue.step(began_s):
-                self._serve(*request)
+            if work := self._queue.step(began_s):
+                work()
         finally:
             member.longest_stall_s = max(member.longest_stall_s, runtime.monotonic() - began_s)
             # The append and the reply, which are already scheduled, belong to the step.

@@ -16,7 +16,7 @@ from dynamo_ray.server.member import Member
 from dynamo_ray.server.node.housekeeping import Housekeeping
 from dynamo_ray.server.node.log_driver import LogDriver
 from dynamo_ray.server.node.metrics import NodeMetrics
-from dynamo_ray.wire.frames import Message
+from dynamo_ray.wire.frames import Message, framed
 
 if TYPE_CHECKING:
     from dynamo_ray.native._compiled import InlineConnection
@@ -37,14 +37,16 @@ class NodeFastPath:
         log: LogDriver,
         housekeeping: Housekeeping,
         dispatch: Callable[[Sequence[NodeEffect]], None],
+        postpone: Callable[[Connection, list[bytes]], None],
     ) -> None:
-        self.take = compiled.take
-        self.take_frames = compiled.take_frames
+        self._take, self.take_frames = compiled.take, compiled.take_frames
         self._member, self._log = member, log
         self._hooks = FastPathHooks(log.node)
         self._housekeeping, self._dispatch = housekeeping, dispatch
         self._compiled = compiled
         self._began = 0.0
+        self._postponed: list[bytes] = []  # the frames of this batch that exceed its slice
+        self._postpone = postpone
         self.has_lent_log = False
         """Whether the C code may have appended records of which Python knows nothing yet."""
         self.lend_exact: Callable[[], object] = lambda: None
@@ -57,6 +59,12 @@ class NodeFastPath:
         wall_ms = self._member.time.wall_ms()
         return self._compiled.begin(self._member.placement.ring, int(now * 1000), wall_ms)
 
+    def take(self, payload: memoryview) -> bool:
+        is_taken = self._take(payload)
+        if is_taken is None:
+            self._postponed.append(framed(payload))
+        return is_taken is not False
+
     def in_order(self, message: Message) -> bool:
         """Return whether later requests must wait for `message`, which Python will handle."""
         # After a hang, expired requests lie between the others, and each would end a batch.
@@ -65,6 +73,9 @@ class NodeFastPath:
 
     def end(self, connection: Connection) -> None:
         done, sent = self._compiled.end(), b""
+        if self._postponed:
+            frames, self._postponed = self._postponed, []
+            self._postpone(connection, frames)
         if done.reads or done.writes:
             sent = self._log_and_reply(connection, done)
         held = runtime.monotonic() - self._began

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, get_args
 
+from dynamo_ray.core.lateness import MAX_KEYS
 from dynamo_ray.core.messages.kinds import COPY, LIST, PEEK, SCAN
 from dynamo_ray.core.messages.messages import Code, Fetch, Merge, Mint, Refused
 from dynamo_ray.core.messages.ranges import Range
@@ -39,6 +40,13 @@ def gives_way(connection: Any, kind: int) -> bool:
     if connection.role == PEER:  # other nodes pace their requests themselves
         return kind in (RestoreFetch.KIND, RestoreMerge.KIND)
     return kind in (SCAN, COPY, LIST, PEEK, *_READ_ONLY)
+
+
+def is_bulk(kind: int, fields: list[Any]) -> bool:
+    """Return whether a member's request is a slice of bulk work, which small requests may pass."""
+    if kind in (Mint.KIND, Merge.KIND, Fetch.KIND):
+        return len(fields) > 2 and type(fields[2]) is list and len(fields[2]) > MAX_KEYS
+    return kind == Range.KIND or kind in BLOCK_KINDS
 
 
 def partition_to_sort(kind: int, fields: list[Any], partitions: int) -> int | None:

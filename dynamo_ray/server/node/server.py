@@ -58,6 +58,7 @@ from dynamo_ray.core.messages.watches import Poll
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.node.capacity import nodes_on_host
 from dynamo_ray.core.node.census import Census, scan_states
+from dynamo_ray.core.node.command_queue import CommandQueue
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.node.status import counters_of, status_of
 from dynamo_ray.core.replica.replica import Replica
@@ -68,7 +69,7 @@ from dynamo_ray.server.listening import listen
 from dynamo_ray.server.member import Member, monotonic_ms, reply_to, wall_ms
 from dynamo_ray.server.member_requests import ask
 from dynamo_ray.server.node.backup_driver import BackupConnection, BackupDriver
-from dynamo_ray.server.node.command_driver import CommandDriver
+from dynamo_ray.server.node.command_driver import Slice, SliceDriver
 from dynamo_ray.server.node.disk_check import CHECKING, DiskCheckDriver
 from dynamo_ray.server.node.exact_keys import ExactKeyDriver
 from dynamo_ray.server.node.fast_path import NodeFastPath
@@ -85,7 +86,13 @@ from dynamo_ray.server.node.rebuild_driver import record_complete
 from dynamo_ray.server.node.recovery_memory import RecoveryMemory
 from dynamo_ray.server.node.recovery_progress import RecoveryProgress
 from dynamo_ray.server.node.register_store import RegisterStore, open_registers
-from dynamo_ray.server.node.requests import check_envelope, gives_way, parse_listing
+from dynamo_ray.server.node.requests import (
+    check_envelope,
+    gives_way,
+    is_bulk,
+    parse_listing,
+    partition_to_sort,
+)
 from dynamo_ray.server.node.storage import NodeStorage, open_storage
 from dynamo_ray.server.node.view_driver import ViewDriver
 from dynamo_ray.storage.errors import StorageError
@@ -149,7 +156,8 @@ class NodeServer(Member):
         is_new_cluster = not self._had_data and not storage.store.doubted
         self._features = NodeFeatureNegotiation(self, self.log, self.start_voting)
         self._backups = BackupDriver(self, self.log)
-        self._commands = CommandDriver(self, self.node, self._on_request)
+        self._commands = SliceDriver(self, CommandQueue[Slice].of(self.node))
+        self._bulk = SliceDriver(self, CommandQueue[Slice].without_pauses(self.node))
         self.health = HealthDriver(self, self.node, self._name, is_new_cluster)
         self._follow_time(is_new_cluster)
 
@@ -174,7 +182,9 @@ class NodeServer(Member):
         self._on_time()
 
     def _fast_path_of(self, compiled: CompiledNode) -> NodeFastPath:
-        fast_path = NodeFastPath(self, compiled, self.log, self.housekeeping, self._dispatch)
+        fast_path = NodeFastPath(
+            self, compiled, self.log, self.housekeeping, self._dispatch, self._postpone
+        )
         drivers = self.log, self._exact_keys, self._registers, self.housekeeping
         writes = InlineWrites(self, *drivers, self._on_peer, fast_path.bind_replies)
         fast_path.lend_exact = writes.lend
@@ -184,10 +194,23 @@ class NodeServer(Member):
     # ---- requests
 
     def on_message(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
+        serve = partial(self._on_request, connection, call, kind, fields)
         if gives_way(connection, kind) and not self._closing:
-            self._commands.on_message(connection, call, kind, fields)
+            self._commands.add(serve, partition_to_sort(kind, fields, self.ring.partitions))
+        elif is_bulk(kind, fields) and not self._closing:
+            self._bulk.add(serve)
         else:
-            self._on_request(connection, call, kind, fields)
+            serve()
+
+    def _postpone(self, connection: Connection, frames: list[bytes]) -> None:
+        """Queue requests that exceed the fast path's slice, once the loop has looked for input."""
+
+        def resume() -> None:
+            # Copies count even if their sender has gone, but nothing updates a closed connection.
+            self._intercept(connection)
+            connection.receive_again(frames)
+
+        asyncio.get_running_loop().call_soon(self._bulk.add, resume)
 
     def _on_request(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
         if self._closing:

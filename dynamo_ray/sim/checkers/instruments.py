@@ -259,7 +259,7 @@ def _fast_path(cluster: Hosts) -> type[NodeFastPath]:
 
         def __init__(self, *args: Any) -> None:
             super().__init__(*args)
-            self._take, self.take = self.take, self._take_watched
+            self._take_one, self._take = self._take, self._take_watched
             self._take_all, self.take_frames = self.take_frames, self._take_each
 
         def lend_log(self) -> BorrowedLog | None:
@@ -284,8 +284,8 @@ def _fast_path(cluster: Hosts) -> type[NodeFastPath]:
                 witness_of(_current_node(cluster)).record_inline_mints(changes)
             super().take_back(longest_s, deferred, began)
 
-        def _take_watched(self, payload: memoryview) -> bool:
-            is_taken = bool(self._take(payload))
+        def _take_watched(self, payload: memoryview, /) -> bool | None:
+            is_taken = self._take_one(payload)
             if is_taken:
                 self._on_taken(payload)
             return is_taken

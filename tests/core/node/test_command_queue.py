@@ -39,7 +39,7 @@ def test_large_partition_is_sorted_in_steps_while_its_keys_change():
     queue.add("overdue", 0, -MAX_SORTING_S)
     queue.add("page", 0, 0)
     assert queue.step(0) == "overdue"
-    for steps in range(30):
+    for steps in range(100):
         if queue.step(0):
             break
         table[b"new %d" % steps] = table.pop(next(iter(table)))

@@ -556,3 +556,17 @@ def test_owner_gets_only_the_keys_of_its_own_partitions() -> None:
             out = reaper.on_confirmed(to, one, Confirmed([True] * len(one.keys)))
         reaper.on_tick(now_ms)
     assert {one.node: one.message.keys for one in out} == shares
+
+
+def test_scan_that_finds_nothing_is_cut_into_slices_only_while_there_are_clients() -> None:
+    live = state(version(dot("a", 1), b"v"))
+
+    def wakes(is_quiet):
+        sweeper = node(**{str(number): live for number in range(2000)}).background.sweeper
+        effects, now_ms, count = sweeper.on_tick(0, False, is_quiet), 0, 0
+        while effects:
+            now_ms, count = now_ms + 10, count + 1
+            effects = sweeper.on_wake(now_ms)
+        return count
+
+    assert wakes(True) == 0 and 1 < wakes(False) < 10

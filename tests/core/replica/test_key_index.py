@@ -176,3 +176,19 @@ def test_keys_added_after_a_sort_are_found(kind: Callable[[], dict[bytes, bytes]
         for prefix, after in ((b"12", b""), (b"12", b"1250"), (b"0", b"0007"), (b"", b"2990")):
             wanted = sorted_anew(maps, prefix, after, 50)[0]
             assert orders.keys_after(0, after, 50, prefix) == wanted
+
+
+@native
+def test_listings_that_take_turns_with_changes_go_on_at_the_right_key() -> None:
+    rng, maps = random.Random(5), [new_map() for _ in range(3)]
+    index, afters = KeyIndex(maps), [b"", b"3", b"7"]
+    for _ in range(600):
+        for _ in range(rng.choice((0, 0, 5, 200))):
+            key = b"%d" % rng.randrange(4000)
+            held = maps[int(key) % 3]
+            if held.pop(key, None) is None or rng.random() < 0.5:
+                held[key] = b""
+        turn, most = rng.choice((0, 0, 0, 1, 2)), rng.choice((1, 7, 40))
+        found = index.ranged(b"", afters[turn], most)
+        assert found == sorted_anew(maps, b"", afters[turn], most)
+        afters[turn] = rng.choice(found[0][-3:] or [b""])

@@ -514,7 +514,9 @@ def test_large_fast_path_batches_are_appended_in_a_thread(tmp_path: Path) -> Non
             await (await cluster.connect()).put("key", b"x")
             _count(node, in_threads)
             asking: Any = SimpleNamespace(reply_frames=replies.append, reply_now=replies.append)
-            fast_path = NodeFastPath(node, Mock(), node.log, node.housekeeping, node._dispatch)
+            fast_path = NodeFastPath(
+                node, Mock(), node.log, node.housekeeping, node._dispatch, Mock()
+            )
             size = INLINE_BYTES // 105
             for rows, is_large in ((100, False), (110, True)):
                 changes = new_keys(0, {b"%d" % row: bytes(size) for row in range(rows)})
