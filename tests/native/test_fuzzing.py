@@ -74,7 +74,12 @@ def test_node_fast_path_survives_damaged_requests(parts: int) -> None:
     for _ in range(1000 // parts):
         fast_path = Served(with_fast_path=True).fast_path
         fast_path.begin(RING, NOW_MS, WALL_MS)
-        taken += sum(fast_path.take(damaged(rng, one)) for one in rng.choices(payloads, k=1000))
+        for one in rng.choices(payloads, k=1000):
+            is_taken = fast_path.take(damaged(rng, one))
+            taken += bool(is_taken)
+            if is_taken is None:  # the batch has had its slice
+                fast_path.end()
+                fast_path.begin(RING, NOW_MS, WALL_MS)
         fast_path.end()
     assert 10_000 < taken * parts < 500_000
 
