@@ -326,7 +326,7 @@ class Call(Generic[C]):
             rows = [row for row in rows if row in codes or attempt.purpose is Reason.FLAG]
             self._open |= dict.fromkeys(rows, Reason.LAPSED)
             resends.causes[Reason.LAPSED] = attempt
-            resends.has_left_mint |= not self._maybe_applied.isdisjoint(rows)
+            resends.left_mints |= self._maybe_applied.intersection(rows)
             if rows:
                 self._make_up_for_lapse(now)
             took_s = max(attempt.window_s, now - attempt.sent_at)
@@ -354,7 +354,7 @@ class Call(Generic[C]):
                 continue  # its earlier result is as good
             taken[row] = at
             if row in codes:
-                self._note_failure(row, codes[row], self._reason_after(attempt, codes[row]))
+                self._note_failure(row, codes[row], self._reason_after(attempt, row, codes[row]))
             elif row in copied and can_flag:
                 self._open[row], self._resends.causes[Reason.FLAG] = Reason.FLAG, attempt
             elif row in degraded and may_do_better:
@@ -363,13 +363,15 @@ class Call(Generic[C]):
                 del self._open[row]
         self._take(reply, taken)
 
-    def _reason_after(self, attempt: Attempt[C], code: int) -> Reason | None:
-        if code == Code.UNAVAILABLE and self._resends.has_left_mint:
-            return Reason.OVERLOAD  # stalled nodes; only a success can still settle the outcome
+    def _reason_after(self, attempt: Attempt[C], row: int, code: int) -> Reason | None:
         is_short = code == Code.UNKNOWN and isinstance(self.message, ClientPut)
         if (is_short or code in replies.NO_QUORUM) and attempt.purpose is not Reason.TOO_FEW_OWNERS:
             return Reason.TOO_FEW_OWNERS  # only once, or an outage would multiply the load
-        return Reason.OVERLOAD if code == Code.OVERLOADED else None
+        return Reason.OVERLOAD if code == Code.OVERLOADED or self._is_stalled(row, code) else None
+
+    def _is_stalled(self, row: int, code: int | None) -> bool:
+        """Return whether nodes that owe a mint are away. Only a success can settle that outcome."""
+        return code == Code.UNAVAILABLE and row in self._resends.left_mints
 
     def _note_failure(self, row: int, code: int, reason: Reason | None) -> None:
         if code in ALWAYS_REFUSED and reason is None:  # no pending attempt will do better
@@ -416,7 +418,10 @@ class Call(Generic[C]):
             if rows := [row for row, why in due.items() if why is reason]:
                 if (effects := self._resend(reason, rows, now)) is not None:
                     return effects
-                self._open |= dict.fromkeys(rows)
+                codes = self._codes() if reason is Reason.TOO_FEW_OWNERS else {}
+                for row in rows:
+                    is_stalled = self._is_stalled(row, codes.get(row))
+                    self._open[row] = Reason.OVERLOAD if is_stalled else None
                 return self._next(now)
         self.state, self._until = State.WAITING, flag_at
         return [] if self._open else self._conclude(now)
@@ -558,7 +563,7 @@ class Call(Generic[C]):
         elif isinstance(result, PutDone) and result.unfinished and self._first_put is None:
             self.message, self._resends.again = second_put(self.message, result), False
             self._first_put = self._reply = result
-            self._maybe_applied = frozenset()
+            self._maybe_applied = self._resends.left_mints = frozenset()
             self._take(UNFINISHED, dict.fromkeys(result.unfinished, 0))
             self._open = dict.fromkeys(result.unfinished, Reason.SECOND_PUT)
         elif held := self._windows.held_rows(now):

@@ -30,7 +30,7 @@ class Resends(Generic[C]):
     known_options: int = len(RequestOptions._fields)  # how many options are safe to send
     least_window_s: float = 0.0
     lapsed_until: float = 0.0  # the time for a LAPSED resend
-    has_left_mint: bool = False  # an attempt has lapsed while a node still owed its reply
+    left_mints: frozenset[int] = frozenset()  # the rows that lapsed while a node owed its reply
     overloads: int = 0  # resends for OVERLOAD
     updates: int = 0  # resends for UPDATE
     extended_s: float = 0.0  # what lapses have added to a default time-out

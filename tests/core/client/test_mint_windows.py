@@ -8,7 +8,7 @@ import pytest
 from dynamo_ray.core.client.call import Answer, State
 from dynamo_ray.core.client.timeouts import DefaultTimeout
 from dynamo_ray.core.messages.messages import LAPSED, ClientPut, Code, Failure, PutDone, Refused
-from tests.core.client.calls import Played
+from tests.core.client.calls import Played, Sent
 
 PUT = ClientPut([b"k"], [b"v"], [None], [b"i" * 16], [0])
 MIXED = ClientPut([b"k", b"l"], [b"v"] * 2, [None, b"read"], [b"1", b"2"], [0] * 2)
@@ -236,3 +236,47 @@ def test_windows_are_left_out_only_if_the_coordinator_has_refused_nothing_else(s
     window_s = call.call.coordinators.window_s
     assert (window_s(first.coordinator, 1, 0) == 0) == (second is DONE)
     assert window_s(first.coordinator, 1, 60) > 0
+
+
+def unavailable(count=1):
+    return PutDone(
+        [None] * count, tuple(Failure(at, Code.UNAVAILABLE, 2, 0) for at in range(count))
+    )
+
+
+def attempts_until_the_end(call, effects, healthy=()):
+    """Refuse each attempt unless its coordinator is `healthy`, while other calls get answers."""
+    asked = []
+    while isinstance(sent := effects[-1], Sent):
+        asked.append(sent.coordinator)
+        call.call.timeouts.on_answer(call.now)
+        is_served = sent.coordinator in healthy
+        effects = call.on_reply(DONE if is_served else unavailable(len(sent.message.keys)))
+    return asked
+
+
+@pytest.mark.parametrize("names", [("c1",), ("c1", "c2")])
+def test_put_that_has_left_a_mint_is_resent_until_its_timeout(names):
+    call, _ = started(names=names, timeout_s=1.0)
+    asked = attempts_until_the_end(call, call.on_reply(Refused(Code.UNKNOWN, LAPSED)))
+    assert len(asked) > 4 and 0.7 < call.now < 1.1
+
+
+def test_put_that_has_left_a_mint_tries_a_far_coordinator():
+    call = Played(replace(PUT, options=PUT.options._replace(quorum=3)), ("c1", "c2"))
+    call.call.coordinators.use(call.all[:1], call.all[1:])
+    call.start()
+    lapse = call.on_reply(Refused(Code.UNKNOWN, LAPSED))
+    assert attempts_until_the_end(call, lapse, {"c2"}) == ["c1", "c2"]
+
+
+def test_neither_a_second_put_nor_another_key_waits_for_a_mint_that_was_left():
+    call, _ = started(timeout_s=DefaultTimeout(1.0))
+    call.on_reply(Refused(Code.UNKNOWN, LAPSED))
+    attempts_until_the_end(call, call.on_reply(PutDone([b"context"], (), (0,))))
+    assert call.now < 0.1
+    call, _ = started(replace(MIXED, contexts=[None, None]), timeout_s=DefaultTimeout(1.0))
+    failures = Failure(0, Code.UNKNOWN, 2, 0, LAPSED), Failure(1, Code.UNAVAILABLE, 2, 0)
+    call.on_reply(PutDone([None, None], failures))
+    attempts_until_the_end(call, call.on_reply(DONE))
+    assert call.now < 0.1
