@@ -343,13 +343,11 @@ class Connection(LendableConnection):
             flusher.receiving = False
             flusher.flush()
 
-    def receive_again(self, frames: list[bytes]) -> None:
-        """Handle whole frames that the interceptor has taken, and put off until now."""
+    def receive_again(self, frame: bytes) -> None:
+        """Handle a frame that the interceptor has taken, and put off until now."""
         stream, self._reader = self._reader, FrameReader()  # the stream may be within a frame
         try:
-            # Once the connection is closed, a chunk ends at its first message for the handler.
-            for chunk in [b"".join(frames)] if self.closed_by is None else frames:
-                self.data_received(chunk)
+            self.data_received(frame)
         finally:
             self._reader = stream
 

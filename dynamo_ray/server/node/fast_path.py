@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
@@ -37,7 +38,7 @@ class NodeFastPath:
         log: LogDriver,
         housekeeping: Housekeeping,
         dispatch: Callable[[Sequence[NodeEffect]], None],
-        postpone: Callable[[Connection, list[bytes]], None],
+        postpone: Callable[[Connection, bytes], None],
     ) -> None:
         self._take, self.take_frames = compiled.take, compiled.take_frames
         self._member, self._log = member, log
@@ -45,7 +46,7 @@ class NodeFastPath:
         self._housekeeping, self._dispatch = housekeeping, dispatch
         self._compiled = compiled
         self._began = 0.0
-        self._postponed: list[bytes] = []  # the frames of this batch that exceed its slice
+        self._postponed: deque[bytes] = deque()  # the frames of this batch that exceed its slice
         self._postpone = postpone
         self.has_lent_log = False
         """Whether the C code may have appended records of which Python knows nothing yet."""
@@ -73,9 +74,8 @@ class NodeFastPath:
 
     def end(self, connection: Connection) -> None:
         done, sent = self._compiled.end(), b""
-        if self._postponed:
-            frames, self._postponed = self._postponed, []
-            self._postpone(connection, frames)
+        while self._postponed:
+            self._postpone(connection, self._postponed.popleft())
         if done.reads or done.writes:
             sent = self._log_and_reply(connection, done)
         held = runtime.monotonic() - self._began

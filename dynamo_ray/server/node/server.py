@@ -202,13 +202,13 @@ class NodeServer(Member):
         else:
             serve()
 
-    def _postpone(self, connection: Connection, frames: list[bytes]) -> None:
-        """Queue requests that exceed the fast path's slice, once the loop has looked for input."""
+    def _postpone(self, connection: Connection, frame: bytes) -> None:
+        """Queue a request that exceeds the slice, once the loop has looked for input."""
 
         def resume() -> None:
             # Copies count even if their sender has gone, but nothing updates a closed connection.
             self._intercept(connection)
-            connection.receive_again(frames)
+            connection.receive_again(frame)
 
         asyncio.get_running_loop().call_soon(self._bulk.add, resume)
 
