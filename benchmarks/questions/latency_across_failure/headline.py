@@ -14,8 +14,10 @@ import uvloop
 import dynamo_ray
 from benchmarks.harness.faults import HUNG, KILLED
 from benchmarks.harness.report import number
+from benchmarks.harness.retries import until
+from benchmarks.harness.schedule import RECOVER_S
 from benchmarks.harness.scheduled_stores import Dynamo
-from benchmarks.harness.workloads import VALUE, closed_loop
+from benchmarks.harness.workloads import VALUE, closed_loop, idle_cores
 from benchmarks.questions.latency_across_failure.clusters import NAME
 from benchmarks.questions.latency_across_failure.rounds import Servers
 from benchmarks.questions.latency_across_failure.sentinel import HOST, WatchedRedis
@@ -29,6 +31,7 @@ FAULTS = {
     "Redis": {"master": (KILLED, HUNG)},
 }
 IN_FLIGHT = 64
+QUIET_CORES = 0.5
 TAILS = {
     None: "99.9th percentile, healthy",
     KILLED: "the same if a node, or the master, is killed",
@@ -38,6 +41,7 @@ TAILS = {
 
 def measure_speed(store: Servers, keys: Sequence[bytes], seconds: float, how: str) -> Speed:
     """Time calls without pauses on random keys. `how` is the option `coordination`."""
+    _wait_until_quiet()
     gets_s, puts_s, ends = [], [], perf_counter() + seconds
     while (began := perf_counter()) < ends:
         key = random.choice(keys)
@@ -46,7 +50,18 @@ def measure_speed(store: Servers, keys: Sequence[bytes], seconds: float, how: st
         store.put(key, VALUE, context)
         gets_s.append(read - began)
         puts_s.append(perf_counter() - read)
-    return Speed(median(gets_s), median(puts_s), *uvloop.run(_rates(store, keys, seconds, how)))
+    rates = uvloop.run(_rates(store, keys, seconds, how))
+    _wait_until_quiet()
+    return Speed(median(gets_s), median(puts_s), *rates)
+
+
+def _wait_until_quiet() -> None:
+    """Wait for the end of the snapshots, or the rewrites of logs, that many writes have caused."""
+
+    def is_quiet() -> bool:
+        return all(sum(uvloop.run(idle_cores()).values()) < QUIET_CORES for _ in range(3))
+
+    until(is_quiet, "the servers to be idle", RECOVER_S)
 
 
 async def _rates(store: Servers, keys: Sequence[bytes], seconds: float, how: str) -> list[float]:
