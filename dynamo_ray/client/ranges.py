@@ -6,8 +6,10 @@ Queries are read-only, so an unanswered request is retried at any coordinator.
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_right
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping
+from itertools import accumulate
 from typing import Any, Generic, TypedDict, TypeVar
 
 from dynamo_ray.client.arguments import Key, bool_of, int_of, key_bytes, quorum_of, timeout_of
@@ -77,18 +79,26 @@ class ScanCursor:
         self._after = b"" if after is None else key_bytes(after)
         self._allows_partial = bool_of("partial", partial)
         self._keys: list[bytes] = []  # listed keys whose values have not been read yet
-        self._values = FIRST_FETCH
+        self._sizes: list[int] = []  # of those values, unless a member is of an earlier release
+        self._values = FIRST_FETCH  # how many to fetch without sizes
+        self._wants_sizes: bool | None = None  # None until the first values are needed
         self._is_last = False
 
     async def keys(self, session: Session, r: int, timeout_s: float, exact: bool) -> list[bytes]:
         wanted = most = KEYS_PER_PAGE if self._left is None else min(self._left, KEYS_PER_PAGE)
         while not self._is_last and wanted:
-            request = ClientRange(self.prefix, self._after, most, r, exact)
-            done = await _page(session, request, timeout_s, self._allows_partial)
+            request = ClientRange(self.prefix, self._after, most, r, exact, bool(self._wants_sizes))
+            try:
+                done = await _page(session, request, timeout_s, self._allows_partial)
+            except BadRequestError:
+                if not self._wants_sizes:
+                    raise
+                self._wants_sizes = False  # a coordinator before 0.10 refuses that field
+                continue
             self.degraded |= done.incomplete > 0
             self._after, self._is_last = done.end, done.last
             if done.keys:
-                keys = list(done.keys[:wanted])
+                keys, self._sizes = list(done.keys[:wanted]), list(done.sizes[:wanted])
                 if len(keys) < len(done.keys):
                     self._after, self._is_last = keys[-1], False
                 self._count(len(keys))
@@ -100,18 +110,20 @@ class ScanCursor:
         self, next_keys: Callable[[], Awaitable[list[bytes]]], get_many: GetMany
     ) -> list[tuple[bytes, Any]]:
         """Return a scan's next (key, read result) pairs, or an empty list if there are no more."""
+        self._wants_sizes = self._wants_sizes is not False
         while True:
             self._keys = self._keys or await next_keys()
             if not self._keys:
                 return []
-            part = self._keys[: self._values]
+            fitting = bisect_right([*accumulate(self._sizes)], FETCH_BYTES)
+            part = self._keys[: max(1, fitting) if self._sizes else self._values]
             found = await get_many(part)
             rows = [(key, found[key]) for key in part if found[key].found]
             if len(rows) < len(part) and any(_may_be_missed(found[key]) for key in part):
                 if not self._allows_partial:
                     raise UnavailableError(0, 0, NOT_READ)
                 self.degraded = True
-            self._keys = self._keys[len(part) :]
+            self._keys, self._sizes = self._keys[len(part) :], self._sizes[len(part) :]
             self._count(len(rows) - len(part))
             if rows:
                 size = sum(size_of(one) for _, one in rows)

@@ -27,7 +27,9 @@ def _plain_disks(monkeypatch):
 def counting(monkeypatch, owner, name):
     calls, original = [], getattr(owner, name)
     with monkeypatch.context() as patch:
-        patch.setattr(owner, name, lambda *args: calls.append(args) or original(*args))
+        patch.setattr(
+            owner, name, lambda *args, **more: calls.append(args) or original(*args, **more)
+        )
         yield calls
 
 

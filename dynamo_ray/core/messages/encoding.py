@@ -31,7 +31,7 @@ from dynamo_ray.core.messages.messages import (
     Refused,
 )
 from dynamo_ray.core.messages.options import RequestOptions
-from dynamo_ray.core.messages.ranges import Ranged
+from dynamo_ray.core.messages.ranges import ClientRange, Range, Ranged, RangeDone
 from dynamo_ray.core.messages.repair import (
     Confirm,
     Confirmed,
@@ -121,7 +121,9 @@ def _getter_with_options(cls: Any) -> Callable[[Any], tuple[Any, ...]]:
 
 
 _GETTERS = {cls: _getter(cls) for cls in _CLASSES}
-_GETTERS |= {cls: _getter_with_optional_end(cls) for cls in (Operate, Ranged, Reap)}
+_GETTERS |= {cls: _getter_with_optional_end(cls) for cls in (Operate, Reap)}
+_GETTERS |= {cls: _getter_with_optional_end(cls) for cls in (ClientRange, RangeDone)}
+_GETTERS |= {cls: _getter_with_optional_end(cls, 2) for cls in (Range, Ranged)}
 _GETTERS |= {cls: _getter_with_optional_end(cls, 2) for cls in (Merge, MergeBlock, RestoreMerge)}
 _GETTERS |= {cls: _getter_with_optional_end(cls) for cls in (Fetch, RestoreFetch)}
 _GETTERS |= {Minted: _getter_with_optional_end(Minted, 2)}

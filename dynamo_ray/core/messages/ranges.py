@@ -35,6 +35,9 @@ class Range:
     after: bytes
     most: int
     exact: bool = False
+    with_sizes: bool = False  # this and the next are sent only if set, and are new in 0.10
+    dead_at_ms: int = 0
+    """If set, the page has only a key before which all are dead then, without a state."""
 
 
 @value
@@ -53,6 +56,7 @@ class Ranged:
     last: bool
     doubted: Sequence[int] = ()
     cutoffs: Sequence[Sequence[Any]] = ()  # sent only if there are any
+    sizes: Sequence[int] = ()  # of the states with their values, if the request asks for them
 
 
 @value
@@ -63,6 +67,7 @@ class ClientRange:
     most: int
     r: int = 0
     exact: bool = False
+    with_sizes: bool = False  # sent only if set, because releases before 0.10 refuse it
 
 
 @value
@@ -81,6 +86,7 @@ class RangeDone:
     received: int  # the lowest number of replies that any partition got from undoubted owners
     incomplete: int = 0
     old: int = 0  # the number of nodes whose release cannot list keys
+    sizes: Sequence[int] = ()  # about the bytes of each key's values, if asked for and known
 
 
 def strip_values(state: bytes) -> bytes:

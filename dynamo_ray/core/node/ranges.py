@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.messages.effects import Effect, Reply, ReplyTo, Wake
 from dynamo_ray.core.messages.epochs import OTHER_EPOCH
-from dynamo_ray.core.messages.ranges import Range, Ranged
+from dynamo_ray.core.messages.ranges import Range, Ranged, strip_values
 from dynamo_ray.core.node.exact_pages import has_all_votes, live_summary_of
 from dynamo_ray.core.replica.key_index import KeyIndex
 from dynamo_ray.core.replica.pages import count_fitting
@@ -87,14 +87,22 @@ class RangeQueries:
     def _answer(self, to: ReplyTo, message: Range, now_ms: int) -> Sequence[Reply]:
         replica, exact, most = self._replica, self._exact, min(message.most, MAX_KEYS)
         index = self._indexes[message.exact]
-        read = index.ranged if message.exact else index.ranged_without_values
+        doubted = sorted(self._doubted(message.exact))
+        if message.dead_at_ms:
+            first = index.first_not_dead(message.prefix, message.after, message.dead_at_ms)
+            keys = [] if first is None else [first]
+            page = Ranged(keys, [b""] * len(keys), not keys, doubted)
+            return [Reply(to, page, 0 if replica.queue.is_empty else replica.queue.last)]
+        is_whole = message.exact or message.with_sizes
+        read = index.ranged if is_whole else index.ranged_without_values
         keys, states = read(message.prefix, message.after, most)
-        is_last, doubted = len(keys) < most, sorted(self._doubted(message.exact))
+        is_last, sizes = len(keys) < most, [*map(len, states)] if message.with_sizes else []
         if not message.exact:
+            states = [*map(strip_values, states)] if is_whole else states
             if sum(map(len, states)) > PAGE_BYTES:  # siblings can be many
                 fits = count_fitting(states, PAGE_BYTES)
                 keys, states, is_last = keys[:fits], states[:fits], is_last and fits == len(keys)
-            page = Ranged(keys, states, is_last, doubted)
+            page = Ranged(keys, states, is_last, doubted, (), sizes[: len(keys)])
             return [Reply(to, page, replica.queue.pending_at(keys))]
         if exact is None:
             return [Reply(to, Ranged([], [], True, doubted))]
@@ -102,5 +110,5 @@ class RangeQueries:
         summaries = [live_summary_of(exact, key, one, now_ms) for key, one in rows]
         cutoffs = sorted(exact.acceptor.cutoffs.items())
         return exact.registers.reply_after_all(
-            to, Ranged(keys, summaries, is_last, doubted, cutoffs)
+            to, Ranged(keys, summaries, is_last, doubted, cutoffs, sizes)
         )

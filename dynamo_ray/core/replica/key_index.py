@@ -16,12 +16,13 @@ from heapq import merge
 from itertools import islice, takewhile
 from typing import Any
 
-from dynamo_ray.core.messages.ranges import strip_values
+from dynamo_ray.core.messages.ranges import has_value, strip_values
 from dynamo_ray.core.pace import SLICE_KEYS
 from dynamo_ray.core.versions.version import PAYLOAD_AT
 
 MAX_IDLE_MS = 600_000
 KEYS_PER_SLICE = 10 * SLICE_KEYS  # sorting a key takes a tenth of the time of writing it
+SKIPPED_KEYS, MIN_SKIPPED = 100 * SLICE_KEYS, 8  # dead keys in a slice; at least, in each table
 
 
 class KeyIndex:
@@ -93,6 +94,22 @@ class KeyIndex:
         else:
             keys, states = self.ranged(prefix, after, most)
         return keys, [one if len(one) <= PAYLOAD_AT else strip_values(one) for one in states]
+
+    def first_not_dead(self, prefix: bytes, after: bytes, wall_ms: int) -> bytes | None:
+        """Return a key before which all keys in the range are dead, or None if all of them are.
+
+        It is the first key that may have a value, or the one at which a slice of work has ended.
+        """
+        self._was_used = True
+        if self._tables:
+            most = max(MIN_SKIPPED, SKIPPED_KEYS // len(self._tables))
+            found: bytes | None
+            found = self._tables[0].first_not_dead(self._tables, prefix, after, most, wall_ms)
+            return found
+        keys, states = self.ranged(prefix, after, KEYS_PER_SLICE + 1)
+        rows = zip(keys, states, strict=True)
+        live = (key for key, state in rows if has_value(state, wall_ms))
+        return next(live, keys[-1] if len(keys) > KEYS_PER_SLICE else None)
 
     def keys_after(
         self, partition: int, after: bytes, most: int, prefix: bytes = b""

@@ -125,9 +125,21 @@ class PrefixListing:
             page = replace(page, received=0, incomplete=len(partitions))
         return replace(page, keys=[key for key in page.keys if key not in absent], expired=())
 
+    def sizes_of(self, keys: Sequence[bytes]) -> list[int]:
+        """Return the largest size that a node has reported for each listed key, if asked to."""
+        sizes = dict.fromkeys(keys if self._request.with_sizes else (), 0)
+        for page in self._pages.values() if sizes else ():
+            for key, size in zip(page.keys, page.sizes, strict=False):
+                if size > sizes.get(key, size):
+                    sizes[key] = size
+        return list(sizes.values())
+
     def _end(self) -> KeyPage:
         request, pages = self._request, self._pages.values()
         end = min((page.keys[-1] for page in pages if page.keys and not page.last), default=None)
+        if request.dead_at_ms:
+            after = request.after if end is None else max(request.after, _just_before(end))
+            return KeyPage([], after, end is None, *self._coverage(self._pages), len(self._old))
         held: dict[bytes, bytes] = {}
         keys = self._exact_keys(held, end) if request.exact else self._ordinary_keys(end)
         keys.sort()
@@ -216,6 +228,11 @@ class PrefixListing:
             for partition in range(ring.partitions)
         ]
         return min(received), sum(count < self._needed for count in received)
+
+
+def _just_before(key: bytes) -> bytes:
+    """Return a lower key, such that hardly any key lies between the two."""
+    return key[:-1] + (bytes([key[-1] - 1]) + b"\xff" * 8 if key[-1] else b"")
 
 
 def _columns_until(page: Ranged, end: bytes | None) -> Columns:

@@ -378,6 +378,8 @@ static PyMethodDef table_methods[] = {
     {"ranged", table_range, METH_VARARGS | METH_STATIC,
      "ranged(tables, prefix, after, most, with_states, strips_simple=False): return (keys, states) "
      "for up to `most` keys that start with `prefix` and sort after `after`, in key order."},
+    {"first_not_dead", table_first_not_dead, METH_VARARGS | METH_STATIC,
+     "first_not_dead(tables, prefix, after, most, wall_ms): see KeyIndex.first_not_dead."},
     {"count_dead", (PyCFunction)table_count_dead, METH_VARARGS,
      "count_dead(wall_ms, step): look at every step-th key. Return (keys seen, those without a "
      "value at that time, the memory of their blocks)."},

@@ -358,6 +358,42 @@ static bool collect(Cursor *heap, size_t count, Slice prefix, Py_ssize_t limit, 
     return true;
 }
 
+static Range range_of(Slice prefix, Slice after) {
+    return compare_keys(after, prefix) < 0 ? (Range){prefix, prefix, false}
+                                           : (Range){prefix, after, true};
+}
+
+PyObject *table_first_not_dead(PyObject *Py_UNUSED(unused), PyObject *args) {
+    PyObject *tables, *prefix, *after;
+    Py_ssize_t most;
+    unsigned long long wall_ms;
+    if (!PyArg_ParseTuple(args, "O!SSnK", &PyList_Type, &tables, &prefix, &after, &most,
+                          &wall_ms) ||
+        !are_tables(tables))
+        return NULL;
+    Range range = range_of(slice_of(prefix), slice_of(after));
+    Slice first = {NULL, 0};
+    for (Py_ssize_t i = 0; i < PyList_GET_SIZE(tables); i++) {
+        Cursor cursor;
+        size_t has_key = 0;
+        if (!add_cursor((Table *)PyList_GET_ITEM(tables, i), &range, &cursor, &has_key))
+            return NULL;
+        for (Py_ssize_t left = most; has_key; left--) {
+            if (first.ptr != NULL && compare_keys(cursor.key, first) >= 0) break;
+            const Run *run = cursor.table->runs[cursor.at.run];
+            if (cursor.at.off + PREFETCH < run->count)
+                __builtin_prefetch(cursor.table->blocks[run->idxs[cursor.at.off + PREFETCH]]);
+            if (!left || block_end_ms(cursor.table->blocks[run->idxs[cursor.at.off]]) > wall_ms) {
+                first = cursor.key;
+                break;
+            }
+            advance(&cursor);
+            has_key = load_key(&cursor, range.prefix);
+        }
+    }
+    return bytes_or_none(first);
+}
+
 PyObject *table_range(PyObject *Py_UNUSED(unused), PyObject *args) {
     PyObject *tables, *keys = NULL, *states = NULL;
     Py_buffer prefix, after;
@@ -366,11 +402,8 @@ PyObject *table_range(PyObject *Py_UNUSED(unused), PyObject *args) {
     if (!PyArg_ParseTuple(args, "O!y*y*np|p", &PyList_Type, &tables, &prefix, &after, &limit,
                           &with_states, &strips_simple))
         return NULL;
-    Range range = {{prefix.buf, (size_t)prefix.len}, {after.buf, (size_t)after.len}, true};
-    if (compare_keys(range.start, range.prefix) < 0) {
-        range.start = range.prefix;
-        range.after = false;
-    }
+    Range range =
+        range_of((Slice){prefix.buf, (size_t)prefix.len}, (Slice){after.buf, (size_t)after.len});
     bool ok = true;
     size_t count = 0;
     Py_ssize_t table_count = PyList_GET_SIZE(tables);

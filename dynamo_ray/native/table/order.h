@@ -30,3 +30,4 @@ size_t order_memory(const Table *table);
 /* Table.arrange and Table.ranged. Their docstrings are in mapping.c. */
 PyObject *table_sort(Table *table, PyObject *limit);
 PyObject *table_range(PyObject *unused, PyObject *args);
+PyObject *table_first_not_dead(PyObject *unused, PyObject *args);

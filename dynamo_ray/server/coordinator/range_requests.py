@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Any
 
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind
@@ -26,6 +27,7 @@ MIN_PAUSE_S = 0.005  # time for a node to exchange views
 SHARE = 0.7  # a query may use this share of the timeout; the rest is for sending the reply
 MAX_KEYS = 1000
 MAX_CONCURRENT = 4
+MAX_SKIP_S = 0.2  # for dead keys, after which other listings get their turn
 FULL = Refused(
     Code.OVERLOADED, "the coordinator is busy with other queries that list keys; try again later"
 )
@@ -70,22 +72,44 @@ class RangeRequests:
     async def _read(
         self, message: ClientRange, expires: float, answer: Callable[[Any], None]
     ) -> None:
-        server, settings = self._server, self._server.settings
+        settings = self._server.settings
         now = runtime.monotonic()
         until = now + SHARE * (min(expires, now + settings.times.timeout_max_s) - now)
         needed = settings.n // 2 + 1 if message.exact else message.r or settings.r
         most = min(message.most, MAX_KEYS)
         if message.exact:  # the page's expired keys must fit into one get
             most = min(most, settings.limits.batch_keys)
-        request = Range(message.prefix, message.after, most, message.exact)
-        machine = PrefixListing(
-            request,
-            needed,
-            server.time.wall_ms(),
-            server.ring,
-            server.detector.suspected,
-            shapes_of,
+        request = Range(
+            message.prefix, message.after, most, message.exact, bool(message.with_sizes)
         )
+        machine, span = await self._list(request, needed, until)
+        if span.old and request.with_sizes:  # a node before 0.10 refuses that field
+            machine, span = await self._list(replace(request, with_sizes=False), needed, until)
+        if span.expired:
+            span = machine.without_expired(span, await self._get(span.expired, expires))
+        if not (span.keys or span.last or span.incomplete or message.exact):
+            span = await self._skip_dead(request, span, needed, until)
+        counts = needed, span.received, span.incomplete, span.old
+        answer(RangeDone(span.keys, span.end, span.last, *counts, machine.sizes_of(span.keys)))
+
+    async def _skip_dead(self, request: Range, span: KeyPage, needed: int, until: float) -> KeyPage:
+        """Extend a page without keys over all following keys that are dead at every node."""
+        wall_ms, now = self._server.time.wall_ms(), runtime.monotonic()
+        ends_at = min(now + MAX_SKIP_S, (now + until) / 2)
+        while not span.last and runtime.monotonic() < ends_at:
+            skip = replace(request, after=span.end, with_sizes=False, dead_at_ms=wall_ms)
+            _, further = await self._list(skip, needed, until)
+            if further.incomplete or further.old or (further.end == span.end and not further.last):
+                break
+            span = further
+        return span
+
+    async def _list(
+        self, request: Range, needed: int, until: float
+    ) -> tuple[PrefixListing, KeyPage]:
+        server = self._server
+        away, now_ms = server.detector.suspected, server.time.wall_ms()
+        machine = PrefixListing(request, needed, now_ms, server.ring, away, shapes_of)
         effects: Sequence[Any] = machine.start()
         while not isinstance(effects[0], KeyPage):
             if runtime.monotonic() >= until:
@@ -98,14 +122,7 @@ class RangeRequests:
             else:
                 pages = await self._pages(request, effects, until, machine.has_quorum)
                 effects = machine.on_pages(pages)
-        span = effects[0]
-        if span.expired:
-            span = machine.without_expired(span, await self._get(span.expired, expires))
-        answer(
-            RangeDone(
-                span.keys, span.end, span.last, needed, span.received, span.incomplete, span.old
-            )
-        )
+        return machine, effects[0]
 
     def _get(self, keys: Sequence[bytes], expires: float) -> asyncio.Future[ExactDone | Refused]:
         reply: asyncio.Future[ExactDone | Refused] = asyncio.get_running_loop().create_future()

@@ -94,6 +94,10 @@ def refusal(level: int, kind: int, fields: Sequence[Any]) -> Refused | None:
     if level < CURRENT and kind == ClientPut.KIND:
         if (message := message_of(kind, fields)) is not None and message.options.mint_by_ms:
             return UNKNOWN_OPTION
+    if level < CURRENT and kind in (Range.KIND, ClientRange.KIND):
+        message = message_of(kind, fields)
+        if any(getattr(message, name, None) for name in ("with_sizes", "dead_at_ms")):
+            return UNKNOWN_FIELD
     if level < Level.DRAINED and kind in (Confirm.KIND, Merge.KIND):
         message = message_of(kind, fields)
         if any(getattr(message, name, None) for name in FIELDS_OF_0_9):
