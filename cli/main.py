@@ -42,7 +42,7 @@ with silent_interrupt():
         Group,
     )
     from .keys import delete, exact, get, list_keys, lock, put, where
-    from .monitor import logs, metrics, ready, staleness, status, top, ui
+    from .monitor import activity, logs, metrics, ready, staleness, status, top, ui, usage
     from .nodes import coordinator, node, ring
     from .registration import command, group, remember_target
     from .render import log
@@ -87,7 +87,7 @@ def _add_commands(application: typer.Typer) -> None:
     about = "Change the cluster's secret and tokens while it serves."
     add_group(CLUSTERS, "secret", about, secret.rotate, secret.revoke)
     add(MONITORING, status.status, logs.logs, top.top, ui.ui, metrics.metrics, staleness.staleness)
-    add(MONITORING, ready.ready)
+    add(MONITORING, usage.usage, activity.activity, ready.ready)
     about = "Add, drain, remove, replace, kill or snapshot storage nodes."
     changes = node.add, node.drain, node.remove, node.replace
     add_group(MEMBERS, "node", about, *changes, node.kill, node.snapshot)

@@ -60,7 +60,10 @@ class ClusterFullError(UnavailableError):
     def __init__(self, required: int, alive: int, text: str = "") -> None:
         super().__init__(required, alive, text)
         reason, _, advice = (text or "the nodes' memory is full").partition("; ")
-        advice = advice or "delete keys, or make room as `dynamo-ray status` advises"
+        advice = advice or (
+            "delete keys (`dynamo-ray usage` shows which take the memory), or make room as"
+            " `dynamo-ray status` advises"
+        )
         self.args = (f"{reason}; nothing was applied: {advice}",)
 
 
@@ -271,6 +274,7 @@ class TooManySiblingsError(DynamoError, ValueError):
         super().__init__(
             f"the key's concurrent values would exceed {most}; read the key, and write one value"
             " back with its context, or raise limits.siblings or limits.sibling_bytes"
+            " (`dynamo-ray usage` lists the keys with most siblings)"
         )
         self.limit = limit
         self.siblings = siblings
@@ -283,7 +287,9 @@ class OverloadedError(DynamoError):
 
     def __init__(self, retry_after_s: float, text: str = "") -> None:
         reason = text or "the cluster has too many requests in flight"
-        super().__init__(f"{reason}; try again in {retry_after_s:g} s")
+        super().__init__(
+            f"{reason} (`dynamo-ray activity` shows who calls); try again in {retry_after_s:g} s"
+        )
         self.retry_after_s = retry_after_s
 
 
@@ -308,6 +314,12 @@ class AnswerTooLongError(BadRequestError):
 
 class ClusterNotFoundError(DynamoError, ConnectionError):
     """No cluster was found under the given name or at the given address."""
+
+
+class ClusterBusyError(ClusterNotFoundError):
+    """Something listens at the cluster's address, but has not let the client in within its time."""
+
+    retryable = True
 
 
 class ClusterExistsError(DynamoError, ValueError):

@@ -117,6 +117,9 @@ def _show_status(known: Status, copies: dict[int, int]) -> None:
         render.show(line, "" if node.state == "up" else "yellow" if node.pid else "red")
     for one in known.coordinators:
         render.show(f"{one['name']}  {one['state']}  {one['address']}", "dim")
+    if known.relayed:
+        names = ", ".join(known.relayed)
+        render.show(f"{names} cannot be reached from here, so a coordinator has asked", "dim")
     if known.redis.port:
         render.show(f"Redis  {redis_port.summary(known.redis)}")
     if notice := one_machine_notice(known.n, (node.machine for node in known.nodes)):

@@ -25,6 +25,7 @@ def lost_files(known: Status) -> list[str]:
 
 
 def warnings_of(known: Status, copies: dict[int, int]) -> list[str]:
+    from dynamo_ray.admin.status import UNREACHABLE
     from dynamo_ray.core.membership.rolling import TEMP_COORDINATOR
     from dynamo_ray.monitor.advice import (
         absence_advice,
@@ -42,7 +43,11 @@ def warnings_of(known: Status, copies: dict[int, int]) -> list[str]:
     for node in known.nodes:
         remarks += _resource_warnings(node, room_advice(known, node))
     remarks += _unfinished_work(known)
-    remarks += [f"{c['name']} does not answer" for c in known.coordinators if c["state"] != "up"]
+    remarks += [
+        f"{one['name']} {f'is {UNREACHABLE}' if one['state'] == UNREACHABLE else 'does not answer'}"
+        for one in known.coordinators
+        if one["state"] != "up"
+    ]
     remarks += [one.text for one in known.slow_members]
     remarks += sync_advice(known)
     remarks += known.redis.problems + known.placement_problems + known.following.waiting

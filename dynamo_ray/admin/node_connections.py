@@ -18,7 +18,7 @@ from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_f
 from dynamo_ray.core.messages.kinds import STATUS, STATUSED, VIEW, VIEWED
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.read_only import ONLY_READS
-from dynamo_ray.errors import ReadOnlyTokenError
+from dynamo_ray.errors import ReadOnlyTokenError, UnavailableError
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.errors import CallError, Failure, WireError
 from dynamo_ray.wire.handshake_protocol import connect
@@ -28,6 +28,7 @@ from dynamo_ray.wire.options import Options
 ANSWER_S = 5.0
 COORDINATOR_S = 1.0  # gossip tells the nodes within this time anyway
 RECONNECT_S = 5.0
+SHOWN_NODES = 8
 MAX_PAUSES = 12  # of that length, after repeated time-outs
 
 
@@ -75,6 +76,18 @@ class NodeConnections:
             await self.learn(new)
         self._has_discovered = True
         raise_own_fault(self._problems.values())
+        if not self._connections:
+            raise UnavailableError(1, 0, self._none_reached())
+
+    def _none_reached(self) -> str:
+        records = sorted(self.placement.view.nodes().values(), key=lambda one: one.name)
+        shown = [f"{one.name} at {one.host}:{one.port}" for one in records[:SHOWN_NODES]]
+        more = f" and {len(records) - len(shown)} more" * (len(records) > len(shown))
+        return (
+            "this needs the nodes themselves, but none can be reached from here"
+            f" ({', '.join(shown)}{more}); if `dynamo-ray status` shows them as up, run it on a"
+            " machine that can reach them"
+        )
 
     async def learn(self, nodes: Sequence[bytes]) -> None:
         for reply in (await self.ask_all(nodes, VIEW, self._view_request)).values():

@@ -6,7 +6,7 @@ import asyncio
 import json
 import socket
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from html import escape
@@ -14,7 +14,9 @@ from typing import Any
 
 from dynamo_ray.admin.add_ons import RedisStatus, redis_status
 from dynamo_ray.admin.following_status import FollowingStatus, following_status
+from dynamo_ray.client.transport.channels import call_channel
 from dynamo_ray.client.transport.own_faults import raise_own_fault
+from dynamo_ray.client.transport.relaying import relay
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.membership.absence import Absence, absence_of
 from dynamo_ray.core.membership.crowding import crowding
@@ -24,7 +26,8 @@ from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.core.membership.ring import Member, by_name
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.membership.slow_members import SlowMember, slow_members
-from dynamo_ray.core.messages.kinds import STATUS, STATUS_SUMMARY, STATUSED
+from dynamo_ray.core.messages.kinds import STATUS, STATUS_SUMMARY, STATUSED, UNANSWERED
+from dynamo_ray.core.messages.messages import Refused
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.node.dead_data import split_of
 from dynamo_ray.process import runtime
@@ -40,6 +43,8 @@ PROBE_S = 0.3
 MAX_DETAILED = 32  # with more nodes, the status leaves out what coordinators know of each node
 # The state shown for a node that has run out of each resource.
 SHORTAGE_STATES = {"disk": "read-only", "memory": "full"}
+UNREACHABLE = "unreachable from here"  # although the other members hear it
+RELAYED = "relayed"
 # {member: {family: rows}}, as in core/metrics/families.py.
 Metrics = dict[str, dict[str, Rows]]
 
@@ -99,7 +104,7 @@ class NodeStatus:
     @property
     def answers_reads(self) -> bool:
         """Whether the node serves reads, which it does even if its disk or memory is full."""
-        return self.state in ("up", *SHORTAGE_STATES.values())
+        return self.state in ("up", UNREACHABLE, *SHORTAGE_STATES.values())
 
     @property
     def label(self) -> str:
@@ -135,6 +140,7 @@ class Status:
     grace_s: float = 0.0  # the setting `times.grace_s`
     moving: int = 0  # the partition copies that are to move to other nodes
     absent: Absence = field(default_factory=Absence)
+    relayed: list[str] = field(default_factory=list)  # the members that only a coordinator reached
 
     @property
     def placement_problems(self) -> list[str]:
@@ -211,11 +217,49 @@ async def status(session: Session, credentials: Credentials) -> Status:
     records = members_in(session.view)
     request = (STATUS_SUMMARY,) if len(session.view.nodes()) > MAX_DETAILED else ()
     credentials, outcomes = session.current(credentials), list[WireError | None]()
-    asking = (_ask(record, credentials, request, outcomes.append) for record in records)
-    answers = await asyncio.gather(*asking)
-    raise_own_fault(outcomes)
+
+    async def ask(record: MemberRecord) -> dict[str, Any] | None:
+        answer = await _ask(record, credentials, request, outcomes.append)
+        # A proxy may accept connections to any address.
+        is_doubted = answer == silent_status(record) and session.is_forwarded
+        if answer is not None and not is_doubted:
+            return answer
+        return await relayed_status(session, record, request)
+
+    answers = await asyncio.gather(*map(ask, records))
+    if not any(answer and answer.get(RELAYED) for answer in answers):
+        raise_own_fault(outcomes)
     known = {record.name: answer for record, answer in zip(records, answers, strict=True)}
     return status_from(session.placement(), known)[0]
+
+
+async def relayed_status(
+    session: Session, record: MemberRecord, request: Sequence[str]
+) -> dict[str, Any] | None:
+    """Return the status of a member that this process cannot reach, or None if it is down."""
+    reply = await relay(session, record.name, STATUS, request, REQUEST_S)
+    if reply is not None and reply[0] == Refused.KIND:  # an earlier release can speak for itself
+        for one in session.connected_members():
+            welcome = getattr(getattr(one, "connection", None), "welcome", None)
+            if welcome is not None and welcome.identity.server_id == record.member:
+                fields = await call_channel(one, STATUS, request, REQUEST_S)
+                reply = (STATUSED, fields) if fields else reply
+    if reply is not None and reply[0] == STATUSED:
+        return {**json.loads(reply[1][0]), RELAYED: True}
+    if reply is not None and reply[0] == UNANSWERED:
+        return silent_status(record) if reply[1][0] == "silent" else None
+    return {"state": UNREACHABLE, "address": f"{record.host}:{record.port}"}
+
+
+def _without_doubt(
+    known: Mapping[str, dict[str, Any] | None], nodes: Collection[str]
+) -> Mapping[str, dict[str, Any] | None]:
+    """Take each UNREACHABLE member for down, unless other members' reports speak against that."""
+    reports = [one["suspected"] for one in known.values() if one and "suspected" in one]
+    doubted = {name for name, one in known.items() if one and one.get("state") == UNREACHABLE}
+    heard = doubted.intersection(nodes).difference(*reports) if reports else set()
+    down = doubted.intersection(nodes) - heard if heard else doubted  # nobody watches coordinators
+    return {name: None if name in down else answer for name, answer in known.items()}
 
 
 def members_in(view: View) -> list[MemberRecord]:
@@ -227,6 +271,7 @@ def status_from(
 ) -> tuple[Status, Metrics]:
     """Build (cluster status, metrics by member name) from `known`, each member's status reply."""
     config, settings = placement.config, placement.config.settings
+    known = _without_doubt(known, [member.name for member in placement.ring.members])
     metrics = {name: answer.get("metrics", {}) for name, answer in known.items() if answer}
     answers = [answer for answer in known.values() if answer]
     suspecting = Counter(name for answer in answers for name in answer.get("suspected", {}))
@@ -240,6 +285,7 @@ def status_from(
         one = {"name": record.name, "address": f"{record.host}:{record.port}", **answer}
         one.setdefault("machine", record.machine)
         one.pop("metrics", None)
+        one.pop(RELAYED, None)
         one.pop("following", None)
         one.pop("shutdowns", None)
         coordinators.append({**one, **_fast_path(answer), "state": answer.get("state", "up")})
@@ -259,7 +305,8 @@ def status_from(
         following_status(answers),
         settings.times.grace_s,
         len(placement.under_way),
-        absence_of(placement, [node.name for node in nodes if not node.pid]),
+        absence_of(placement, [x.name for x in nodes if not x.pid and x.state != UNREACHABLE]),
+        sorted(name for name, answer in known.items() if answer and answer.get(RELAYED)),
     )
     return status, metrics
 

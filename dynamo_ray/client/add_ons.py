@@ -9,6 +9,13 @@ from dynamo_ray.crdt.blocking_types import SharedValues
 from dynamo_ray.first_seen.api import AsyncFirstSeen, FirstSeen
 
 
+def exact_namespaces() -> dict[bytes, str]:
+    """Return the prefixes under which add-ons keep exact keys apart, with their names."""
+    from dynamo_ray.redis.logic.databases import PREFIXES
+
+    return {prefix: f"redis {number}" for number, prefix in enumerate(PREFIXES) if prefix}
+
+
 class AsyncClientAddOns(AsyncSharedValues):
     """Adds CRDT sets, dicts and flags to AsyncClient.
 

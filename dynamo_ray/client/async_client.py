@@ -51,7 +51,10 @@ from dynamo_ray.resolvers import Resolver, V, resolver_of
 
 if TYPE_CHECKING:
     from dynamo_ray.client.blocking.background import BackgroundLoop, User
+    from dynamo_ray.client.diagnosis.activity import Activity
+    from dynamo_ray.client.diagnosis.usage import Usage
     from dynamo_ray.client.tracing.staleness import Staleness
+    from dynamo_ray.client.transport.session import Session
 
 T = TypeVar("T")
 
@@ -385,10 +388,36 @@ class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
         from dynamo_ray.client.tracing.staleness import measure_staleness
 
         for_s, raw = timeout_of(for_s, "for_s"), self._raw
-        raw._options(raw._get_options)  # refuses a closed client, and moves one in a test
-        if raw.session.opening is not None:  # the probes need the cluster's settings
-            await asyncio.wait([raw.session.opening])
+        await raw._open_session()
         return await measure_staleness(raw, for_s)
+
+    async def usage(self, prefix: Key = b"", *, timeout_s: float = 4.0) -> Usage:
+        """Count keys and bytes by the part after `prefix`, and find the keys that stand out.
+
+        It covers ordinary keys, exact keys and Redis databases, and reads no value. After
+        `timeout_s` it estimates the rest. Raises UnavailableError if no node can count.
+        """
+        from dynamo_ray.client.diagnosis.usage import measure_usage
+
+        start, timeout_s = key_bytes(prefix), timeout_of(timeout_s)
+        return await measure_usage(await self._open_session(), start, timeout_s)
+
+    async def activity(self, for_s: float = 3.0) -> Activity:
+        """Sample the busiest keys and clients for up to a minute, and fetch recent slow calls.
+
+        Raises UnavailableError if no coordinator answers.
+        """
+        from dynamo_ray.client.diagnosis.activity import sample_activity
+
+        for_s = timeout_of(for_s, "for_s")
+        return await sample_activity(await self._open_session(), for_s)
+
+    async def _open_session(self) -> Session:
+        """Return the session, once it knows the cluster's members and settings."""
+        self._options(self._get_options)  # refuses a closed client, and moves one in a test
+        if self.session.opening is not None:
+            await asyncio.wait([self.session.opening])
+        return self.session
 
     def _direct_calls(self, background: BackgroundLoop, user: User) -> DirectCalls | None:
         if self._in_flight.move is not None:  # direct calls are bound to one session

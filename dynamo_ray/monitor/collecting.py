@@ -13,10 +13,12 @@ from dataclasses import replace
 from typing import Any
 
 from dynamo_ray.admin.status import (
+    RELAYED,
     REQUEST_S,
     connect_to,
     is_listening,
     members_in,
+    relayed_status,
     silent_status,
     status_from,
 )
@@ -32,6 +34,7 @@ from dynamo_ray.wire.keys import Credentials
 from dynamo_ray.wire.options import Options
 
 TIMEOUT_S = 0.8
+RELAY_AFTER_S = 0.2  # without a connection, which a firewall may drop in silence
 StatusReply = dict[str, Any] | None
 
 
@@ -60,7 +63,8 @@ class Collector:
             queries = [member.query() for member in members.values()]
             self._query_view([*members.values()])
             await asyncio.wait(queries, timeout=within_s)
-        outcomes = [one.problem for one in members.values() if one.problem or one.connection]
+        direct = [one for one in members.values() if not one.is_relayed]
+        outcomes = [one.problem for one in direct if one.problem or one.connection]
         # A session that can look up its new token knows best when to give up.
         refusal = self._session.own_fault() if self._session.renew else refused_token(outcomes)
         if fault := lack_of_descriptors(outcomes) or refusal:
@@ -94,7 +98,7 @@ class Collector:
         for record in records:
             member = None if is_renewed else before.get(record.name)
             if member is None or member.target != (record.member, record.host, record.port):
-                member = _MemberConnection(record, self._credentials, self._options)
+                member = _MemberConnection(record, self._credentials, self._options, self._session)
             self._connections[record.name] = member
         for name, member in before.items():
             if self._connections.get(name) is not member:
@@ -105,8 +109,9 @@ class Collector:
         # Each poll fetches a view, so that joining and leaving members are noticed quickly.
         # Rotate through the members, because any one of them may be cut off from the others.
         self._turn += 1
-        connection = members[self._turn % len(members)].connection
-        if connection is not None:
+        member = members[self._turn % len(members)]
+        relays = self._session.connected_members() if member.is_relayed else []
+        if (connection := member.connection or next(iter(relays), None)) is not None:
             request = self._session.view_request
             connection.call(VIEW, request, self._on_view, lambda failure: None, REQUEST_S)
 
@@ -116,7 +121,12 @@ class Collector:
 
 
 class _MemberConnection:
-    def __init__(self, record: MemberRecord, credentials: Credentials, options: Options) -> None:
+    def __init__(
+        self, record: MemberRecord, credentials: Credentials, options: Options, session: Session
+    ) -> None:
+        self.is_relayed = False  # its last status came through a coordinator
+        self._session = session
+        self._direct: asyncio.Task[StatusReply] | None = None  # may outlast a relayed query
         self.target = record.member, record.host, record.port
         self.connection: Connection | None = None
         self.problem: WireError | None = None  # why the last attempt to connect failed
@@ -135,14 +145,29 @@ class _MemberConnection:
     def answer(self) -> StatusReply:
         if self._querying is not None and self._querying.done():
             return self._querying.result()
-        return silent_status(self._record) if self._is_listening else None
+        return silent_status(self._record) if self._is_listening or self.is_relayed else None
 
     def close(self) -> None:
-        if self._querying is not None:
-            self._querying.cancel()
+        for task in filter(None, (self._querying, self._direct)):
+            task.cancel()
         self._disconnect()
 
     async def _query(self) -> StatusReply:
+        if self._direct is None or self._direct.done():
+            self._direct = asyncio.get_running_loop().create_task(self._query_directly())
+        direct, relayed = self._direct, None
+        await asyncio.wait([direct], timeout=0 if self.is_relayed else RELAY_AFTER_S)
+        if asks := self.connection is None and not (direct.done() and direct.result()):
+            relayed = await relayed_status(self._session, self._record, (STATUS_SUMMARY,))
+        self.is_relayed = bool(relayed and relayed.get(RELAYED))
+        if self.is_relayed:
+            return relayed
+        answer = await direct
+        if answer is None and not asks:
+            return await relayed_status(self._session, self._record, (STATUS_SUMMARY,))
+        return answer or relayed
+
+    async def _query_directly(self) -> StatusReply:
         answer = await self._request()
         if answer is None and await self._reach():  # the member may have restarted
             answer = await self._request()

@@ -165,6 +165,10 @@ class Table(_Map):
     def count_dead(self, wall_ms: int, step: int, /) -> tuple[int, int, int]: ...
     def defragment(self, cursor: int, budget: int, /) -> tuple[int | None, int]: ...
     @staticmethod
+    def first_not_dead(
+        tables: list[_Map], prefix: bytes, after: bytes, most: int, wall_ms: int, /
+    ) -> bytes | None: ...
+    @staticmethod
     def ranged(
         tables: list[_Map],
         prefix: bytes,
@@ -226,6 +230,15 @@ class Node:
     def latencies(self) -> tuple[_Histogram, ...]: ...
 
 class Coordinator:
+    sample_interval: int
+    slow_s: float
+    def take_activity(
+        self,
+    ) -> tuple[
+        list[tuple[object, int, bytes, int]] | None,
+        tuple[object, int, bytes, int, float, list[int]] | None,
+        int,
+    ]: ...
     in_flight: int
     unanswered: int
     load: int

@@ -559,6 +559,20 @@ def task_worker() -> object:
     return worker if worker.mode == _ray().WORKER_MODE else None
 
 
+@_falls_back(("", "", False))
+def job_and_actor() -> tuple[str, str, bool]:
+    """Return the names of this process's job and actor, and whether Ray has started it."""
+    context = _ray().get_runtime_context()
+    worker, job = context.worker, context.get_job_id()
+    if submitted := worker.core_worker.get_job_config().metadata.get("job_submission_id"):
+        job = f"{job} ({submitted})"
+    if worker.mode != _ray().WORKER_MODE or not (actor_id := context.get_actor_id()):
+        return job, "", worker.mode == _ray().WORKER_MODE
+    instance = worker.actors.get(worker.actor_id)
+    kind = getattr(type(instance), "__ray_actor_class__", type(instance)).__name__
+    return job, context.get_actor_name() or f"{kind} {actor_id[:8]}", True
+
+
 @_falls_back(None)
 def tell_driver(worker: Any, text: str, wall_s: float) -> None:
     """Print `text` in the output of this job's Ray driver. `worker` is Ray's internal Worker."""

@@ -69,6 +69,8 @@ class RedisConnection(asyncio.Protocol):
                 self._pipeline.is_busy, self._gets = True, data
                 if (database := self.session.database) or data.find(DATABASES_PREFIX) >= 0:
                     keys = [*map(partial(stored_key, database), keys)]
+                if self._server.samplings:
+                    self.session.sample(keys, False)
                 self._server.plain_gets.read(keys, self._on_values)
                 return
             if self.session.may_write and self._pipeline.begin_quick_write(data):

@@ -121,11 +121,14 @@ class Pipeline:
             store.add_plain(PlainWrite(key, write, self._began + store.timeout_s, self))
         elif (words := only_command(data)) and _is_quick_write(words):
             name = QUICK_WRITES[words[0].upper()].name
+            key = stored_key(session.database, words[1])
             store.add_job(self._quick_job(words))
         else:
             return False
         self.is_busy = session.is_past_handshake = True
         server.commands[name] += 1
+        if server.samplings:
+            session.sample((key,), True)
         return True
 
     def as_job(self) -> QuickJob:
@@ -181,6 +184,8 @@ class Pipeline:
             outcome = session.execute(words)
             plans.append(outcome if type(outcome) is Plan else constant(outcome))
             steps += plans[-1].steps
+        for step in steps if session.server.samplings else ():
+            session.sample((step.key,), step.writes)
         store, self._began = session.server.store, runtime.monotonic()
         timeout_s = store.timeout_s - self._spent_s + self.running_bytes / BYTES_PER_S
         self._spent_s = 0.0

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from dynamo_ray.core.coordination.activity import ClientName
 from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.metrics.families import Rows
@@ -41,6 +42,9 @@ NEEDS_UPGRADE = Refused(
 
 
 class RedisPort(Service):
+    # The port merges its clients' commands, so only it can tell `activity` who sends how many.
+    client_name, samples_own_clients = ClientName(program="the Redis port"), True
+
     def __init__(self, coordinator: ServiceHost, secrets: list[bytes]) -> None:
         self.server: RedisServer | None = None  # until the port is first switched on
         self.port: int | None = None
@@ -63,6 +67,7 @@ class RedisPort(Service):
                 settings, tokens = self._coordinator.settings, map(client_token, self._secrets)
                 wall_ms = self._coordinator.time.wall_ms
                 self.server = RedisServer(self._ask, settings, tokens, host.resident, wall_ms)
+                self.server.samplings = self._coordinator.activity.samplings
                 self._has_lua = has_lua()
             self.port = port
             if self._has_lua:

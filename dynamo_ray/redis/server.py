@@ -7,9 +7,10 @@ import logging
 import math
 import resource
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol
 
+from dynamo_ray.core.coordination.activity import Sampling
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.ordered import OrderedSet
 from dynamo_ray.core.settings import MIB, Limits, Settings
@@ -78,6 +79,7 @@ class RedisServer:
         self.max_command_bytes = max(MAX_COMMAND_BYTES, 2 * settings.limits.value_bytes)
         self.began = runtime.monotonic()
         self.accepted = 0
+        self.samplings: Sequence[Sampling] = ()  # of the activity, while somebody asks
         self.commands: Counter[str] = Counter()
         self.errors: Counter[str] = Counter()
         self.disconnects: Counter[str] = Counter()

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from itertools import product
 from typing import TYPE_CHECKING, NamedTuple
 
+from dynamo_ray.core.coordination.activity import ClientName
 from dynamo_ray.process import runtime
 from dynamo_ray.redis.commands.arguments import WORD_OVERHEAD
 from dynamo_ray.redis.commands.plans import Plan
@@ -99,6 +101,14 @@ class Session:
         """Apply CLIENT REPLY ON, OFF or SKIP. SKIP mutes its own reply and the next one."""
         if mode != b"SKIP" or self.muted_replies < math.inf:
             self.muted_replies = {b"ON": 0, b"SKIP": 2, b"OFF": math.inf}[mode]
+
+    def sample(self, keys: Iterable[bytes], writes: bool) -> None:
+        """Count the stored keys of a command for those who sample the activity."""
+        host, _, port = self.address.rpartition(":")
+        program = f"Redis client {self.name.decode()[:100] or f'from port {port}'}"
+        name = ClientName(host, program=program)
+        for sampling, key in product(self.server.samplings, keys):
+            sampling.add(name, key, True, writes, 1)
 
     def description(self) -> str:
         """Return the line about this client in CLIENT LIST."""

@@ -11,6 +11,7 @@ from typing import Any
 from unittest.mock import patch
 
 from dynamo_ray.core.messages.encoding import to_fields
+from dynamo_ray.core.messages.kinds import ACTIVITY, NAME, RELAY
 from dynamo_ray.core.messages.messages import ClientPut, ClientTraced
 from dynamo_ray.core.messages.options import NO_OPTIONS
 from dynamo_ray.process import runtime
@@ -76,8 +77,10 @@ class Clock:
         handle = coordinator.on_message
 
         def on_message(connection: Any, call: int, kind: int, fields: list[Any]) -> None:
-            ahead_ms, (expires_ms, *body) = int(self.ahead_s * 1000), fields
-            handle(connection, call, kind, [expires_ms + ahead_ms, *_later(kind, body, ahead_ms)])
+            if kind not in (ACTIVITY, NAME, RELAY):  # these have no deadline
+                ahead_ms, (expires_ms, *body) = int(self.ahead_s * 1000), fields
+                fields = [expires_ms + ahead_ms, *_later(kind, body, ahead_ms)]
+            handle(connection, call, kind, fields)
 
         # An interceptor would take the requests before `on_message` sees them.
         vars(coordinator).update(on_message=on_message, interceptor_for=lambda _: None)

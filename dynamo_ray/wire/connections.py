@@ -18,6 +18,7 @@ from dynamo_ray.wire.options import Options, ignore
 from dynamo_ray.wire.send_queue import CLOSED_HERE, CLOSED_THERE
 
 if TYPE_CHECKING:
+    from dynamo_ray.core.coordination.activity import ClientName
     from dynamo_ray.native._compiled import InlineConnection
 
 _LINGER_S = 1.0  # how long a closing connection may take to send its queued data
@@ -77,6 +78,7 @@ class Connection(LendableConnection):
         # Whether the other side makes second puts (core/client/second_puts.py).
         self.finishes_puts = isinstance(remote, Welcome) or remote.finishes_puts
         self.knows_degraded_puts = isinstance(remote, Welcome) or remote.knows_degraded_puts
+        self.client_name: ClientName | None = None  # as the other side has named itself
         self.round_trip_s: float | None = None
         self.fault: FrameError | None = None  # set if it was closed because of invalid input
         self.late_replies = 0

@@ -161,6 +161,7 @@ async def connect(
     options: Options = DEFAULTS,
     patience_s: float = 0.0,
     server_id: bytes | None = None,
+    on_reached: Callable[[], None] = ignore,
 ) -> Connection:
     """Connect to a member, authenticate, and return the Connection.
 
@@ -168,7 +169,8 @@ async def connect(
     set, the handshake gets its own timeout of that length. Raises UnreachableError on a timeout,
     or if the member's id is not `server_id`, and RefusedError if either side rejects the other.
     """
-    made = await _Attempt((host, port), credentials, handler, options, patience_s).connection()
+    attempt = _Attempt((host, port), credentials, handler, options, patience_s, on_reached)
+    made = await attempt.connection()
     if server_id is not None and made.welcome and made.welcome.identity.server_id != server_id:
         made.abort("connected to a different member than expected")
         raise UnreachableError(
@@ -186,6 +188,7 @@ class _Attempt:
     _handler: Handler
     _options: Options
     _patience_s: float
+    _report_reached: Callable[[], None]
     _is_reached: bool = False
 
     @property
@@ -258,6 +261,7 @@ class _Attempt:
                 _cancel_attempt(future, transport)
 
     def _on_reached(self) -> None:
+        self._report_reached()
         if self._patience_s:
             self._is_reached = True
             self._limit.reschedule(asyncio.get_running_loop().time() + self._patience_s)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
+import math
 import socket
 import ssl
 from collections import Counter
@@ -78,6 +79,7 @@ class Listener:
         self._acceptor = SocketAcceptor(self._on_socket)
         self._last_warning = ""
         self._shortage, self._shortage_at = "", 0.0
+        self._turned_away_at = -math.inf
         self._server: asyncio.Server | None = None
         self._handshakes = OrderedSet[asyncio.Task[None]]()
         self.valid_keys: dict[bytes, tuple[str, bytes]] = {}
@@ -123,7 +125,12 @@ class Listener:
 
     def advice(self) -> list[str]:
         is_recent = self._shortage and runtime.monotonic() - self._shortage_at < ADVICE_S
-        return [self._shortage] if is_recent else []
+        is_crowded = runtime.monotonic() - self._turned_away_at < ADVICE_S
+        crowd = (
+            f"has turned away {self.counts['turned away']:,} connections, because too many came at"
+            " once or are open; clients try again, and `dynamo-ray activity` shows who calls"
+        )
+        return [self._shortage] * bool(is_recent) + [crowd] * is_crowded
 
     def refuse_without_files(self, stranger: HandshakeProtocol) -> None:
         """Refuse a new connection if it takes a file descriptor that the member needs itself."""
@@ -137,6 +144,7 @@ class Listener:
         is_full = len(self.connections) >= self.options.max_connections
         if is_full or len(self.strangers) >= self.options.max_strangers:
             self.counts["turned away"] += 1
+            self._turned_away_at = runtime.monotonic()
             return True
         return False
 

@@ -78,6 +78,7 @@ class Peer(Channel):
         self.credentials = credentials  # may be replaced; an open connection then follows
         self.connection: Connection | None = None
         self.problem: WireError | None = None  # why the last attempt failed
+        self.is_waiting = False  # the address accepts connections, but no handshake has ended
         self._hooks = hooks
         self._options = options
         self._server_id = server_id
@@ -215,16 +216,21 @@ class Peer(Channel):
                 options=self._options,
                 patience_s=self._patience_s,
                 server_id=self._server_id,
+                on_reached=self._on_reached,
             )
         except WireError as error:
-            if isinstance(error, BusyError):  # allow more time, so the next try is not wasted too
+            self.is_waiting = isinstance(error, BusyError)
+            if self.is_waiting:  # allow more time, so the next try is not wasted too
                 self._patience_s = min(MAX_HANDSHAKE_S, 2 * self._patience_s)
             self._warn_of(error)
             self._attempt, self.problem = None, error
             self._retry_later()
         else:
-            self._attempt, self.problem = None, None
+            self._attempt, self.problem, self.is_waiting = None, None, False
             self._up(connection)
+
+    def _on_reached(self) -> None:
+        self.is_waiting = True
 
     def _warn_of(self, error: WireError) -> None:
         is_repeat = str(error) == str(self.problem)

@@ -19,7 +19,7 @@ from dynamo_ray.wire.frames import pack
 from dynamo_ray.wire.handshake import refusal
 
 ACCEPT_BATCH = 64  # sockets accepted in one loop iteration
-BACKLOG = 512
+BACKLOG = 4096  # a crowd beyond it would wait for TCP to retry, and could not tell why
 PAUSE_S = 1.0  # how long to stop accepting after running out of file descriptors or memory
 _OUT_OF_RESOURCES = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 

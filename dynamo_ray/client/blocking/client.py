@@ -276,6 +276,14 @@ class Client(ClientAddOns, Generic[V]):
     def staleness(self, for_s: float = 5.0) -> Any:
         return self._call("staleness", for_s)
 
+    @wraps_async(AsyncClient.usage)
+    def usage(self, prefix: Key = b"", **options: Any) -> Any:
+        return self._call("usage", prefix, **options)
+
+    @wraps_async(AsyncClient.activity)
+    def activity(self, for_s: float = 3.0) -> Any:
+        return self._call("activity", for_s)
+
     @wraps_async(AsyncClient._ask)
     def _ask(self, kind: int, fields: Sequence[Any]) -> Any:
         return self._call("_ask", kind, fields)

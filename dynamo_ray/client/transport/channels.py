@@ -84,6 +84,7 @@ class Channels:
         self.coordinators.use(first.values())
         self._view: View | None = None
         self._records: dict[str, MemberRecord] = {}
+        self._forwarded: dict[str, Channel] = {}  # by address, while no advertised one works
         self._locality = Locality(b"%d" % turn)
         self._table: list[str] = []  # a coordinator for each partition, while routing by key
         self.table: list[Channel | None] = []  # their channels, as far as those are open
@@ -111,7 +112,24 @@ class Channels:
 
     def all_names(self) -> list[str]:
         """Return the names of all coordinators, also of those without an open channel."""
-        return list(self._records or self._open)
+        return list(self._forwarded or self._records or self._open)
+
+    @property
+    def forwarded(self) -> list[str]:
+        """The addresses that lead to a coordinator, and are used in place of advertised ones."""
+        return list(self._forwarded)
+
+    @property
+    def is_direct(self) -> bool:
+        """Whether a coordinator is connected at the address that it advertises."""
+        return any(one.connected for name, one in self._open.items() if name in self._records)
+
+    def forward_through(self, address: str, channel: Channel) -> None:
+        """Use `channel` until an advertised address works. It is closed then."""
+        replaced, self._forwarded[address] = self._open.pop(address, None), channel
+        self.update()
+        if replaced is not None:
+            self._close_if_idle(replaced)
 
     def follow(self, view: View) -> None:
         if self._opens is None:
@@ -128,9 +146,13 @@ class Channels:
         if self._opens is None or self._view is None:
             return
         near, far, extra = self._choose() if self.is_spread else Choice([*self._records], [], [])
+        if self.is_direct:
+            self._forwarded = {}
+        elif self._forwarded:
+            near, far = [*self._forwarded], [*near, *far]
         open_before, before, self._open = self._open, dict(self._open), {}
         for name in dict.fromkeys([*near, *far, *extra]):
-            channel = before.pop(name, None)
+            channel = before.pop(name, None) or self._forwarded.get(name)
             self._open[name] = channel or self._opens(self._records[name])
         self._names = {channel: name for name, channel in self._open.items()}
         self.coordinators.use(*([self._open[name] for name in some] for some in (near, far, extra)))
@@ -140,7 +162,8 @@ class Channels:
             self.table = list(map(self._open.get, self._table))
         # These steps come last, because a closed connection makes its requests choose again.
         for channel, name in self._names.items():
-            channel.set_address((self._records[name].host, self._records[name].port))
+            if (record := self._records.get(name)) is not None:
+                channel.set_address((record.host, record.port))
             if self.is_spread and isinstance(channel, Peer):
                 channel.ping_every(SPREAD_PING_S)
         for channel in before.values():
@@ -165,7 +188,8 @@ class Channels:
 
     def _update_table(self) -> None:
         zone = self._locality.zone
-        if not (self._ring and self.is_spread and self._locality.is_busy(runtime.monotonic())):
+        may_route = self.is_spread and not self._forwarded
+        if not (self._ring and may_route and self._locality.is_busy(runtime.monotonic())):
             self._table, self._table_zone = [], None
         elif zone != self._table_zone:
             ring, own = self._ring(), [one for one in self._records.values() if one.zone == zone]
@@ -173,7 +197,7 @@ class Channels:
 
     def on_connected(self, name: str, own_host: str) -> None:
         self._locality.on_connected(name, own_host)
-        if self.is_spread:
+        if self.is_spread or self._forwarded:
             self.update()
 
     def on_heard(self, name: str, at: float) -> None:
@@ -181,7 +205,8 @@ class Channels:
         if isinstance(channel, Peer) and (took_s := channel.round_trip_s) is not None:
             self.coordinators.on_heard(channel, self.now() - (runtime.monotonic() - at))
             self.coordinators.lateness.on_round_trip(channel, took_s)
-            if self.is_spread and self._locality.on_round_trip(name, took_s):
+            is_located = self.is_spread and name in self._records
+            if is_located and self._locality.on_round_trip(name, took_s):
                 self.update()
 
     def on_operations(self, count: int) -> None:
@@ -191,7 +216,7 @@ class Channels:
 
     async def reach(self, name: str) -> Channel | None:
         """Return a channel to the coordinator `name`, opened temporarily if necessary, or None."""
-        if self.is_spread:
+        if self.is_spread and name not in self._forwarded:
             self._locality.on_needed(name, runtime.monotonic())
             if name not in self._open:
                 self.update()

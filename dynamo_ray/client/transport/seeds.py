@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 
+from dynamo_ray.core.client.patience import Sign
+from dynamo_ray.core.membership.membership import MemberRecord
 from dynamo_ray.errors import AuthenticationError
 from dynamo_ray.process import runtime
 from dynamo_ray.wire.errors import RefusalCode, RefusedError
+from dynamo_ray.wire.open_files import AT_LIMIT
 from dynamo_ray.wire.peers import Address, Peer
 
 FIRST_ATTEMPTS = 3
@@ -40,6 +43,19 @@ class Seeds:
             self.peers.append(peer)
             peer.start()
 
+    def take_coordinators(self, coordinators: Collection[MemberRecord]) -> list[Peer]:
+        """Remove and return the peers that have reached a coordinator at another address."""
+        ids = {one.member for one in coordinators}
+        advertised = {(one.host, one.port) for one in coordinators}
+        taken = [
+            peer
+            for peer in self.peers
+            if peer.connection and peer.connection.welcome and peer.address not in advertised
+            if peer.connection.welcome.identity.server_id in ids
+        ]
+        self.peers = [peer for peer in self.peers if peer not in taken]
+        return taken
+
     def raise_if_refused(self) -> None:
         """Raise AuthenticationError if any address rejected this client's credentials."""
         # Call this only after all have failed. One rejection alone proves nothing, because an
@@ -54,6 +70,15 @@ class Seeds:
         peers, self.peers, self._untried = self.peers, [], []
         for peer in peers:
             peer.close()
+
+
+def sign_of(peers: Collection[Peer]) -> Sign:
+    """Return what the attempts to connect have shown of the cluster."""
+    for peer in peers:
+        is_turned_away = getattr(peer.problem, "code", None) is RefusalCode.BUSY
+        if peer.connected or (is_turned_away and AT_LIMIT not in str(peer.problem)):
+            return Sign.BUSY
+    return Sign.SILENT if any(peer.is_waiting for peer in peers) else Sign.NONE
 
 
 def _refusal(problem: RefusedError, address: Address) -> str:

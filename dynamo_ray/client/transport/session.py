@@ -18,16 +18,20 @@ from dynamo_ray.client.transport.own_faults import (
     lack_of_descriptors,
     refused_token,
 )
-from dynamo_ray.client.transport.seeds import Seeds
+from dynamo_ray.client.transport.seeds import Seeds, sign_of
 from dynamo_ray.core.backoff import Backoff
+from dynamo_ray.core.client.patience import Patience, Sign
 from dynamo_ray.core.client.token_refusal import TokenRefusal
+from dynamo_ray.core.coordination.activity import ClientName
 from dynamo_ray.core.membership.cluster_config import ClusterConfig, ClusterConfigError, config_from
 from dynamo_ray.core.membership.membership import MemberRecord, View, merge_views, view_from
+from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.membership.slots import Placement, placed
-from dynamo_ray.core.messages.kinds import VIEW
+from dynamo_ray.core.messages.kinds import NAME, VIEW
 from dynamo_ray.core.settings import Limits, Settings
 from dynamo_ray.errors import (
+    ClusterBusyError,
     ClusterNotFoundError,
     DynamoError,
     OperationTimeoutError,
@@ -47,7 +51,7 @@ REFRESH_S = 5.0
 MIN_REFRESH_S = 0.5
 LOST_S = 0.05
 FIND_S = 3.0
-VIEW_TIMEOUT_S = 0.5
+VIEW_TIMEOUT_S, MAX_VIEW_TIMEOUT_S = 0.5, 8.0
 ANSWER_S, ASKED_MEMBERS = 0.05, 3  # the patience of `is_answered`, beyond the network's delay
 CONNECT_WAIT_S = 0.05
 SHOWN_ADDRESSES = 8
@@ -104,7 +108,8 @@ class Session:
         opens = self._peer_of if self._is_remote else opens
         turn, ring = runtime.rng().randrange(1 << 16), self._ring if self._is_remote else None
         self.channels = Channels(channels or {}, opens, turn, ring)
-        self._seed_peers = Seeds(self._peer)
+        self._seed_peers = Seeds(lambda address: self._peer(address, _text(address)))
+        self.name: ClientName | None = None  # for the coordinators' records of activity
         self._second_peer: Peer | None = None
         self._pending = 0
         self._idle = asyncio.Event()
@@ -177,14 +182,17 @@ class Session:
         self._find = self._find or other._find
         self.renew = self.renew or other.renew
 
-    async def open(self, timeout_s: float, members_only: bool = False) -> None:
+    async def open(
+        self, timeout_s: float, members_only: bool = False, least_s: float | None = None
+    ) -> None:
         """Learn the membership, then connect to a coordinator unless `members_only`.
 
+        With `least_s`, a cluster that shows signs of life gets more than `timeout_s` (patience.py).
         Raises ClusterNotFoundError if no member answers, or AuthenticationError for a wrong token.
         """
         try:
             if self._is_remote:
-                await self._connect(timeout_s, members_only)
+                await self._connect(timeout_s, members_only, least_s)
             else:
                 await self._fetch_config(timeout_s)
         except BaseException:  # also a cancellation, or the peers would reconnect forever
@@ -205,33 +213,38 @@ class Session:
         self.opening = asyncio.get_running_loop().create_task(self.open(timeout_s))
         self.opening.add_done_callback(on_done)
 
-    async def _connect(self, timeout_s: float, members_only: bool) -> None:
+    async def _connect(self, timeout_s: float, members_only: bool, least_s: float | None) -> None:
         assert self._credentials is not None
-        seeds = self._seed_peers
+        seeds, loop, view_s = self._seed_peers, asyncio.get_running_loop(), VIEW_TIMEOUT_S
         seeds.add(self._seeds)
         seeds.try_more()
-        deadline = asyncio.get_running_loop().time() + timeout_s
-        while not await self._refresh():
-            is_late = asyncio.get_running_loop().time() > deadline
+        patience = Patience(timeout_s, least_s, loop.time())
+        while not await self._refresh(view_s):
+            is_late = patience.is_over(sign_of(seeds.peers), loop.time())
             if is_late or seeds.have_all_failed:
                 if lack := lack_of_descriptors(_outcomes(seeds.peers)):
                     raise lack
                 seeds.raise_if_refused()
             if is_late:
-                problems = [str(peer.problem) for peer in seeds.peers if peer.problem]
-                why = "; ".join(problems[:SHOWN_ADDRESSES]) or "no answer"
-                raise ClusterNotFoundError(
-                    f"no cluster answers at {self._seed_addresses()} ({why}); "
-                    "check the address, and that the cluster is running"
-                )
+                raise self._not_let_in(patience.sign, seeds.peers)
+            if any(peer.connected for peer in seeds.peers):  # asking as often would feed a crowd
+                view_s = min(2 * view_s, MAX_VIEW_TIMEOUT_S, max(VIEW_TIMEOUT_S, timeout_s))
             seeds.try_more()
         if not members_only:
-            await self._first_coordinator(deadline)
+            await self._first_coordinator(patience)
 
-    def _seed_addresses(self) -> str:
-        shown = ", ".join(f"{host}:{port}" for host, port in self._seeds[:SHOWN_ADDRESSES])
-        more = len(self._seeds) - SHOWN_ADDRESSES
-        return f"{shown} and {more} more" if more > 0 else shown
+    def _not_let_in(self, sign: Sign, peers: Sequence[Peer]) -> ClusterNotFoundError:
+        problems = [str(peer.problem) for peer in peers if peer.problem]
+        why = "; ".join(problems[:SHOWN_ADDRESSES]) or "no answer"
+        if sign is Sign.NONE:
+            return ClusterNotFoundError(
+                f"no cluster answers at {_listed(self._seeds)} ({why}); "
+                "check the address, and that the cluster is running"
+            )
+        return ClusterBusyError(
+            f"the cluster at {_listed(self._seeds)} accepts connections, but is too busy or hangs"
+            f" ({why}); try again, and check the load of its machines"
+        )
 
     def close(self) -> None:
         """Close all connections. Requests in flight end with an unknown outcome."""
@@ -295,16 +308,23 @@ class Session:
                     channel.hurry()
         return ordered
 
-    async def _first_coordinator(self, deadline: float) -> None:
+    async def _first_coordinator(self, patience: Patience) -> None:
         loop = asyncio.get_running_loop()
+        patience.on_answered()
         while not self.is_connected:
-            if loop.time() > deadline:
+            peers = [one for one in self.channels.values() if isinstance(one, Peer)]
+            if patience.is_over(sign_of(peers), loop.time()):
+                if patience.sign is not Sign.NONE:
+                    raise self.own_fault() or self._not_let_in(patience.sign, peers)
+                at = _listed([(one.host, one.port) for one in serving(self.view)]) or "any address"
                 raise self.own_fault() or ClusterNotFoundError(
-                    f"the cluster at {self._seed_addresses()} answers, but no coordinator can be "
-                    "reached; check with `dynamo-ray status` that the coordinators are up"
+                    f"the cluster at {_listed(self._seeds)} answers, but no coordinator can be"
+                    f" reached from here at {at}; connect to a coordinator's address or forwarded"
+                    " port, and check with `dynamo-ray status` that the coordinators are up"
                 )
             self._connected.clear()
             await _wait_for(self._connected, CONNECT_WAIT_S)
+            self._use_forwarded()
             if not len(self.channels):
                 await self._refresh()
             self.channels.update()
@@ -333,8 +353,26 @@ class Session:
             if not await self._refresh() and self._is_remote:
                 self._try_nodes()
                 await self._ask_for_view(self._seed_peers.peers)
+            self._use_forwarded()
             self.channels.update()
             self._check_token()
+
+    def _use_forwarded(self) -> None:
+        """Send requests through the seeds that lead to a coordinator, if nothing else does."""
+        if not self.is_connected:
+            for peer in self._seed_peers.take_coordinators(serving(self.view)):
+                self.channels.forward_through(_text(peer.address), peer)
+
+    @property
+    def is_forwarded(self) -> bool:
+        """Whether the members that this session reaches are all at addresses of no member."""
+        known = {(one.host, one.port) for one in self.view.records.values()}
+        reached = {peer.address for peer in self._peers() if peer.connected}
+        return bool(reached) and reached.isdisjoint(known)
+
+    def connected_members(self) -> list[Channel]:
+        """Return the connected coordinators in the order of their use, and then such seeds."""
+        return [one for one in (*self.ordered(), *self._seed_peers.peers) if one.connected]
 
     def _peers(self) -> list[Peer]:
         channels = *self.channels.values(), *self._seed_peers.peers, self._second_peer
@@ -409,31 +447,34 @@ class Session:
     def _ring(self) -> Ring | None:
         return None if isinstance(self._config, ValueError) else self.placement().ring
 
-    async def _refresh(self) -> bool:
+    async def _refresh(self, timeout_s: float = VIEW_TIMEOUT_S) -> bool:
         """Fetch the membership from a coordinator or a seed; return whether one answered."""
         channels, seeds = self.channels.ordered(), self._seed_peers
         ordered = sorted([*channels, *seeds.peers], key=self.channels.is_unhealthy)
-        source = await self._ask_for_view(ordered)
+        source = await self._ask_for_view(ordered, timeout_s)
         if source in channels:
             seeds.close()
         return source is not None
 
-    async def _ask_for_view(self, channels: Sequence[Channel]) -> Channel | None:
+    async def _ask_for_view(
+        self, channels: Sequence[Channel], timeout_s: float = VIEW_TIMEOUT_S
+    ) -> Channel | None:
         """Ask `channels` for the membership, waiting briefly for those that are still connecting.
 
         Returns the first channel that answers, or None.
         """
         self._connected.clear()
-        if source := await self._ask_connected(channels):
+        if source := await self._ask_connected(channels, timeout_s):
             return source
         unconnected = [one for one in channels if not one.connected]
         await _wait_for(self._connected, CONNECT_WAIT_S)
-        return await self._ask_connected(unconnected)
+        return await self._ask_connected(unconnected, timeout_s)
 
-    async def _ask_connected(self, channels: Sequence[Channel]) -> Channel | None:
+    async def _ask_connected(self, channels: Sequence[Channel], timeout_s: float) -> Channel | None:
         for one in channels:
             if one.connected:
-                answer = await call_channel(one, VIEW, self.view_request, VIEW_TIMEOUT_S)
+                limit_s = timeout_s + 2 * (getattr(one, "round_trip_s", None) or 0.0)
+                answer = await call_channel(one, VIEW, self.view_request, limit_s)
                 if answer:  # it is empty if the view is unchanged
                     self.learn(answer)
                 if answer is not None:
@@ -479,6 +520,8 @@ class Session:
 
     def _on_up(self, name: str, connection: Connection) -> None:
         self._connected.set()
+        if self.name is not None:  # nodes and earlier releases ignore it
+            connection.send(NAME, self.name)
         self.channels.on_connected(name, connection.own_host)
 
     def _on_down(self, reason: str) -> None:
@@ -508,6 +551,18 @@ async def _wait_for(event: asyncio.Event, timeout_s: float) -> None:
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
             await event.wait()
+
+
+def _text(address: Address) -> str:
+    return f"{address[0]}:{address[1]}"
+
+
+def _listed(addresses: Sequence[Address]) -> str:
+    shown, more = (
+        ", ".join(map(_text, addresses[:SHOWN_ADDRESSES])),
+        len(addresses[SHOWN_ADDRESSES:]),
+    )
+    return f"{shown} and {more} more" if more else shown
 
 
 def _has_ended(task: asyncio.Task[None] | None) -> bool:

@@ -35,6 +35,7 @@ from dynamo_ray.cluster.connecting.locations import CONNECT_S as CONNECT_S
 from dynamo_ray.cluster.connecting.locations import Location as Location
 from dynamo_ray.cluster.connecting.locations import locations_of as locations_of
 from dynamo_ray.cluster.connecting.locations import with_address as with_address
+from dynamo_ray.cluster.connecting.naming import own_name
 from dynamo_ray.cluster.connecting.sessions import NO_ADDRESS as NO_ADDRESS
 from dynamo_ray.cluster.connecting.sessions import OPTIONS as OPTIONS
 from dynamo_ray.cluster.connecting.sessions import RAY_REQUERY_S as RAY_REQUERY_S
@@ -208,7 +209,9 @@ async def _moving_client(arguments: ConnectArguments) -> AsyncClient:
 def _mover(arguments: ConnectArguments, location: Location | None) -> Mover[Location]:
     def session_at(new: Location) -> Session:
         seeds = [parse_address(one) for one in new.addresses]
-        return Session(seeds, credentials_of(new.token), options=OPTIONS)
+        session = Session(seeds, credentials_of(new.token), options=OPTIONS)
+        session.name = own_name()
+        return session
 
     arguments = replace(arguments, test=arguments.redirected)
     return Mover(lambda: next(locations_of(arguments)), session_at, location)
@@ -224,6 +227,7 @@ async def _reuse_or_connect(
     session, location = await connect_first(arguments, known=known)
     records = [*serving(session.view), *session.view.nodes().values()]
     addresses = [f"{record.host}:{record.port}" for record in records] or location.addresses
+    addresses = session.channels.forwarded or addresses
     known = replace(location, addresses=addresses, patience_s=CACHED_ADDRESS_S)
     shared = share_session(SharedSession(session))
     # A name can come to mean another cluster while this session works: in a profile, and for a

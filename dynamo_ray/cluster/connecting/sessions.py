@@ -20,12 +20,14 @@ from dynamo_ray.cluster.connecting.locations import (
     locations_of,
     moved_locations,
 )
+from dynamo_ray.cluster.connecting.naming import own_name
 from dynamo_ray.cluster.finding.choice import Choice, credentials_of, parse_address, wrong_token
 from dynamo_ray.core.membership.cluster_config import config_from
 from dynamo_ray.core.membership.membership import view_from
 from dynamo_ray.errors import (
     AuthenticationError,
     BadRequestError,
+    ClusterBusyError,
     ClusterNotFoundError,
     DynamoError,
 )
@@ -89,7 +91,7 @@ async def connect_first(
     is_tls_error = isinstance(refusal, RefusedError) and refusal.code is RefusalCode.CERTIFICATE
     if arguments.name and given and getattr(refusal, "code", None) is RefusalCode.WRONG_TOKEN:
         raise wrong_token(arguments.name, given) from problem
-    if AT_LIMIT in str(problem):  # so the cluster runs
+    if isinstance(problem, ClusterBusyError) or AT_LIMIT in str(problem):  # so the cluster runs
         raise problem
     is_refused = given and isinstance(problem, AuthenticationError)
     if arguments.name and not is_refused and not is_tls_error:
@@ -153,7 +155,10 @@ async def _session(arguments: ConnectArguments, location: Location, members_only
     )
     # Connecting to an unreachable cluster must not take longer than the caller's request timeout.
     timeout_s = dict(arguments.defaults).get("timeout_s") or CONNECT_S
-    await session.open(min(CONNECT_S, timeout_s, location.patience_s), members_only)
+    # An operator wants to hear of a hung cluster soon, and a cached address has a successor.
+    least_s = None if members_only or location.patience_s < CONNECT_S else timeout_s
+    session.name = own_name()
+    await session.open(min(CONNECT_S, timeout_s, location.patience_s), members_only, least_s)
     finder.cluster_id = session.cluster_id
     if arguments.expected_name and not _has_name(session, arguments.expected_name):
         session.close()

@@ -20,6 +20,12 @@ from __future__ import annotations
 #   BOOKMARKS [report]          check disks (disk_check.py)       BOOKMARKED [report]
 #   MISSED [node, partitions]   report copies that a node missed  NOTED []
 #   REKEY [key id, proof]       move a connection to a new key    REKEYED [proof?]
+#   NAME [host, pid, ...]       name a client (activity.py)       none
+#   ACTIVITY [ms]               sample a coordinator's calls      ACTIVE [s, slow calls, sums...]
+#   USAGE [prefix, starts,      count a node's keys (usage.py)    USED [counted, lacking, sums...]
+#          partitions, ms]
+#   RELAY [member, ms, kind,    ask a member for its STATUS,      its reply, or UNANSWERED [state]
+#          fields...]           USAGE or ACTIVITY
 #
 # A page starts after the key `after`, and is the last one if it has fewer than `size` keys.
 # `complete` is False if the node may lack writes or votes that it acknowledged.
@@ -43,3 +49,7 @@ MISSED, NOTED = 104, 105
 REKEY, REKEYED = 106, 107
 PEEK = 112
 HOLDINGS, HELD = 114, 115
+RELAY, UNANSWERED = 116, 117
+ACTIVITY, ACTIVE = 118, 119
+USAGE, USED = 120, 121
+NAME = 122

@@ -7,7 +7,20 @@ from typing import Any
 
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields
 from dynamo_ray.core.messages.exact import ClientExact, Kind
-from dynamo_ray.core.messages.kinds import COPY, HOLDINGS, LIST, PEEK, SCAN, STATUS, VIEW, WHERE
+from dynamo_ray.core.messages.kinds import (
+    ACTIVITY,
+    COPY,
+    HOLDINGS,
+    LIST,
+    NAME,
+    PEEK,
+    RELAY,
+    SCAN,
+    STATUS,
+    USAGE,
+    VIEW,
+    WHERE,
+)
 from dynamo_ray.core.messages.messages import ClientGet, ClientTraced, Code, Refused
 from dynamo_ray.core.messages.ranges import ClientRange
 from dynamo_ray.core.messages.repair import Compare, CompareSubtrees, Enumerate
@@ -19,7 +32,7 @@ ONLY_READS = Refused(
     " `dynamo-ray token` prints",
 )
 _READS = frozenset(
-    {VIEW, STATUS, WHERE, SCAN, LIST, PEEK, HOLDINGS}
+    {VIEW, STATUS, WHERE, SCAN, LIST, PEEK, HOLDINGS, NAME, RELAY, USAGE, ACTIVITY}
     | {ClientGet.KIND, ClientRange.KIND, ClientPoll.KIND}
     | {Compare.KIND, CompareSubtrees.KIND, Enumerate.KIND}
 )

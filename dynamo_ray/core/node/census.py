@@ -159,7 +159,7 @@ def scan_registers(registers: States, wall_ms: int) -> Tally:
         return Tally(1, 0)
     step = _step(len(registers) * REGISTER_COST)
     sample = [one for key, one in islice(registers.items(), 0, None, step) if key != META_KEY]
-    gone = [one for one in sample if not _is_live_content(content_in(one), wall_ms)]
+    gone = [one for one in sample if not is_live_content(content_in(one), wall_ms)]
     share = (len(sample) - len(gone)) / max(1, len(sample))
     memory = _memory_of(registers) * _weight(gone) / max(1, _weight(sample))
     live = share * (len(registers) - (META_KEY in registers))
@@ -184,7 +184,7 @@ def _with_index(table: Any, keys: int, blocks: int) -> float:
     return float(blocks + (table.__sizeof__() - table.memory) * keys / max(1, len(table)))
 
 
-def _is_live_content(content: bytes, wall_ms: int) -> bool:
+def is_live_content(content: bytes, wall_ms: int) -> bool:
     # A busy node keeps expired values for a minute. The writer's clock is good enough for a count.
     ttl_ms, since = lifetime_of(content)
     return wall_ms <= TIME.unpack_from(since)[0] + ttl_ms if ttl_ms else has_value(content)

@@ -39,7 +39,8 @@ def how_to_make_room(
     more_memory = f"raise the limit with `dynamo-ray settings -c {cluster} node_memory=SIZE`"
     if share < NOTABLE_SHARE:
         # A new node would wait for its share of the absent nodes' partitions.
-        return f"delete keys, or {'add nodes, or ' * (not down)}{more_memory}"
+        delete = "delete keys (`dynamo-ray usage` shows which take the memory)"
+        return f"{delete}, or {'add nodes, or ' * (not down)}{more_memory}"
     advice = "they leave by themselves within minutes"
     if down:  # a shorter grace period would remove nothing
         advice = (

@@ -147,5 +147,6 @@ bool answer(Coordinator *coord, Pending *req) {
     coord->unanswered--;
     coord->load -= !is_exact(req);
     count_answer(coord, req);
+    note_activity(coord, req);
     return true;
 }

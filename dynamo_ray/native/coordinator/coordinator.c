@@ -149,6 +149,8 @@ static int coord_traverse(Coordinator *coord, visitproc visit, void *arg) {
     for (int i = 0; i < 2; i++)
         for (Waiting *one = backlogs[i]->first; one != NULL; one = one->next) Py_VISIT(one->client);
     Py_VISIT(coord->serving.handler);
+    Py_VISIT(coord->activity.samples);
+    Py_VISIT(coord->activity.slowest);
     Py_VISIT(coord->answers);
     Py_VISIT(coord->clock);
     Py_VISIT(coord->wall);
@@ -168,6 +170,8 @@ static int coord_clear(Coordinator *coord) {
     }
     for (int i = 0; i < KEY_KINDS; i++) Py_CLEAR(coord->hedging[i].slow);
     Py_CLEAR(coord->serving.handler);
+    Py_CLEAR(coord->activity.samples);
+    Py_CLEAR(coord->activity.slowest);
     Py_CLEAR(coord->answers);
     Py_CLEAR(coord->clock);
     Py_CLEAR(coord->wall);
@@ -197,6 +201,8 @@ static void coord_dealloc(Coordinator *coord) {
 static PyMethodDef coord_methods[] = {
     {"set_routes", (PyCFunction)coord_set_routes, METH_VARARGS, "Set the route of each partition."},
     {"connect", (PyCFunction)coord_connect, METH_VARARGS, "Set a node's connection and distance."},
+    {"take_activity", (PyCFunction)coord_take_activity, METH_NOARGS,
+     "Return and forget (samples or None, the slowest request or None, the slow requests)."},
     {"sign_with", (PyCFunction)coord_sign_with, METH_VARARGS, "Set the key of contexts."},
     {"begin", (PyCFunction)(void (*)(void))coord_begin, METH_FASTCALL,
      "Set the current time, which is used until the next call."},
@@ -264,6 +270,10 @@ static PyMemberDef coord_members[] = {
      "The number of requests in the backlog."},
     {"min_timeout_to_wait_s", T_DOUBLE, offsetof(Coordinator, min_timeout_to_wait_s), 0,
      "The shortest time-out with which a quorum read waits for more than a majority of replies."},
+    {"sample_interval", T_UINT, offsetof(Coordinator, activity.interval), 0,
+     "The mean distance between two sampled keys, which adapts to the load; 0 for no samples."},
+    {"slow_s", T_DOUBLE, offsetof(Coordinator, activity.slow_s), 0,
+     "The time from which an answered request is noted as slow; 0 for never."},
     {"has_timer", T_UBYTE, offsetof(Coordinator, has_timer), 0,
      "The kinds of keys for which Python will call `late_at` in time: 1 is ordinary, 2 exact."},
     {"needs_timer", T_UBYTE, offsetof(Coordinator, needs_timer), 0,

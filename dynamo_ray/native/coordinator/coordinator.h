@@ -204,6 +204,16 @@ typedef struct {
     InlineConnection *answered; /* the list of clients with buffered answers; all are borrowed */
 } CoordinatorServing;
 
+/* What `take_activity` has yet to fetch, and what to note (activity.c). */
+typedef struct {
+    unsigned int interval; /* the mean distance between two sampled keys, or 0 for no samples */
+    size_t skip;           /* the keys before the next sample */
+    uint64_t random;
+    double slow_s, slowest_s; /* a request is slow from `slow_s` on, unless that is 0 */
+    Py_ssize_t slow_calls;
+    PyObject *samples, *slowest; /* NULL if there are none */
+} Activity;
+
 typedef struct {
     PyObject_HEAD
     Peer *peers;
@@ -240,6 +250,7 @@ typedef struct {
     size_t in_flight, unanswered;
     size_t load, python_load; /* the unanswered puts and gets here, and on the slow path */
     OpStats stats[REQUEST_KINDS];
+    Activity activity;
     unsigned long long deletes; /* those of the keys counted as puts that were deletes */
     unsigned long long degraded_puts, degraded_deletes;   /* likewise */
     uint64_t exact_outcomes[WRITE_KINDS][WRITE_OUTCOMES]; /* the numbers of answered writes */
@@ -450,6 +461,14 @@ PyObject *coord_exact_outcomes(Coordinator *coord, PyObject *unused);
 /* Return the answer to a request for exact keys, as the frame or the columns of an ExactDone. */
 bool encode_exact_answer(Buffer *out, const Pending *req);
 PyObject *exact_answer_columns(const Pending *req);
+
+/* ---- activity.c */
+
+/* Note a request that has just been answered. */
+void note_activity(Coordinator *coord, const Pending *req);
+
+/* The method of the Python type. */
+PyObject *coord_take_activity(Coordinator *coord, PyObject *unused);
 
 /* ---- backlog.c */
 

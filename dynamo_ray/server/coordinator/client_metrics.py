@@ -27,6 +27,7 @@ from dynamo_ray.core.messages.ranges import ClientRange, RangeDone
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.metrics.histogram import Histogram
 from dynamo_ray.process import runtime
+from dynamo_ray.wire.options import ignore
 
 OK, DEGRADED, CONFLICT = "ok", "degraded", "conflict"
 REFUSED, FAILED, UNKNOWN, INVALID = "refused", "failed", "unknown", "invalid"
@@ -70,12 +71,15 @@ class FastPathCounts(Protocol):
 
 
 class ClientMetrics:
-    def __init__(self) -> None:
+    """`on_answered` gets each request of the slow path, its client, its start and its duration."""
+
+    def __init__(self, on_answered: Callable[[Any, Any, float, float], None] = ignore) -> None:
+        self._on_answered = on_answered
         self._outcomes: Counter[tuple[str, str]] = Counter()
         self._latencies: defaultdict[str, Histogram] = defaultdict(Histogram)
 
     def instrument(
-        self, message: Any, began: float, answer: Callable[[Any], Any]
+        self, message: Any, began: float, answer: Callable[[Any], Any], client: Any = None
     ) -> Callable[[Any], None]:
         """Wrap the reply callback `answer` so that it also records the request's metrics.
 
@@ -83,13 +87,15 @@ class ClientMetrics:
         """
         if not isinstance(message, ClientPut | ClientGet | ClientExact | ClientRange):
             return answer
-        return partial(self._on_reply, message, began, answer)
+        return partial(self._on_reply, message, began, answer, client)
 
     def _on_reply(
-        self, message: Any, began: float, answer: Callable[[Any], Any], reply: Any
+        self, message: Any, began: float, answer: Callable[[Any], Any], client: Any, reply: Any
     ) -> None:
-        self._latencies[op_label(message)].observe(runtime.monotonic() - began)
+        took_s = runtime.monotonic() - began
+        self._latencies[op_label(message)].observe(took_s)
         instead, ends = answer(reply), self._outcomes
+        self._on_answered(message, client, began, took_s)
         reply = instead if isinstance(instead, Refused) else reply  # the reply was too long to send
         if isinstance(reply, GetDone) and not (reply.failures or reply.degraded):
             ends["get", OK] += len(reply.states)

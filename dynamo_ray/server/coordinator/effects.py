@@ -6,8 +6,10 @@ import asyncio
 import math
 from collections.abc import Callable, Hashable
 from functools import partial
+from itertools import chain
 from typing import Any
 
+from dynamo_ray.core.coordination.activity import SLOW_S
 from dynamo_ray.core.coordination.owner_calls import BaseCoordinator, CoordinatorEffect, ToNode
 from dynamo_ray.core.coordination.steps import TraceRecorder
 from dynamo_ray.core.membership.ring import Ring
@@ -32,6 +34,16 @@ class EffectRunner:
         self._max_unsent = max_unsent
         self._timer: asyncio.TimerHandle | None = None
         self._wakes_at = math.inf
+        self._sent: dict[int, tuple[bytes, float]] = {}  # each open call's node and start
+        self._late: dict[bytes, tuple[float, float]] = {}  # start and end of a node's last slow one
+
+    def late_since(self, at: float, wait_s: float) -> set[bytes]:
+        """Return the nodes at which a call has been open for `wait_s` since the time `at`."""
+        now = runtime.monotonic()
+        spans = chain(
+            self._late.items(), ((node, (sent, now)) for node, sent in self._sent.values())
+        )
+        return {node for node, (sent, ended) in spans if ended - max(sent, at) >= wait_s}
 
     def ask(
         self,
@@ -75,7 +87,7 @@ class EffectRunner:
             self._wake_at(wakes_at)
 
     def await_call(
-        self, connection: Connection, call: int, effect: ToNode, timeout_s: float
+        self, connection: Connection, call: int, effect: ToNode, timeout_s: float, began: float
     ) -> None:
         """Wait in Python for a node's reply to a request that the C fast path has sent.
 
@@ -83,6 +95,7 @@ class EffectRunner:
         state machine, which receives the reply.
         """
         on_end = partial(self._on_end, effect.node, effect.call)
+        self._sent[effect.call] = effect.node, began
         connection.await_call(call, decoding(on_end), on_end, timeout_s + STRAGGLER_S)
 
     def close(self) -> None:
@@ -92,6 +105,7 @@ class EffectRunner:
 
     def _send(self, effect: ToNode) -> None:
         peer = self._server.peers.get(effect.node)
+        self._sent[effect.call] = effect.node, runtime.monotonic()
         on_end = partial(self._on_end, effect.node, effect.call)
         if peer is not None and peer.connection is not None:
             if self._server.awaits_exchange(effect.node):
@@ -112,6 +126,8 @@ class EffectRunner:
 
     def _on_end(self, node: bytes, call: int, answer: Any) -> None:
         now = runtime.monotonic()
+        if now - (sent := self._sent.pop(call, (node, now))[1]) >= SLOW_S / 2:
+            self._late[node] = sent, now
         if isinstance(answer, Refused) and answer.code in (Code.EXPIRED, Code.HINTS_FULL):
             # If the node's clock was last read late, all deadlines are early until the next ping.
             # A ping also tells that the node's hints are full.

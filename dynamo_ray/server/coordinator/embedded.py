@@ -12,7 +12,7 @@ from typing import Any
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.messages.encoding import to_fields
-from dynamo_ray.core.messages.kinds import STATUS, VIEW, WHERE
+from dynamo_ray.core.messages.kinds import RELAY, STATUS, VIEW, WHERE
 from dynamo_ray.process import runtime
 from dynamo_ray.server.coordinator.server import CoordinatorServer
 from dynamo_ray.server.member import monotonic_ms
@@ -134,7 +134,7 @@ class EmbeddedChannel(Channel):
         timeout_s: float | None = None,
     ) -> int:
         self._last += 1
-        if kind in (VIEW, STATUS, WHERE):
+        if kind in (VIEW, STATUS, WHERE, RELAY):
             self._server.handle(_Caller(on_reply), self._last, kind, list(fields))
         else:
             self._server.submit(

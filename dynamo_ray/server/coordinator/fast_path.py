@@ -46,6 +46,7 @@ from dynamo_ray.core.messages.messages import (
 from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.native import compiled_coordinator
 from dynamo_ray.process import runtime
+from dynamo_ray.server.coordinator.activity_driver import Sample, SlowRequest
 from dynamo_ray.server.coordinator.client_metrics import OPERATIONS, ClientMetrics
 from dynamo_ray.server.coordinator.effects import EffectRunner
 from dynamo_ray.server.coordinator.late_requests import LateRequests
@@ -152,6 +153,22 @@ class CoordinatorFastPath:
     def exact_outcomes(self) -> list[tuple[int, int, int]]:
         """Return (operation type, outcome, count) for the linearizable writes served in C."""
         return self._compiled.exact_outcomes()
+
+    def note_calls_from(self, slow_s: float) -> None:
+        self._compiled.slow_s = slow_s
+
+    def sample(self, is_on: bool) -> None:
+        self._compiled.sample_interval = (self._compiled.sample_interval or 1) if is_on else 0
+
+    def take_activity(self) -> tuple[list[Sample], SlowRequest | None]:
+        """Return the samples since the last call, and the slowest of the slow requests."""
+        samples, slowest, calls = self._compiled.take_activity()
+        rows = [(getattr(row[0], "client", None), *row[1:]) for row in samples or ()]
+        if slowest is None:
+            return rows, None
+        origin, kind, key, keys, took_s, indexes = slowest
+        nodes = [self._nodes[index] for index in indexes]
+        return rows, (getattr(origin, "client", None), kind, key, keys, took_s, nodes, calls)
 
     def submit(
         self,
@@ -270,7 +287,8 @@ class CoordinatorFastPath:
             server, now = self._server, runtime.monotonic()
             if fields[0] <= 1000 * now:
                 answer = server.to(waiting[0], call)
-                server.answers.instrument(from_fields(kind, fields[1:]), now, answer)(NO_ROOM)
+                message = from_fields(kind, fields[1:])
+                server.answers.instrument(message, now, answer, waiting[0])(NO_ROOM)
             else:
                 server.on_message(waiting[0], call, kind, fields)
         return waiting is not None
@@ -322,7 +340,7 @@ class CoordinatorFastPath:
         if payload is not None:
             _, kind, _, *fields = msgpack.unpackb(payload)
             message = from_fields(kind, fields)
-        answer = server.answers.instrument(message, begun.began, begun.to)
+        answer = server.answers.instrument(message, begun.began, begun.to, begun.client)
         begun = replace(begun, message=message, to=answer, slow=slow or frozenset())
         admitting = server.admitting(begun.kind)
         admitting.machine.on_fallback(begun, is_answered)
@@ -340,7 +358,7 @@ class CoordinatorFastPath:
             connection = connections[self._indexes[effect.node]]
             assert connection is not None
             left_s = max(0.0, effect.timeout_s - (now - begun.began))
-            runner.await_call(connection, call.call, effect, left_s)
+            runner.await_call(connection, call.call, effect, left_s, begun.began)
         runner.perform(out)
         if runner is not admitting:
             admitting.perform(admitting.machine.on_room(now, self._server.time.wall_ms()))
@@ -529,7 +547,7 @@ class ClientFrames:
         self._compiled = compiled
         self._fast_path = fast_path
         self._server = server
-        self._connection = connection
+        self._connection = self.client = connection
         self._max_bytes = connection.max_frame_bytes
         self._now = 0.0
         self._wall_ms = 0

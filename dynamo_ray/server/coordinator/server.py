@@ -13,6 +13,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from dynamo_ray.core.coordination.activity import client_name_from
 from dynamo_ray.core.coordination.coordinator import Coordinator
 from dynamo_ray.core.coordination.exact_requests import ExactRequests
 from dynamo_ray.core.coordination.nearness import node_ranks
@@ -34,6 +35,7 @@ from dynamo_ray.core.messages.encoding import (
     to_fields,
 )
 from dynamo_ray.core.messages.exact import ClientExact, level_of
+from dynamo_ray.core.messages.kinds import ACTIVITY, NAME, RELAY
 from dynamo_ray.core.messages.messages import (
     ClientGet,
     ClientPut,
@@ -50,11 +52,13 @@ from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.versions.context import ContextKeys
 from dynamo_ray.core.versions.expiry import has_absolute_ttl
 from dynamo_ray.process import runtime
+from dynamo_ray.server.coordinator.activity_driver import ActivityDriver
 from dynamo_ray.server.coordinator.add_ons import add_ons_of
 from dynamo_ray.server.coordinator.client_metrics import ClientMetrics, fast_path_keys
 from dynamo_ray.server.coordinator.effects import EffectRunner
 from dynamo_ray.server.coordinator.fast_path import ClientFrames, SlowPath, fast_path_for
 from dynamo_ray.server.coordinator.range_requests import RangeRequests
+from dynamo_ray.server.coordinator.relay import Relay
 from dynamo_ray.server.coordinator.tracing import ask_traced
 from dynamo_ray.server.coordinator.watches import WatchRunner
 from dynamo_ray.server.feature_levels import FeatureNegotiation
@@ -92,9 +96,11 @@ class CoordinatorServer(SlowPath):
         self._features = FeatureNegotiation(self)
         self._ranges = RangeRequests(self, self.start)
         self.watches = WatchRunner(self)
-        self.answers = ClientMetrics()
+        self.activity = ActivityDriver(self, self._late_since)
+        self.answers = ClientMetrics(self.activity.on_answered)
+        self._relay = Relay(self, self._secrets.credentials)
         self.extra_status: Callable[[], dict[str, Any]] = lambda: {}  # set by the actor
-        self._fast_path = fast_path_for(self)
+        self._fast_path = self.activity.fast_path = fast_path_for(self)
         self._unawaited_replies = 0
         self._must_rank = True  # the nodes' places or distances have changed since the last tick
         self._ticked_requests = 0
@@ -108,7 +114,17 @@ class CoordinatorServer(SlowPath):
         """
         # A request that arrives through a Ray call has no real Connection.
         client = connection if isinstance(connection, Connection) else None
-        self.submit(kind, fields, self.to(connection, call), client)
+        if kind == RELAY:
+            self._relay.on_request(connection, call, fields)
+        elif kind == ACTIVITY:
+            self.activity.on_request(connection, call, fields)
+        elif kind == NAME and client is not None:
+            client.client_name = client_name_from(fields)
+        else:
+            self.submit(kind, fields, self.to(connection, call), client)
+
+    def _late_since(self, at: float, wait_s: float) -> set[bytes]:
+        return self.ordinary.late_since(at, wait_s) | self.exact.late_since(at, wait_s)
 
     def on_open(self, connection: Connection) -> None:
         # The C code knows no roles, so a reader's requests reach it only after `handle`'s check.
@@ -192,7 +208,7 @@ class CoordinatorServer(SlowPath):
         if isinstance(message, ClientTraced):
             ask_traced(self, self.answers, self.start, message, expires, answer, client)
             return
-        answer = self.answers.instrument(message, now, answer)
+        answer = self.answers.instrument(message, now, answer, client)
         if isinstance(message, ClientRange):
             self._ranges.ask(message, expires, answer)
         elif handler := self._handlers.get(type(message)):
@@ -321,6 +337,7 @@ class CoordinatorServer(SlowPath):
         self.exact.on_tick(now)
         self.watches.on_tick(now)
         self._features.on_tick()
+        self.activity.on_tick()
         report_missed(self, self.coordinator.skipped, now)
         self._conditions.on_tick(self.ring, self.bypassed, self.coordinator.skipped.owners)
         self._follow_conditions()
@@ -480,6 +497,7 @@ async def open_coordinator(
     me = runtime.random_bytes(8)
     incarnation = wall_ms().to_bytes(6, "big") + runtime.random_bytes(8)
     server = CoordinatorServer(config, secrets, me, view)
+    server.activity.start()
     identity = Identity(config.cluster_id, me, incarnation)
     # Connect before listening: an unconnected node looks failed, so a retried put that this node
     # has already minted would be minted a second time elsewhere.

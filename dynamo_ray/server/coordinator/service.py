@@ -9,6 +9,7 @@ from typing import Any, Protocol
 from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.settings import Settings
+from dynamo_ray.server.coordinator.activity_driver import ActivityDriver
 from dynamo_ray.server.time_driver import TimeDriver
 from dynamo_ray.wire.listener import Listener
 
@@ -21,6 +22,7 @@ class ServiceHost(Protocol):
     leaving: bool
     listener: Listener | None
     time: TimeDriver
+    activity: ActivityDriver
 
     @property
     def settings(self) -> Settings: ...

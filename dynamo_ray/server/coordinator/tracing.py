@@ -51,7 +51,7 @@ def ask_traced(
         return
     now = runtime.monotonic()
     steps = TraceRecorder(now)
-    count = metrics.instrument(message, now, ignore)
+    count = metrics.instrument(message, now, ignore, client)
     to = _DelayedReply(server, steps, expires, count, answer)
     start(message, expires, to, client, steps)
 

@@ -50,6 +50,7 @@ from dynamo_ray.core.messages.kinds import (
     PEEK,
     REPAIR,
     SCAN,
+    USAGE,
 )
 from dynamo_ray.core.messages.messages import AllRefused, Code, Frames, Refused
 from dynamo_ray.core.messages.paxos import Accept
@@ -94,6 +95,7 @@ from dynamo_ray.server.node.requests import (
     partition_to_sort,
 )
 from dynamo_ray.server.node.storage import NodeStorage, open_storage
+from dynamo_ray.server.node.usage_driver import serve_usage
 from dynamo_ray.server.node.view_driver import ViewDriver
 from dynamo_ray.storage.errors import StorageError
 from dynamo_ray.storage.views import read_view
@@ -225,6 +227,8 @@ class NodeServer(Member):
             self._list(connection, call, kind, fields)
         elif kind == HOLDINGS:
             reply_to(connection, call, HELD, (self.node.held_partitions(),))
+        elif kind == USAGE:
+            serve_usage(self, self.node, self._bulk, connection, call, fields)
         elif kind == REPAIR:
             self.health.on_repair(connection, call, fields, self._unreachable())
         else:

@@ -189,7 +189,11 @@ def trust_context(authority: bytes, where: str = SENT_CA) -> ssl.SSLContext:
 
     Raises CertificateError if it is invalid. `where` names the certificate's source in that error.
     """
-    return _context(ssl.PROTOCOL_TLS_CLIENT, authority, where)
+    context = _context(ssl.PROTOCOL_TLS_CLIENT, authority, where)
+    # A forwarded port has an address that no certificate names. The member must still prove that
+    # it holds the cluster's secret, and that proof covers its certificate.
+    context.check_hostname = False
+    return context
 
 
 def _context(protocol: int, authority: bytes, where: str) -> ssl.SSLContext:

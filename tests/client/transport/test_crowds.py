@@ -1,0 +1,68 @@
+"""Tests that `connect` waits for a cluster that is busy, and not for one that is absent."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from dynamo_ray import ClusterNotFoundError
+from dynamo_ray.cluster.connecting import connect_first
+from dynamo_ray.cluster.connecting.by_address import arguments_for
+from dynamo_ray.core.settings import Settings
+from dynamo_ray.wire.listener import Listener
+from tests.support.loopback import Loopback, run
+
+FEW = Settings(partitions=8)
+
+
+async def seconds_to_connect(cluster, **defaults):
+    """Return the time that connecting has taken, and its error if it has failed."""
+    addresses, loop = [f"{host}:{port}" for host, port in cluster.seeds], asyncio.get_running_loop()
+    began, error = loop.time(), None
+    try:
+        (await connect_first(arguments_for(addresses, cluster.token, **defaults)))[0].close()
+    except ClusterNotFoundError as raised:
+        error = raised
+    return loop.time() - began, error
+
+
+def with_cluster(folder, scenario):
+    async def main():
+        async with Loopback(folder, nodes=3, coordinators=1, settings=FEW) as cluster:
+            cluster.seeds = cluster.addresses
+            await scenario(cluster)
+
+    run(main())
+
+
+def test_client_that_is_turned_away_gets_in_later_and_the_status_tells(tmp_path):
+    async def scenario(cluster):
+        listener: Listener = cluster.coordinators["c1"].listener
+        await cluster.connect()
+        usual, listener.options = listener.options, replace(listener.options, max_connections=1)
+        asyncio.get_running_loop().call_later(30, setattr, listener, "options", usual)
+        took_s, error = await seconds_to_connect(cluster)
+        assert 30 < took_s < 33 and error is None
+        assert "has turned away" in " ".join(cluster.coordinators["c1"].summary()["advice"])
+
+    with_cluster(tmp_path, scenario)
+
+
+@pytest.mark.parametrize(("timeout_s", "limit_s"), [(None, 20), (0.5, 2), (50, 50)])
+def test_error_does_not_deny_a_cluster_that_accepts_connections(tmp_path, timeout_s, limit_s):
+    async def scenario(cluster):
+        cluster.hang("c1")
+        took_s, error = await seconds_to_connect(cluster, timeout_s=timeout_s)
+        assert took_s == pytest.approx(limit_s, abs=0.5)
+        assert error.retryable and "too busy or hangs" in str(error)
+
+    with_cluster(tmp_path, scenario)
+
+
+def test_absent_cluster_is_reported_after_five_seconds(tmp_path):
+    async def scenario(cluster):
+        await cluster.kill_coordinator("c1")
+        took_s, error = await seconds_to_connect(cluster, timeout_s=60)
+        assert took_s == pytest.approx(5, abs=0.5) and "no cluster answers" in str(error)
+
+    with_cluster(tmp_path, scenario)
