@@ -8,12 +8,15 @@ options for Typer. The group's PANEL is the title of its section in `--help`.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import typer
 
 from dynamo_ray.profiles.files import list_profiles
 from dynamo_ray.profiles.lookup import known_clusters
+
+from .durations import EXAMPLES, checked_seconds
 
 TTL_MAX_S = 100 * 366 * 24 * 3600  # copied from the library, which is slow to import
 
@@ -27,10 +30,10 @@ def option(
 
     An empty string often comes from an unset shell variable, and as a prefix it matches every key.
     So set `empty` only if an accidental "" cannot make the command change the wrong thing.
+
+    With the metavar SECONDS, an option or argument also takes units, as in `10m`.
     """
-    info: Any = typer.Option(default, *names, help=help, **settings)
-    info.may_be_empty = empty
-    return info
+    return _completed(typer.Option(default, *names, help=help, **settings), empty)
 
 
 def flag(help: str, *names: str, **settings: Any) -> Any:
@@ -38,8 +41,14 @@ def flag(help: str, *names: str, **settings: Any) -> Any:
 
 
 def argument(help: str, default: Any = None, empty: bool = False, **settings: Any) -> Any:
-    info: Any = typer.Argument(default, help=help, **settings)
+    return _completed(typer.Argument(default, help=help, **settings), empty)
+
+
+def _completed(info: Any, empty: bool) -> Any:
     info.may_be_empty = empty
+    if info.metavar == "SECONDS":
+        info.parser = partial(checked_seconds, info.min, info.max)  # Typer then checks no range
+        info.help += f" Also takes {EXAMPLES}."
     return info
 
 

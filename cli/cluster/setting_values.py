@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterable
 from typing import Any
 
+from ..durations import seconds_of
 from ..exits import UsageError
 
 
@@ -48,11 +49,11 @@ def parse_settings(texts: Iterable[str], **others: str) -> dict[str, Any]:
 def _value(name: str, text: str, usual: Any) -> Any:
     from dynamo_ray.core.settings import UNITS
 
-    is_size = name.endswith("_bytes")
+    is_size, is_time = name.endswith("_bytes"), name.endswith("_s")
     try:
         if is_size and (size := re.fullmatch(r"([0-9.]+) *([kmgt]i?|)b?", text.lower())):
             return round(float(size[1]) * UNITS[size[2]])
-        return type(usual)(text)
+        return seconds_of(text) if is_time else type(usual)(text)
     except (ValueError, OverflowError) as error:
-        example = "8MB" if is_size else usual
+        example = "8MB" if is_size else f"{usual}, or with a unit as in 10m" if is_time else usual
         raise UsageError(f"{name} cannot be {text!r}; write it like {name}={example}") from error

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from ..durations import seconds_of
 from ..exits import UsageError
 from ..options import flag, option
 from .setting_values import parse_settings, setting_names
@@ -136,9 +137,13 @@ def _following_from(text: str | None) -> float | None:
 
     if text is None:
         return None
-    if text not in ("on", "off") and not text.isdecimal():
-        raise UsageError(f"--follow-machines cannot be {text!r}; give `on`, `off` or whole seconds")
-    return plain_following(float(text) if text.isdecimal() else text == "on")
+    try:
+        given = text == "on" if text in ("on", "off") else seconds_of(text)
+    except ValueError:
+        raise UsageError(
+            f"--follow-machines cannot be {text!r}; give `on`, `off`, seconds or a time such as 10m"
+        ) from None
+    return plain_following(given)
 
 
 def port_from(text: str) -> int | str:
