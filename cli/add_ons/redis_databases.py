@@ -24,10 +24,12 @@ DB = option(
     max=DATABASES - 1,
     rich_help_panel=EXACT_KEYS,
 )
+NUMBERED = range(1, DATABASES)  # the databases whose keys have a prefix
 PAGE_KEYS = 100
 NO_DATABASE = (
     "no Redis database has keys with this prefix, which is for exact keys of databases 1 to 15"
 )
+ONLY_EXACT = "this prefix is only for exact keys, those of Redis databases 1 to 15"
 USE_DB = "leave it out, and select a database with --db N"
 NOTHING_DELETED = (
     "this selects no Redis database, so nothing was deleted; pass --exact, with the prefix "
@@ -48,13 +50,18 @@ def is_outside_databases(start: bytes, exact: bool) -> bool:
     return not exact or not (database_of(start) or any(x.startswith(start) for x in PREFIXES))
 
 
+def why_outside(start: bytes) -> str:
+    """Return why `is_outside_databases` holds for `start`."""
+    return NO_DATABASE if is_outside_databases(start, True) else ONLY_EXACT
+
+
 def check_prefix(prefix: str | None, exact: bool, database: int | None) -> None:
     """Raise UsageError if `prefix` is meant to select a database, but does not."""
     start = key_bytes(prefix or "")
     if database is not None and start.startswith(DATABASES_PREFIX):
         raise UsageError("--db already selects the database; leave its prefix out")
     if is_outside_databases(start, exact):
-        raise UsageError(f"{NO_DATABASE}; {USE_DB}")
+        raise UsageError(f"{why_outside(start)}; {USE_DB}")
 
 
 def problem_of(key: bytes, exact: bool) -> str:

@@ -22,7 +22,7 @@ from ..add_ons.shared import _shown
 from ..connect import ClusterAccess, connected
 from ..escaping import escaped_json, json_text
 from ..exits import CommandError, Exit, UsageError
-from ..keys import list_keys
+from ..keys import list_keys, other_kinds
 from ..options import EXACT, JSON, Target, flag, option, required
 from .csv_dump import CsvSink
 from .output_file import replacing, sync_output
@@ -134,7 +134,8 @@ async def dump(
             f"cannot dump to {file}; use a .parquet, .ndjson or .csv file, or - for stdout"
         )
     counts = {"keys": 0, "values": 0, "bytes": 0}
-    result, exact = _Result(file), exact or db is not None
+    result, others = _Result(file), ""
+    has_exact_option, exact = exact, exact or db is not None
     try:
         async with connected(target, members_only=True) as connection:
             with _sink_for(path, exact, result) as sink, closing(sink):
@@ -142,6 +143,10 @@ async def dump(
                 omitted = await _write_dump(sink, connection, counts, start, exact, db, result)
                 if not counts["keys"]:  # keys that were stored there by mistake can be dumped
                     redis_databases.check_prefix(prefix, exact, db)
+                if not counts["keys"] and (prefix or exact):  # otherwise `omitted` tells
+                    others = await other_kinds.of_prefix(
+                        connection.client, prefix or "", has_exact_option, db, takes_db=True
+                    )
     except asyncio.CancelledError:
         outcome = f"{file} is unchanged" if path else "the output is incomplete"
         raise CommandError(
@@ -155,8 +160,8 @@ async def dump(
         f"dumped {counts['keys']:,} keys, {counts['values']:,} values, "
         f"{render.size(counts['bytes'])}"
     )
-    if (prefix or db is not None) and not counts["keys"]:
-        render.log(list_keys.no_keys_text(prefix or "", exact, db), "yellow")
+    if (prefix or db is not None or others) and not counts["keys"]:
+        render.log(list_keys.no_keys_text(prefix or "", exact, others, db), "yellow")
     if omitted:
         render.log(
             f"note: about {omitted:,} exact keys are not included; --exact dumps them", "yellow"

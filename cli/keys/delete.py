@@ -28,6 +28,7 @@ from ..options import (
     option,
 )
 from . import exact as exactly
+from . import other_kinds
 from .list_keys import key_space, keys_text, no_keys_text
 from .put import CONTEXT, condition, context_bytes, warn_of_degraded, written_as_json
 from .trace import Output, Traces
@@ -97,17 +98,17 @@ async def delete(
                 checked = await shared.check_plain_write(client, key, None, quorum.timeout)
             elif is_shown:
                 checked = shared.Checked(
-                    await exactly.has_value(client, key, exact, quorum.timeout)
+                    await other_kinds.has_value(client, key, exact, quorum.timeout)
                 )
             space = key_space(client.with_options(trace=traces.callback), exact)
-            with exactly.refusal_as_json(key, output.as_json):
+            async with exactly.explaining_refusal(client, key, quorum.timeout, output.as_json):
                 written = await space.delete(key_bytes(key), timeout_s=quorum.timeout, **options)
             if is_shown:
                 name = render.quoted(key)
                 message = (
                     f"{name} held nothing" if checked.was_there is False else f"deleted {name}"
                 )
-                message += await exactly.other_kind_advice(client, key, exact, quorum.timeout)
+                message += await other_kinds.of_key(client, key, exact, quorum.timeout)
         traces.report(message, key, written_as_json(written, exact), output.as_json)
         if not exact and written.degraded:
             warn_of_degraded()
@@ -131,10 +132,14 @@ async def _delete_prefix(
                 found.append(key)
                 if len(found) % BATCH_KEYS == 0:
                     progress.at(0, f"{len(found):,} keys")
+        others = await other_kinds.of_prefix(connection.client, prefix, exact)
     if not found and redis_databases.is_outside_databases(key_bytes(prefix), exact):
         raise UsageError(redis_databases.NOTHING_DELETED)
     failures: dict[bytes, DynamoError] = {}
     if found:
+        if others:
+            kind = "exact" if exact else "ordinary"
+            render.log(f"note: this deletes only {kind} keys{others}", "yellow")
         plan = f"delete {keys_text(prefix, exact, len(found))}: {_sample(found)}"
         if not confirmed(change, plan):
             return
@@ -145,9 +150,10 @@ async def _delete_prefix(
     if as_json:
         fields = {**render.named("prefix", key_bytes(prefix)), "deleted": deleted}
         render.show_result("delete/1", **fields, failed=len(failures))
-    else:
-        done = f"deleted {keys_text(prefix, exact, deleted)}"
-        render.log(done if found else no_keys_text(prefix, exact))
+    elif found:
+        render.log(f"deleted {keys_text(prefix, exact, deleted)}")
+    if not found and (others or not as_json):
+        render.log(no_keys_text(prefix, exact, others))
     if failures:
         key, error = next(iter(failures.items()))
         named = render.quoted(key.decode(errors="surrogateescape"))

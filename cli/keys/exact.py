@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping
-from contextlib import contextmanager, suppress
+from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any
 
-from dynamo_ray.errors import ConditionFailedError, DynamoError, OperationTimeoutError
+from dynamo_ray.errors import ConditionFailedError, OperationTimeoutError
 
 from .. import render
 from ..add_ons import redis_databases
@@ -26,16 +27,19 @@ from ..options import (
     option,
     required,
 )
+from . import other_kinds
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import AsyncIterator
 
     from dynamo_ray.client.async_client import AsyncClient
     from dynamo_ray.client.results import ExactFound
 
 
-# Timeout for existence checks whose only purpose is a more helpful message.
-PROBE_S = 1.0
+NOTE_AFTER_S = 2.0  # after which `wait` says that it may be waiting for the wrong key
+NOT_RENEWED = "set its lifetime with `put --ttl`"
+NOT_AWAITED = "`wait` cannot watch it, so write it with `put --exact`"
+NO_VERSION = "leave out --exact and --if-version for it"
 EXACT_KEY = required("KEY", "The exact key, as text.")
 
 
@@ -59,30 +63,6 @@ def check_kind(
         raise UsageError(f"{wrong[0]} applies only to exact keys; add --exact")
 
 
-async def has_value(
-    client: AsyncClient, key: str, exact: bool, timeout_s: float | None
-) -> bool | None:
-    """Return whether `key` has a value, or None if that is unknown. `exact` is the --exact flag."""
-    get: Any = client.exact.get if exact else client.get
-    with suppress(DynamoError):
-        timeout_s = min(timeout_s or PROBE_S, PROBE_S)
-        found = await get(key_bytes(key), timeout_s=timeout_s)
-        if found.found or exact or not found.degraded:
-            return bool(found.found)
-    return None
-
-
-async def other_kind_advice(
-    client: AsyncClient, key: str, exact: bool, timeout_s: float | None
-) -> str:
-    """Return advice to add or omit --exact if doing so would find the missing `key`, else ""."""
-    if not await has_value(client, key, not exact, timeout_s):
-        return ""
-    if exact:
-        return "; there is an ordinary key of that name: leave out --exact for it"
-    return "; there is an exact key of that name: add --exact for it"
-
-
 async def add(
     target: Target,
     key: str = KEY,
@@ -100,7 +80,7 @@ async def add(
     async with connected(target) as (client, _):
         total = await client.exact.add(key_bytes(key), amount, ttl_s=ttl, timeout_s=timeout)
         may_be_new = total == amount and not exact
-        if may_be_new and await other_kind_advice(client, key, True, timeout):
+        if may_be_new and await other_kinds.has_value(client, key, False, timeout):
             name = render.quoted(key)
             render.log(f"note: added to the exact key {name}; the ordinary key is unchanged")
     if as_json:
@@ -124,7 +104,7 @@ async def renew(
     """
     condition = {} if if_version is None else {"if_version": if_version}
     async with connected(target) as (client, _):
-        with refusal_as_json(key, as_json):
+        async with explaining_refusal(client, key, timeout, as_json, NOT_RENEWED):
             written = await client.exact.renew(key_bytes(key), ttl, timeout_s=timeout, **condition)
     if as_json:
         fields = {"version": written.version, "done": True}
@@ -155,22 +135,42 @@ async def wait(
     --timeout, the exit code is 10.
     """
     async with connected(target) as (client, _):
+        noting = asyncio.create_task(_note_other_kinds(client, key, NOTE_AFTER_S))
         try:
             found = await client.exact.wait(key_bytes(key), after=after, timeout_s=timeout)
         except OperationTimeoutError:
             message = f"the exact key {render.quoted(key)} did not change within {timeout:g} s"
-            raise CommandError(Exit.NOT_MET, f"{message}; use a longer --timeout") from None
+            advice = await _instead_of_missing(client, key) or "; use a longer --timeout"
+            raise CommandError(Exit.NOT_MET, message + advice) from None
+        finally:
+            noting.cancel()
+        if not found.found:
+            await _note_other_kinds(client, key)
     if as_json:
         render.show_json(found_as_json(key_bytes(key), found))
     else:
         render.show(str(found.version))
 
 
-@contextmanager
-def refusal_as_json(key: str, as_json: bool) -> Iterator[None]:
-    """If a conditional write in the block is refused, print the key's version and value as JSON.
+async def _instead_of_missing(client: AsyncClient, key: str) -> str:
+    if await other_kinds.has_value(client, key, True, None) is not False:
+        return ""
+    return await other_kinds.of_key(client, key, True, None, NOT_AWAITED)
 
-    Prints only if `as_json` is true. The ConditionFailedError is always re-raised.
+
+async def _note_other_kinds(client: AsyncClient, key: str, delay_s: float = 0) -> None:
+    await asyncio.sleep(delay_s)
+    if others := await _instead_of_missing(client, key):
+        render.log(f"note: there is no exact key {render.quoted(key)}{others}", "yellow")
+
+
+@asynccontextmanager
+async def explaining_refusal(
+    client: AsyncClient, key: str, timeout_s: float | None, as_json: bool, how: str = NO_VERSION
+) -> AsyncIterator[None]:
+    """If a conditional write in the block is refused, name any other key that may be meant.
+
+    With `as_json`, prints the key's version and value. `how` is the advice for an ordinary key.
     """
     try:
         yield
@@ -179,6 +179,11 @@ def refusal_as_json(key: str, as_json: bool) -> Iterator[None]:
             render.show_json(
                 {**_value_fields(key_bytes(key), error.version, error.value), "done": False}
             )
+        if not error.version and (
+            others := await other_kinds.of_key(client, key, True, timeout_s, how)
+        ):
+            message = f"there is no exact key {render.quoted(key)}, so nothing was changed"
+            raise CommandError(Exit.NOT_MET, message + others) from error
         raise
 
 

@@ -16,7 +16,7 @@ from ..connect import connected
 from ..exits import CommandError, Exit, UsageError
 from ..options import EXACT, NO_KEY, ONE_KEY, QUORUM, Quorum, Target, flag, key_bytes, option
 from . import exact as exactly
-from . import list_keys
+from . import list_keys, other_kinds
 from .trace import Output, Traces
 
 if TYPE_CHECKING:
@@ -73,7 +73,7 @@ async def get(
             found = await space.get(key_bytes(key), timeout_s=quorum.timeout, **options)
             elsewhere = ""
             if not found.found:
-                elsewhere = await exactly.other_kind_advice(client, key, exact, quorum.timeout)
+                elsewhere = await other_kinds.of_key(client, key, exact, quorum.timeout)
         if not exact and found.degraded:
             render.log(f"degraded: {DEGRADED}", "yellow")
         siblings = [] if exact else shared.shown_siblings(found)
@@ -137,6 +137,7 @@ async def _get_prefix(
                     render.show_json(found_as_json(key, found, siblings), pretty=False)
                 elif not is_conflict:
                     ambiguous += _show(key, values)
+        others = await other_kinds.of_prefix(connection.client, prefix, exact) if is_empty else ""
     if is_degraded:
         render.log(f"degraded: of some keys {DEGRADED}", "yellow")
     if ambiguous:
@@ -150,7 +151,7 @@ async def _get_prefix(
             "yellow",
         )
     if is_empty:
-        raise CommandError(Exit.NOT_FOUND, list_keys.no_keys_text(prefix, exact))
+        raise CommandError(Exit.NOT_FOUND, list_keys.no_keys_text(prefix, exact, others))
     if conflicts:
         raise CommandError(
             Exit.CONFLICT,

@@ -11,6 +11,7 @@ from ..add_ons import redis_databases
 from ..connect import connected
 from ..exits import CommandError, Exit
 from ..options import EXACT, JSON, QUORUM, TIMEOUT, Target, argument, flag, key_bytes, option
+from . import other_kinds
 
 PATTERN = "*"  # the wildcard of other stores, as in `keys 'cart:*'`
 
@@ -55,10 +56,13 @@ async def keys(
                     render.show(printable(key))
                 else:
                     sys.stdout.buffer.write(key + b"\n")
-    if is_empty:  # not before, so that keys which were stored there by mistake can be found
-        redis_databases.check_prefix(prefix, exact, db)
-    if is_empty and (sys.stderr.isatty() or PATTERN in prefix):
-        render.log(no_keys_text(prefix, exact, db))
+        if is_empty:  # not before, so that keys which were stored there by mistake can be found
+            redis_databases.check_prefix(prefix, exact, db)
+            others = await other_kinds.of_prefix(
+                client, prefix, exact, db, takes_db=True, after=options["after"]
+            )
+            if others or sys.stderr.isatty() or PATTERN in prefix:
+                render.log(no_keys_text(prefix, exact, others, db, after))
     if found.degraded:
         raise CommandError(
             Exit.DEGRADED,
@@ -76,14 +80,19 @@ def printable(key: bytes) -> str:
     return "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
 
 
-def no_keys_text(prefix: str, exact: bool, database: int | None = None) -> str:
+def no_keys_text(
+    prefix: str, exact: bool, others: str, database: int | None = None, after: str | None = None
+) -> str:
+    """Say that nothing matches. `others` is the result of `other_kinds.of_prefix`."""
     why = f"; a prefix is not a pattern: leave out the {PATTERN}" if PATTERN in prefix else ""
+    which = keys_text(prefix, False) if prefix else "keys"
+    which += f" after {render.quoted(after)}" if after else ""
     if database is not None:
-        which = keys_text(prefix, False) if prefix else "keys"
-        return f"Redis database {database} has no {which}{why}"
-    if redis_databases.is_outside_databases(key_bytes(prefix), exact):
-        why = f"; {redis_databases.NO_DATABASE}"
-    return f"there are no {keys_text(prefix, exact)}{why}"
+        return f"Redis database {database} has no {which}{why}{others}"
+    if not others and redis_databases.is_outside_databases(key_bytes(prefix), exact):
+        why = f"; {redis_databases.why_outside(key_bytes(prefix))}"
+    kind = "exact " if exact else "ordinary " * bool(others)
+    return f"there are no {kind}{which}{why}{others}"
 
 
 def keys_text(prefix: str, exact: bool, count: int | None = None) -> str:

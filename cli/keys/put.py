@@ -97,7 +97,7 @@ async def put(
             if not (writing.exact or writing.force):
                 checked = await shared.check_plain_write(client, key, data, quorum.timeout)
             space = key_space(client.with_options(trace=traces.callback), writing.exact)
-            with exactly.refusal_as_json(key, output.as_json):
+            async with exactly.explaining_refusal(client, key, quorum.timeout, output.as_json):
                 written = await space.put(key_bytes(key), data, **options)
         message = f"put {render.quoted(key)}: {render.size(len(data))}"
         message += f", version {written.version}" if writing.exact else ""

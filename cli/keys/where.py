@@ -12,6 +12,7 @@ from .. import render
 from ..connect import connected
 from ..exits import CommandError, Exit
 from ..options import EXACT, JSON, KEY, Target, key_bytes
+from . import other_kinds
 
 if TYPE_CHECKING:
     from dynamo_ray.admin.votes import Vote
@@ -33,7 +34,11 @@ async def where(target: Target, key: str = KEY, exact: bool = EXACT, as_json: bo
             from dynamo_ray.admin.votes import votes_on  # slow to import
 
             session, credentials = connection.client.session, connection.credentials
-            _show_votes(key, *await votes_on(session, credentials, key_bytes(key)), as_json)
+            partition, votes = await votes_on(session, credentials, key_bytes(key))
+            if not await other_kinds.has_value(connection.client, key, True, None):
+                if others := await other_kinds.of_key(connection.client, key, True, None):
+                    render.log(f"note: this shows only the exact key{others}", "yellow")
+            _show_votes(key, partition, votes, as_json)
             return
         [place] = await connection.client._ask(WHERE, [key_bytes(key)])
     if as_json:
