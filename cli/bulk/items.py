@@ -17,7 +17,7 @@ from dynamo_ray.rows.encoding import DECOMPOSED, KEPT_BYTES, UNUSUAL_KEYS, RowEn
 
 from ..add_ons.redis_databases import Destination
 from ..exits import UsageError
-from .dump_rows import DumpError, Origin, PairItem, dump_item, has_duration, origin_of
+from .dump_rows import KEYS, DumpError, Origin, PairItem, dump_item, has_duration, origin_of
 
 DUMP_SCHEMA = "dynamo_ray.dump/1"
 SET_ENCODING = "specify --encoding (cp1252 for most Windows and Excel files)"
@@ -181,7 +181,7 @@ class Converter:
         self._asked = columns
         self._of_dump: Columns | None = None
         self._origin, self._dump = Origin.TABLE, next(_DUMPS)
-        self._has_whole_pairs = False
+        self._has_whole_rows = False
 
     def begin_dump(self, has_exact_keys: bool = False) -> None:
         """Take note of a dump's header."""
@@ -201,31 +201,40 @@ class Converter:
             self._of_dump = asked.of_dump(origin is Origin.EXACT)
         if self._of_dump is not None:
             is_other = origin is Origin.TABLE and "value" in names and not asked.value
-            if is_other or self._has_whole_pairs:
+            if is_other or self._has_whole_rows:
                 raise DumpError(OTHER_ROWS)
             return self._of_dump
         if origin is Origin.DOUBTFUL and not asked.key:
             raise DumpError(DOUBTFUL)
         if origin is Origin.DOUBTFUL and asked.value and "expiry_ms" in names:
             self._notes[NO_EXPIRY] = 0
-        if origin is Origin.PAIR and not asked.value:
-            self._has_whole_pairs = True
-            if not asked.key:
-                self._notes[PAIRS] = 0
+        if not asked.value and (origin is Origin.PAIR or names & KEYS):
+            self._has_whole_rows = True
+        if origin is Origin.PAIR and not asked.value and not asked.key:
+            self._notes[PAIRS] = 0
         return asked
 
-    def item(self, where: str, row: dict[str, Any], text: bytes | None = None) -> BulkInput:
+    def item(
+        self,
+        where: str,
+        row: dict[str, Any],
+        text: bytes | None = None,
+        plain: dict[str, Any] | None = None,
+    ) -> BulkInput:
         """Convert an input row to the key-value Item that `load` should write.
 
         Returns a Refusal (an error report) for an invalid row.
         `where` locates the row in error messages. `text` is the row's original JSON, if any.
+        `plain` is the row without type wrappers, if any, from which the key is taken.
         """
         columns = self.columns
         self._encoder.notes.clear()
         try:
+            plain = plain or row
             if columns.partition:
                 row, text = self._with_partition(row, text)
-            key = self._encoder.key(row, columns.keys)
+                plain = row | plain
+            key = self._encoder.key(plain, columns.keys)
             if columns.value:
                 value = self._encoder.cell(row, columns.value)
             else:

@@ -11,6 +11,7 @@ import re
 import shlex
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import dataclass, field
 from typing import Any
 
 from dynamo_ray.client.bulk_write import BulkInput, Item, Refusal
@@ -25,9 +26,11 @@ from .typed_json import (
     DYNAMODB,
     DYNAMODB_TYPES,
     MONGODB,
+    MONGODB_TYPES,
     WRAPPED,
     dynamodb_item,
     is_dynamodb_change,
+    is_dynamodb_key,
     mongodb_value,
 )
 
@@ -51,6 +54,15 @@ SCAN = re.compile(
 )
 MORE_PAGES = "the scan's output ends before the table does, so items are missing"
 CHANGES = "this is a change from an incremental DynamoDB export; load a full export instead"
+NOT_AN_ITEM = "the key has a DynamoDB type, but another field has no valid one; correct that field"
+
+
+@dataclass(slots=True)
+class Shape:
+    """The choices that hold for a whole input. The first row that needs one makes it."""
+
+    keeps_wrappers: bool | None = None  # those of MongoDB
+    are_names: dict[str, bool] = field(default_factory=dict)  # for options such as a.b or a,b
 
 
 class JsonSource(TextSource):
@@ -64,7 +76,7 @@ class JsonSource(TextSource):
         self._names: set[str] | None = None  # the fields of the previous row
         # Options such as a.b or a,b may be a field's name. The first row that is loaded decides.
         self._ambiguous = [x for x in (*columns.keys, columns.value) if x and {*x} & {*".,"}]
-        self._are_names: dict[str, bool] = {}
+        self.shape = Shape()
 
     def __iter__(self) -> Iterator[BulkInput]:
         number, is_empty = 0, True
@@ -176,10 +188,15 @@ class JsonSource(TextSource):
                 raise DumpError(DOUBTFUL)
         may_have_types = not self._columns.is_dump and text.count("{") > 1
         try:
-            row, export = self._untyped(row, text) if may_have_types else (row, "")
+            plain, export = self._untyped(row, text) if may_have_types else (row, "")
         except RecursionError:
             yield Refusal(where, TOO_DEEP)
             return
+        if may_have_types and not export and any(map(is_dynamodb_key, self._key_of(row))):
+            yield Refusal(where, NOT_AN_ITEM)
+            return
+        is_as_written = export in ("", WRAPPED)
+        row = row if is_as_written else plain
         columns = self._converter.columns = self._columns_of(row)
         is_whole, has_no_number = columns.value is None, self._decoder.has_no_number
         if is_whole and self._decoder.repeated:
@@ -196,8 +213,7 @@ class JsonSource(TextSource):
             if name not in row and name not in columns.partition and not _has(row, name):
                 yield Refusal(where, f"the row has no {name!r} value; {self._advice(row, name)}")
                 return
-        is_as_written = export in ("", WRAPPED)
-        item = self._converter.item(where, row, coded if is_as_written else None)
+        item = self._converter.item(where, row, coded if is_as_written else None, plain)
         if isinstance(item, Item):
             if why := self._other_meaning(row):
                 yield Refusal(where, why)
@@ -215,7 +231,7 @@ class JsonSource(TextSource):
         """
         for wanted in self._ambiguous:
             found = is_name(wanted, list(row))
-            if self._are_names.setdefault(wanted, found) != found:
+            if self.shape.are_names.setdefault(wanted, found) != found:
                 has, had = ("a", "lack") if found else ("no", "have")
                 return (
                     f"the row has {has} field named {wanted!r}, which earlier rows {had}; "
@@ -227,6 +243,7 @@ class JsonSource(TextSource):
         """Strip DynamoDB or MongoDB type wrappers, such as {"S": "text"}, from a row.
 
         Returns (row, notice for the user). The wrappers stay if --key needs them, as `id.S` does.
+        If the notice is WRAPPED, only the key is to be taken from the stripped row.
         """
         plain, export = dynamodb_item(row), DYNAMODB
         if plain is None and '"$' in text:
@@ -237,13 +254,24 @@ class JsonSource(TextSource):
         if None in after and None not in before:
             is_below_item = export == DYNAMODB and None not in self._key_of({"Item": plain})
             return ({"Item": plain}, export) if is_below_item else (row, "")
-        if export == DYNAMODB or before != after:
+        if export == DYNAMODB:
             return plain, export
-        if "_id" not in row:
-            return row, ""
-        keys = self._columns_of(row).keys
-        # For backward compatibility, keep MongoDB's wrappers if --key is one plain top-level field.
-        return (row, WRAPPED) if len(keys) == 1 and is_name(keys[0], list(row)) else (plain, export)
+        has_wrapped_key = before != after
+        if self.shape.keeps_wrappers is None:
+            self.shape.keeps_wrappers = self._keeps_wrappers(row, has_wrapped_key)
+        if not self.shape.keeps_wrappers:
+            return plain, export
+        return (plain, WRAPPED) if has_wrapped_key or "_id" in row else (row, "")
+
+    def _keeps_wrappers(self, row: dict[str, Any], has_wrapped_key: bool) -> bool:
+        """Return whether an input keeps MongoDB's wrappers, given its first row that has some."""
+        columns = self._columns_of(row)
+        if MONGODB_TYPES.keys() & (columns.value or "").split(".")[1:]:  # as in `at.$date`
+            return True
+        if has_wrapped_key or columns.keys == ("_id",):
+            return False
+        # For backward compatibility, keep them if --key is one plain top-level field.
+        return "_id" not in row or (len(columns.keys) == 1 and is_name(columns.keys[0], list(row)))
 
     def _key_of(self, row: dict[str, Any]) -> list[Any]:
         return [lookup(row, name) for name in self._columns_of(row).keys]
@@ -263,12 +291,12 @@ class JsonSource(TextSource):
         is_table = {"columns", "data"} <= row.keys() or {"schema", "data"} <= row.keys()
         if is_table or (len(inner) > 1 and all(_has(one, name) for one in inner)):
             return PANDAS
-        for field, rows in row.items():
+        for outer, rows in row.items():
             is_list = isinstance(rows, list) and bool(rows)
             if _has(rows[0] if is_list else rows if len(row) == 1 else None, name):
-                path = f".{field}" if field.isidentifier() else f".[{json.dumps(field)}]"
+                path = f".{outer}" if outer.isidentifier() else f".[{json.dumps(outer)}]"
                 command = self.again(f"jq -c {shlex.quote(path + '[]' * is_list)}", {})
-                return f"the rows seem to be nested in {field!r}: {command}"
+                return f"the rows seem to be nested in {outer!r}: {command}"
         if inner and all(isinstance(one, dict) for one in inner):
             command = self.again("jq -c 'to_entries[]'", {"--key": "", "--value": "value"})
             return f"to use the field names as keys, run: {command}"

@@ -21,6 +21,7 @@ from .formats import open_file
 from .hive_partitions import FOLDER, INTEGER, columns_above, partition_of
 from .inputs import FORMATS, LEFTOVERS, FolderSource, InputFormat, Source, walk
 from .items import Columns, SizeLimits
+from .json_rows import JsonSource, Shape
 from .text_files import STANDARD_INPUT, EmptyInputError, check_encoding
 
 # Files that writers put beside the parts, and that hold no rows.
@@ -67,6 +68,7 @@ class PartsSource(Source):
         self._is_integer: dict[str, bool] = {}  # for each partition column
         self._reading: tuple[Source, int] | None = None  # the current part, and its size
         self._header: list[str] = []
+        self._shape = Shape()
         self._has_content = False
         self._is_dynamodb = False
         _check_table_above(folder)
@@ -122,6 +124,8 @@ class PartsSource(Source):
         try:
             part = open_file(path, self._form, columns, self._bounds)
             self._reading = part, size
+            if isinstance(part, JsonSource):
+                part.shape = self._shape
             for one in part:
                 yield Refusal(f"{name}, {one.where}", one.why) if isinstance(one, Refusal) else one
         except EmptyInputError:  # Spark and DynamoDB write a part even if it gets no rows

@@ -14,7 +14,10 @@ from dynamo_ray.rows.encoding import Number
 
 DYNAMODB = "DynamoDB items, stored as plain JSON without their type names"
 MONGODB = "MongoDB documents, stored as plain JSON without wrappers such as $oid"
-WRAPPED = "MongoDB documents, stored with wrappers such as $oid, because their key has none"
+WRAPPED = (
+    "MongoDB documents, stored with wrappers such as $oid, because the first one's key has none, "
+    "or --value names one"
+)
 JSON_NUMBER = re.compile(r"-?(?:0|[1-9][0-9]*)(\.[0-9]+)?([eE][-+]?[0-9]+)?")
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 # What the conversions raise for a value that does not fit its type.
@@ -77,6 +80,13 @@ def dynamodb_item(row: dict[str, Any]) -> dict[str, Any] | None:
             except INVALID:
                 continue
     return None
+
+
+def is_dynamodb_key(value: Any) -> bool:
+    """Return whether `value` is a key attribute with its type, such as {"S": "text"}."""
+    if not isinstance(value, dict) or len(value) != 1:
+        return False
+    return any(isinstance(value.get(name), str) for name in "SNB")
 
 
 def is_dynamodb_change(row: dict[str, Any]) -> bool:
