@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from enum import StrEnum
 
+TOO_MANY = "the server has too many connections; try again later"
+
 
 class Failure(StrEnum):
     """The reason why a call got no reply.

@@ -11,7 +11,9 @@ from collections.abc import Callable
 from typing import Protocol
 from weakref import WeakKeyDictionary
 
-from dynamo_ray.wire.handshake_queue import HandshakeQueue
+from dynamo_ray.wire.handshake_queue import AttemptLimit, HandshakeQueue
+
+MAX_CLIENT_ATTEMPTS = 64
 
 
 class Flushable(Protocol):
@@ -21,7 +23,15 @@ class Flushable(Protocol):
 class FlushScheduler:
     """Writes the queued messages of all connections on one event loop in batches."""
 
-    __slots__ = ("_callbacks", "_scheduled", "accepting", "connecting", "dirty", "receiving")
+    __slots__ = (
+        "_callbacks",
+        "_scheduled",
+        "accepting",
+        "client_attempts",
+        "connecting",
+        "dirty",
+        "receiving",
+    )
 
     def __init__(self) -> None:
         self._callbacks: list[Callable[[], None]] = []
@@ -29,6 +39,7 @@ class FlushScheduler:
         self.dirty: list[Flushable] = []
         self.receiving = False  # True while a received chunk is handled; a flush follows it
         self.accepting, self.connecting = HandshakeQueue(), HandshakeQueue()
+        self.client_attempts = AttemptLimit(MAX_CLIENT_ATTEMPTS)  # to connect
 
     def add(self, flushable: Flushable, loop: asyncio.AbstractEventLoop) -> None:
         self.dirty.append(flushable)

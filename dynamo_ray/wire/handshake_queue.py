@@ -32,3 +32,34 @@ class HandshakeQueue:
                 break
         if self._waiting:
             loop.call_soon(self._next, loop)
+
+
+class AttemptLimit:
+    """Lets `most` tasks in at a time. Unlike a Semaphore, it keeps no reference to a loop."""
+
+    def __init__(self, most: int) -> None:
+        self._free = most
+        self._waiting: deque[asyncio.Future[None]] = deque()
+
+    @property
+    def is_full(self) -> bool:
+        return not self._free
+
+    async def __aenter__(self) -> None:
+        if self._free:
+            self._free -= 1
+            return
+        self._waiting.append(turn := asyncio.get_running_loop().create_future())
+        try:
+            await turn
+        except asyncio.CancelledError:
+            if not turn.cancelled():  # it had just been given a place
+                await self.__aexit__()
+            raise
+
+    async def __aexit__(self, *_: object) -> None:
+        while self._waiting:
+            if not (first := self._waiting.popleft()).done():
+                first.set_result(None)
+                return
+        self._free += 1

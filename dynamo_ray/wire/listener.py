@@ -22,6 +22,7 @@ from dynamo_ray.core.ordered import OrderedSet
 from dynamo_ray.process import runtime
 from dynamo_ray.wire.connections import Connection, Handler
 from dynamo_ray.wire.errors import (
+    TOO_MANY,
     EncryptedError,
     FrameError,
     FrameFault,
@@ -52,7 +53,6 @@ from dynamo_ray.wire.tls.transport import TlsTransport
 _log = logging.getLogger("dynamo_ray.wire")
 _CLOSE_S = 1.0
 ADVICE_S = 600.0  # how long the status shows a lack of file descriptors
-TOO_MANY = "the server has too many connections; try again later"
 
 
 @dataclass(frozen=True)

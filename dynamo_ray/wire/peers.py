@@ -12,6 +12,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass
 from random import Random
 from typing import Any
@@ -23,6 +24,7 @@ from dynamo_ray.wire import rekeying
 from dynamo_ray.wire.calls import Channel, OnFailure, OnReply
 from dynamo_ray.wire.connections import Connection, Handler
 from dynamo_ray.wire.errors import (
+    TOO_MANY,
     BusyError,
     Failure,
     RefusalCode,
@@ -31,6 +33,7 @@ from dynamo_ray.wire.errors import (
     WireError,
 )
 from dynamo_ray.wire.event_loop import InlineTimer
+from dynamo_ray.wire.flush_scheduler import scheduler_for
 from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import PEER, Credentials
 from dynamo_ray.wire.options import DEFAULTS, Options, ignore
@@ -44,6 +47,7 @@ Heard = tuple[float | None, float, int]
 MIN_MISSED_PINGS = 3  # tolerate at least this many missed pings, however long the interval
 MAX_HANDSHAKE_S = 30.0  # the upper limit of the handshake timeout, which doubles on overload
 PAUSE_S = 1.0  # outlasts the usual shutdown of a loop, and delays no more than a client's backoff
+CROWD_FACTOR = 4  # for the backoff of a client that was turned away
 HURRIED_S = 0.1  # the pause between attempts while a caller has no other connection
 
 
@@ -79,6 +83,7 @@ class Peer(Channel):
         self.connection: Connection | None = None
         self.problem: WireError | None = None  # why the last attempt failed
         self.is_waiting = False  # the address accepts connections, but no handshake has ended
+        self.is_queued = False  # its first attempt waits for its turn
         self._hooks = hooks
         self._options = options
         self._server_id = server_id
@@ -208,16 +213,18 @@ class Peer(Channel):
     async def _connect(self) -> None:
         host, port = self.address
         try:
-            connection = await connect(
-                host,
-                port,
-                self.credentials,
-                handler=self._hooks.handler,
-                options=self._options,
-                patience_s=self._patience_s,
-                server_id=self._server_id,
-                on_reached=self._on_reached,
-            )
+            async with self._turn():
+                self.is_queued = False
+                connection = await connect(
+                    host,
+                    port,
+                    self.credentials,
+                    handler=self._hooks.handler,
+                    options=self._options,
+                    patience_s=self._patience_s,
+                    server_id=self._server_id,
+                    on_reached=self._on_reached,
+                )
         except WireError as error:
             self.is_waiting = isinstance(error, BusyError)
             if self.is_waiting:  # allow more time, so the next try is not wasted too
@@ -228,6 +235,14 @@ class Peer(Channel):
         else:
             self._attempt, self.problem, self.is_waiting = None, None, False
             self._up(connection)
+
+    def _turn(self) -> AbstractAsyncContextManager[object]:
+        """Limit the attempts of a loop's clients, of which a crowd would otherwise all time out."""
+        if self.credentials.role == PEER:
+            return nullcontext()
+        attempts = scheduler_for(self._loop).client_attempts
+        self.is_queued = attempts.is_full and self.problem is None
+        return attempts
 
     def _on_reached(self) -> None:
         self.is_waiting = True
@@ -241,6 +256,8 @@ class Peer(Channel):
     def _retry_later(self) -> None:
         now = self._loop.time()
         wait_s = max(self._backoff.next_s(), self._paused_until - now)
+        if self.credentials.role != PEER and TOO_MANY in str(self.problem):
+            wait_s *= CROWD_FACTOR
         self._timer = self._loop.call_later(wait_s, self._begin)
         is_gone = self.problem is None or type(self.problem) is UnreachableError
         if is_gone and wait_s > HURRIED_S:

@@ -43,10 +43,10 @@ class Seeds:
             self.peers.append(peer)
             peer.start()
 
-    def take_coordinators(self, coordinators: Collection[MemberRecord]) -> list[Peer]:
-        """Remove and return the peers that have reached a coordinator at another address."""
+    def take_coordinators(self, coordinators: Collection[MemberRecord], all_: bool) -> list[Peer]:
+        """Remove and return the peers that reach a coordinator at another address, or `all_`."""
         ids = {one.member for one in coordinators}
-        advertised = {(one.host, one.port) for one in coordinators}
+        advertised = () if all_ else {(one.host, one.port) for one in coordinators}
         taken = [
             peer
             for peer in self.peers
@@ -78,7 +78,9 @@ def sign_of(peers: Collection[Peer]) -> Sign:
         is_turned_away = getattr(peer.problem, "code", None) is RefusalCode.BUSY
         if peer.connected or (is_turned_away and AT_LIMIT not in str(peer.problem)):
             return Sign.BUSY
-    return Sign.SILENT if any(peer.is_waiting for peer in peers) else Sign.NONE
+    if any(peer.is_waiting for peer in peers):
+        return Sign.SILENT
+    return Sign.QUEUED if any(peer.is_queued for peer in peers) else Sign.NONE
 
 
 def _refusal(problem: RefusedError, address: Address) -> str:

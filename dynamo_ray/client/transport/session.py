@@ -219,7 +219,7 @@ class Session:
         seeds.add(self._seeds)
         seeds.try_more()
         patience = Patience(timeout_s, least_s, loop.time())
-        while not await self._refresh(view_s):
+        while not await self._refresh(view_s, patience.pause_s):
             is_late = patience.is_over(sign_of(seeds.peers), loop.time())
             if is_late or seeds.have_all_failed:
                 if lack := lack_of_descriptors(_outcomes(seeds.peers)):
@@ -323,8 +323,9 @@ class Session:
                     " port, and check with `dynamo-ray status` that the coordinators are up"
                 )
             self._connected.clear()
-            await _wait_for(self._connected, CONNECT_WAIT_S)
-            self._use_forwarded()
+            if not (patience.is_crowded and self._use_forwarded(True)):  # saves a second wait
+                await _wait_for(self._connected, patience.pause_s)
+                self._use_forwarded()
             if not len(self.channels):
                 await self._refresh()
             self.channels.update()
@@ -357,11 +358,12 @@ class Session:
             self.channels.update()
             self._check_token()
 
-    def _use_forwarded(self) -> None:
+    def _use_forwarded(self, also_advertised: bool = False) -> bool:
         """Send requests through the seeds that lead to a coordinator, if nothing else does."""
         if not self.is_connected:
-            for peer in self._seed_peers.take_coordinators(serving(self.view)):
+            for peer in self._seed_peers.take_coordinators(serving(self.view), also_advertised):
                 self.channels.forward_through(_text(peer.address), peer)
+        return self.is_connected
 
     @property
     def is_forwarded(self) -> bool:
@@ -447,17 +449,22 @@ class Session:
     def _ring(self) -> Ring | None:
         return None if isinstance(self._config, ValueError) else self.placement().ring
 
-    async def _refresh(self, timeout_s: float = VIEW_TIMEOUT_S) -> bool:
+    async def _refresh(
+        self, timeout_s: float = VIEW_TIMEOUT_S, wait_s: float = CONNECT_WAIT_S
+    ) -> bool:
         """Fetch the membership from a coordinator or a seed; return whether one answered."""
         channels, seeds = self.channels.ordered(), self._seed_peers
         ordered = sorted([*channels, *seeds.peers], key=self.channels.is_unhealthy)
-        source = await self._ask_for_view(ordered, timeout_s)
+        source = await self._ask_for_view(ordered, timeout_s, wait_s)
         if source in channels:
             seeds.close()
         return source is not None
 
     async def _ask_for_view(
-        self, channels: Sequence[Channel], timeout_s: float = VIEW_TIMEOUT_S
+        self,
+        channels: Sequence[Channel],
+        timeout_s: float = VIEW_TIMEOUT_S,
+        wait_s: float = CONNECT_WAIT_S,
     ) -> Channel | None:
         """Ask `channels` for the membership, waiting briefly for those that are still connecting.
 
@@ -467,7 +474,7 @@ class Session:
         if source := await self._ask_connected(channels, timeout_s):
             return source
         unconnected = [one for one in channels if not one.connected]
-        await _wait_for(self._connected, CONNECT_WAIT_S)
+        await _wait_for(self._connected, wait_s)
         return await self._ask_connected(unconnected, timeout_s)
 
     async def _ask_connected(self, channels: Sequence[Channel], timeout_s: float) -> Channel | None:

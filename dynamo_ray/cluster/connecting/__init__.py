@@ -227,7 +227,7 @@ async def _reuse_or_connect(
     session, location = await connect_first(arguments, known=known)
     records = [*serving(session.view), *session.view.nodes().values()]
     addresses = [f"{record.host}:{record.port}" for record in records] or location.addresses
-    addresses = session.channels.forwarded or addresses
+    addresses = [*session.channels.forwarded, *addresses]
     known = replace(location, addresses=addresses, patience_s=CACHED_ADDRESS_S)
     shared = share_session(SharedSession(session))
     # A name can come to mean another cluster while this session works: in a profile, and for a

@@ -42,18 +42,18 @@ def test_client_that_is_turned_away_gets_in_later_and_the_status_tells(tmp_path)
         usual, listener.options = listener.options, replace(listener.options, max_connections=1)
         asyncio.get_running_loop().call_later(30, setattr, listener, "options", usual)
         took_s, error = await seconds_to_connect(cluster)
-        assert 30 < took_s < 33 and error is None
+        assert 30 < took_s < 36 and error is None
         assert "has turned away" in " ".join(cluster.coordinators["c1"].summary()["advice"])
 
     with_cluster(tmp_path, scenario)
 
 
-@pytest.mark.parametrize(("timeout_s", "limit_s"), [(None, 20), (0.5, 2), (50, 50)])
+@pytest.mark.parametrize(("timeout_s", "limit_s"), [(None, 60), (0.5, 6), (90, 90)])
 def test_error_does_not_deny_a_cluster_that_accepts_connections(tmp_path, timeout_s, limit_s):
     async def scenario(cluster):
         cluster.hang("c1")
         took_s, error = await seconds_to_connect(cluster, timeout_s=timeout_s)
-        assert took_s == pytest.approx(limit_s, abs=0.5)
+        assert took_s == pytest.approx(limit_s, abs=1.5)
         assert error.retryable and "too busy or hangs" in str(error)
 
     with_cluster(tmp_path, scenario)
@@ -64,5 +64,14 @@ def test_absent_cluster_is_reported_after_five_seconds(tmp_path):
         await cluster.kill_coordinator("c1")
         took_s, error = await seconds_to_connect(cluster, timeout_s=60)
         assert took_s == pytest.approx(5, abs=0.5) and "no cluster answers" in str(error)
+
+    with_cluster(tmp_path, scenario)
+
+
+def test_crowd_in_one_process_takes_turns_instead_of_being_turned_away(tmp_path):
+    async def scenario(cluster):
+        ends = await asyncio.gather(*(seconds_to_connect(cluster) for _ in range(300)))
+        assert [error for _, error in ends if error] == []
+        assert not cluster.coordinators["c1"].listener.counts["turned away"]
 
     with_cluster(tmp_path, scenario)
