@@ -24,6 +24,8 @@ HOLD_S = 15.0  # how long an actor holds a call; one whose caller has died takes
 GROUPS = 16
 LATE_S = 5.0
 FIRST_ANSWER_S = 0.5
+# After a death, requests fail over first. A restart would take the processors that they need.
+SURVIVORS_S = 0.2
 
 
 @dataclass
@@ -90,6 +92,8 @@ class Watch:
             one.ray_node, one.problem, may_wait = ray.get(one.call, timeout=LATE_S)
         except (ray.exceptions.RayError, TimeoutError):
             one.call, one.ray_node, one.problem = None, "", ""
+            if not self.died:
+                time.sleep(SURVIVORS_S)
             if ray_internals.actor_record(ray_internals.actor_id(one.handle)).is_dead:
                 del self._actors[member]
                 self.died.add(member)
