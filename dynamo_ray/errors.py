@@ -272,9 +272,8 @@ class TooManySiblingsError(DynamoError, ValueError):
     def __init__(self, limit: int, siblings: int = 0) -> None:
         most = f"{siblings:,} versions or {limit:,} bytes" if siblings else f"{limit:,} bytes"
         super().__init__(
-            f"the key's concurrent values would exceed {most}; read the key, and write one value"
-            " back with its context, or raise limits.siblings or limits.sibling_bytes"
-            " (`dynamo-ray usage` lists the keys with most siblings)"
+            f"the key's concurrent values would exceed {most}; read it and write one back with its"
+            " context, or raise limits.siblings or limits.sibling_bytes; see `dynamo-ray usage`"
         )
         self.limit = limit
         self.siblings = siblings
@@ -288,7 +287,7 @@ class OverloadedError(DynamoError):
     def __init__(self, retry_after_s: float, text: str = "") -> None:
         reason = text or "the cluster has too many requests in flight"
         super().__init__(
-            f"{reason} (`dynamo-ray activity` shows who calls); try again in {retry_after_s:g} s"
+            f"{reason}; try again in {retry_after_s:g} s (`dynamo-ray activity` shows who calls)"
         )
         self.retry_after_s = retry_after_s
 

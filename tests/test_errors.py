@@ -40,6 +40,7 @@ ALL: list[tuple[DynamoError, type[Exception], bool, dict[str, object]]] = [
     (errors.WrongTypeError("no"), TypeError, False, {}),
     (errors.AnswerTooLongError(), ValueError, False, {}),
     (errors.ClusterNotFoundError("none"), ConnectionError, False, {}),
+    (errors.ClusterBusyError("busy"), ConnectionError, True, {}),
     (errors.ClusterExistsError("one"), ValueError, False, {}),
     (errors.ReadOnlyTokenError("no"), ValueError, False, {}),
     (errors.AuthenticationError("no"), ConnectionError, False, {}),

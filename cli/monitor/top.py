@@ -13,6 +13,8 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from typing import TYPE_CHECKING
 
+from dynamo_ray.errors import ClusterNotFoundError
+
 from ..connect import connected
 from ..options import Target
 
@@ -23,6 +25,7 @@ if TYPE_CHECKING:
     from dynamo_ray.monitor.collecting import Collector
     from dynamo_ray.monitor.history import History
 
+MAX_MISSED = 5  # polls in a row that a slow or reopened forwarded port may cost
 INTERVAL_S = 1.0
 SIZE = ("COLUMNS", "LINES")
 PLAIN_WIDTH = 100
@@ -63,10 +66,15 @@ async def _monitor(collector: Collector, history: History) -> None:
 
 
 async def _poll(collector: Collector, history: History, draw: Callable[[], None]) -> None:
-    loop = asyncio.get_running_loop()
+    loop, missed = asyncio.get_running_loop(), 0
     while True:
         begun = loop.time()
-        history.add(await collector.poll())
+        try:
+            history.add(await collector.poll())
+            missed = 0
+        except ClusterNotFoundError:
+            if (missed := missed + 1) > MAX_MISSED:
+                raise
         draw()
         await asyncio.sleep(max(0.0, begun + INTERVAL_S - loop.time()))
 

@@ -9,13 +9,15 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import closing, suppress
 from typing import Any
 
+from dynamo_ray.client.transport.channels import call_channel
 from dynamo_ray.client.transport.own_faults import raise_own_fault
+from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.membership.membership import MemberRecord, View, view_from
 from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
-from dynamo_ray.core.messages.kinds import STATUS, STATUSED, VIEW, VIEWED
+from dynamo_ray.core.messages.kinds import STATUS, STATUS_SUMMARY, STATUSED, VIEW, VIEWED
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.read_only import ONLY_READS
 from dynamo_ray.errors import ReadOnlyTokenError, UnavailableError
@@ -50,7 +52,14 @@ class NodeConnections:
         self._not_before: dict[bytes, float] = {}
         self._timeouts = Counter[bytes]()
         self._has_discovered = False
+        self._session: Session | None = None
         self._view_request = b"", True  # with the digest of some view that `placement` includes
+
+    @classmethod
+    def of(cls, session: Session, credentials: Credentials) -> NodeConnections:
+        nodes = cls(session.placement(), credentials, lambda: session.view)
+        nodes._session = session
+        return nodes
 
     @property
     def placement(self) -> Placement:
@@ -76,17 +85,25 @@ class NodeConnections:
             await self.learn(new)
         self._has_discovered = True
         raise_own_fault(self._problems.values())
-        if not self._connections:
-            raise UnavailableError(1, 0, self._none_reached())
+        await self.raise_if_outside()
+
+    async def raise_if_outside(self) -> None:
+        """Raise an error if no node has been reached, although a coordinator hears those tried."""
+        if self._connections or self._session is None:
+            return
+        tried = {one.name for one in self.ring.members if one.node in self._problems}
+        for member in self._session.connected_members()[:1]:
+            answer = await call_channel(member, STATUS, (STATUS_SUMMARY,), ANSWER_S)
+            if answer and tried.difference(json.loads(answer[0]).get("suspected", tried)):
+                raise UnavailableError(1, 0, self._none_reached())
 
     def _none_reached(self) -> str:
         records = sorted(self.placement.view.nodes().values(), key=lambda one: one.name)
         shown = [f"{one.name} at {one.host}:{one.port}" for one in records[:SHOWN_NODES]]
         more = f" and {len(records) - len(shown)} more" * (len(records) > len(shown))
         return (
-            "this needs the nodes themselves, but none can be reached from here"
-            f" ({', '.join(shown)}{more}); if `dynamo-ray status` shows them as up, run it on a"
-            " machine that can reach them"
+            "this needs the nodes themselves, which cannot be reached from here"
+            f" ({', '.join(shown)}{more}); run it on a machine that can reach them"
         )
 
     async def learn(self, nodes: Sequence[bytes]) -> None:

@@ -54,7 +54,7 @@ async def repair(
 
     `moved` is a progress callback: it gets the comparisons left, their total, and the keys copied.
     """
-    with closing(NodeConnections(session.placement(), credentials, lambda: session.view)) as nodes:
+    with closing(NodeConnections.of(session, credentials)) as nodes:
         work = _Comparisons(nodes, moved)
         await nodes.discover()
         wanted = [p for p in range(nodes.ring.partitions) if partition in (None, p)]

@@ -54,7 +54,8 @@ def none_selected(backup: Backup, prefix: str | bytes | None, database: int | No
     """Return the first half of the error for a selection that has no key."""
     terms = [f"is in Redis database {database}"] * (database is not None)
     terms += [f"begins with {prefix!r}"] * bool(prefix)
-    return f"no key in {backup.name} {' and '.join(terms)}, so nothing was restored"
+    beside = " (Redis databases 1 to 15 are selected by their number)" * (database is None)
+    return f"no key in {backup.name} {' and '.join(terms)}{beside}, so nothing was restored"
 
 
 def described(

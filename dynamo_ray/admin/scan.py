@@ -313,7 +313,7 @@ async def open_reader(
     session: Session, credentials: Credentials, is_backup: bool = False, must_be_whole: bool = False
 ) -> AsyncIterator[Reader]:
     credentials = session.current(credentials)
-    with closing(NodeConnections(session.placement(), credentials, lambda: session.view)) as nodes:
+    with closing(NodeConnections.of(session, credentials)) as nodes:
         await nodes.discover(session.view_request)
         try:
             yield Reader(session.config, nodes, is_backup, must_be_whole)

@@ -6,7 +6,7 @@ import asyncio
 import json
 import socket
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from html import escape
@@ -30,6 +30,7 @@ from dynamo_ray.core.messages.kinds import STATUS, STATUS_SUMMARY, STATUSED, UNA
 from dynamo_ray.core.messages.messages import Refused
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.node.dead_data import split_of
+from dynamo_ray.errors import ClusterNotFoundError
 from dynamo_ray.process import runtime
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.errors import CallError, Failure, RefusalCode, RefusedError, WireError
@@ -214,14 +215,14 @@ def _html_row(tag: str, *cells: str) -> str:
 
 
 async def status(session: Session, credentials: Credentials) -> Status:
-    records = members_in(session.view)
+    records, is_forwarded = members_in(session.view), session.is_forwarded
     request = (STATUS_SUMMARY,) if len(session.view.nodes()) > MAX_DETAILED else ()
     credentials, outcomes = session.current(credentials), list[WireError | None]()
 
     async def ask(record: MemberRecord) -> dict[str, Any] | None:
         answer = await _ask(record, credentials, request, outcomes.append)
         # A proxy may accept connections to any address.
-        is_doubted = answer == silent_status(record) and session.is_forwarded
+        is_doubted = answer == silent_status(record) and is_forwarded
         if answer is not None and not is_doubted:
             return answer
         return await relayed_status(session, record, request)
@@ -229,8 +230,19 @@ async def status(session: Session, credentials: Credentials) -> Status:
     answers = await asyncio.gather(*map(ask, records))
     if not any(answer and answer.get(RELAYED) for answer in answers):
         raise_own_fault(outcomes)
+    if is_forwarded:
+        raise_if_cut_off(answers)
     known = {record.name: answer for record, answer in zip(records, answers, strict=True)}
     return status_from(session.placement(), known)[0]
+
+
+def raise_if_cut_off(answers: Iterable[dict[str, Any] | None]) -> None:
+    """Raise an error if nobody has answered a process that depends on a forwarded port."""
+    if not any(answer and "role" in answer for answer in answers):
+        raise ClusterNotFoundError(
+            "the coordinator through which this process reached the cluster does not answer, so"
+            " the members' state is unknown; check the forwarded port, or forward another"
+        )
 
 
 async def relayed_status(

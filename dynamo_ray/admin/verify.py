@@ -188,7 +188,7 @@ async def verify(
             results[partition] = await _compare(nodes, partition)
         moved(len(results), len(wanted))
 
-    with closing(NodeConnections(session.placement(), credentials, lambda: session.view)) as nodes:
+    with closing(NodeConnections.of(session, credentials)) as nodes:
         await nodes.discover()
         wanted = range(nodes.ring.partitions) if partitions is None else partitions
         await asyncio.gather(*map(compare, wanted))

@@ -72,12 +72,13 @@ async def votes_on(
 ) -> tuple[int, list[Vote]]:
     """Return a linearizable key's partition, and the version that each replica has accepted."""
     retries = StaleRingRetries()
-    with closing(NodeConnections(session.placement(), credentials, lambda: session.view)) as nodes:
+    with closing(NodeConnections.of(session, credentials)) as nodes:
         while True:
             ring = nodes.ring
             partition = partition_of(key, ring.partitions)
             owners, epoch = ring.owners(partition), ring.epoch_of(partition)
             await nodes.reach(owners)
+            await nodes.raise_if_outside()
             fields = partition, key_before(key, session.settings.limits.key_bytes), epoch
             replies = await nodes.ask_all(owners, LIST, fields)
             answers = {node: message_in(reply) for node, reply in replies.items()}

@@ -33,6 +33,7 @@ NOT_CURRENT = "too few owners of the key answered, and those that did may have b
 NO_ROOM = (
     "too few owners of the key answered, and the key has reached limits.siblings or"
     " limits.sibling_bytes, which leaves no room for the write that checks such a read"
+    " (`dynamo-ray usage` lists such keys)"
 )
 
 

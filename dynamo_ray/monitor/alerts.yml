@@ -17,7 +17,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "Cluster {{ $labels.cluster }}: {{ $value | humanizePercentage }} of operations fail or are refused"
-          runbook: "docs/operating/troubleshooting.md, section Warnings of status: `dynamo-ray status` shows which members are down, and the impact."
+          runbook: "docs/operating/troubleshooting.md, section Warnings of status: `dynamo-ray status` shows which members are down, and the impact. `dynamo-ray activity` shows who calls."
       - alert: DynamoPartitionsWithoutQuorum
         expr: dynamo_partitions_without_quorum > 0
         for: 1m
@@ -79,7 +79,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "Cluster {{ $labels.cluster }}: the p99 latency of {{ $labels.op }} requests is {{ $value | humanizeDuration }}"
-          runbook: "docs/reference/metrics.md, section Dashboard: check whether one node or its disk is slow, or all members are busy."
+          runbook: "docs/reference/metrics.md, section Dashboard: check whether one node or its disk is slow, or all members are busy. `dynamo-ray activity` shows who calls, and the slow calls."
       - alert: DynamoDegraded
         expr: dynamo_healthy == 0
         for: 15m
@@ -154,7 +154,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.member }} of cluster {{ $labels.cluster }} refuses new data because its memory or disk is full"
-          runbook: "docs/operating/monitoring.md, section Memory and disk: `dynamo-ray status` shows how much to free."
+          runbook: "docs/operating/monitoring.md, section Memory and disk: `dynamo-ray status` shows how much to free, and `dynamo-ray usage` which keys take it."
       - alert: DynamoNodeReadOnly
         # A node whose appends fail may be up again between them, so count its refusals.
         expr: >-
@@ -178,14 +178,14 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.member }} of cluster {{ $labels.cluster }} has more than 80 % of its memory in use"
-          runbook: "docs/operating/monitoring.md, section Memory is full: nothing is evicted, and `dynamo-ray status` says how to make room."
+          runbook: "docs/operating/monitoring.md, section Memory is full: nothing is evicted, and `dynamo-ray status` says how to make room. `dynamo-ray usage` shows what takes it."
       - alert: DynamoMemoryFullSoon
         expr: predict_linear(dynamo_memory_used_bytes[10m], 3600) > dynamo_memory_bound_bytes and dynamo_memory_used_bytes > 0.5 * dynamo_memory_bound_bytes
         for: 2m
         labels: {severity: ticket}
         annotations:
           summary: "The memory of {{ $labels.member }} of cluster {{ $labels.cluster }} will be full within an hour"
-          runbook: "docs/operating/monitoring.md, section Memory is full: nothing is evicted, and `dynamo-ray status` says how to make room."
+          runbook: "docs/operating/monitoring.md, section Memory is full: nothing is evicted, and `dynamo-ray status` says how to make room. `dynamo-ray usage` shows what takes it."
       - alert: DynamoTombstonesWait
         expr: dynamo_tombstones_waiting * on (cluster) group_left min by (cluster) (dynamo_memory_left_seconds)
         for: 5m

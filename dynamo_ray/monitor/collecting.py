@@ -18,13 +18,14 @@ from dynamo_ray.admin.status import (
     connect_to,
     is_listening,
     members_in,
+    raise_if_cut_off,
     relayed_status,
     silent_status,
     status_from,
 )
 from dynamo_ray.client.transport.own_faults import lack_of_descriptors, refused_token
 from dynamo_ray.client.transport.session import Session
-from dynamo_ray.core.membership.membership import MemberRecord
+from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.kinds import STATUS, STATUS_SUMMARY, STATUSED, VIEW, VIEWED
 from dynamo_ray.monitor.samples import Owners, Sample
@@ -49,12 +50,14 @@ class Collector:
         self._placement: Placement | None = None
         self._owners: Owners = ()
         self._turn = 0
+        self._is_outside = session.is_forwarded  # no node has answered directly of late
 
     async def poll(self, within_s: float = TIMEOUT_S) -> Sample:
         """Request every member's status, and return the replies that arrive within `within_s`.
 
         Raises ClusterConfigError if the cluster's config was written by a newer release,
-        AuthenticationError for a revoked token, and UnavailableError for a lack of descriptors.
+        AuthenticationError for a revoked token, UnavailableError for a lack of descriptors, and
+        ClusterNotFoundError while the only way to the cluster, a forwarded port, is cut off.
         """
         began, at = time.perf_counter(), time.time()
         placement = self._current_placement()
@@ -70,6 +73,10 @@ class Collector:
         if fault := lack_of_descriptors(outcomes) or refusal:
             raise fault
         answers = {name: member.answer() for name, member in members.items()}
+        if self._is_outside:
+            raise_if_cut_off(answers.values())
+        if nodes := [one for one in answers.values() if one and one.get("role") == NODE_ROLE]:
+            self._is_outside = all(one.get(RELAYED) for one in nodes)
         status, metrics = status_from(placement, answers)
         took_s = time.perf_counter() - began
         return Sample(at, took_s, status, self._owners, metrics)

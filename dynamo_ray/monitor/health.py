@@ -233,6 +233,9 @@ def _details(history: History, sample: Sample) -> Iterator[str]:
     if waiting := status.following.waiting:
         yield f"Following Ray's machines: {'; '.join(waiting[:3])}."
     yield from _memory_advice(status)
+    recent = outcomes(history, sample.at - RECENT_S)
+    if status.healthy and recent.failed > FEW_FAILURES * recent.ended:
+        yield "`dynamo-ray activity` shows who calls."
     yield from _votes_advice(sample)
     yield from (f"{problem}." for problem in status.placement_problems)
     copies = copies_up(history)

@@ -9,11 +9,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from typing import Protocol
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from dynamo_ray.wire.handshake_queue import AttemptLimit, HandshakeQueue
-
-MAX_CLIENT_ATTEMPTS = 64
 
 
 class Flushable(Protocol):
@@ -39,7 +37,8 @@ class FlushScheduler:
         self.dirty: list[Flushable] = []
         self.receiving = False  # True while a received chunk is handled; a flush follows it
         self.accepting, self.connecting = HandshakeQueue(), HandshakeQueue()
-        self.client_attempts = AttemptLimit(MAX_CLIENT_ATTEMPTS)  # to connect
+        # By address, so that a member that hangs holds up no attempt to reach another.
+        self.client_attempts = WeakValueDictionary[tuple[str, int], AttemptLimit]()
 
     def add(self, flushable: Flushable, loop: asyncio.AbstractEventLoop) -> None:
         self.dirty.append(flushable)

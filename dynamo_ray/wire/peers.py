@@ -35,6 +35,7 @@ from dynamo_ray.wire.errors import (
 from dynamo_ray.wire.event_loop import InlineTimer
 from dynamo_ray.wire.flush_scheduler import scheduler_for
 from dynamo_ray.wire.handshake_protocol import connect
+from dynamo_ray.wire.handshake_queue import AttemptLimit
 from dynamo_ray.wire.keys import PEER, Credentials
 from dynamo_ray.wire.options import DEFAULTS, Options, ignore
 from dynamo_ray.wire.send_queue import CLOSED_HERE
@@ -47,6 +48,7 @@ Heard = tuple[float | None, float, int]
 MIN_MISSED_PINGS = 3  # tolerate at least this many missed pings, however long the interval
 MAX_HANDSHAKE_S = 30.0  # the upper limit of the handshake timeout, which doubles on overload
 PAUSE_S = 1.0  # outlasts the usual shutdown of a loop, and delays no more than a client's backoff
+MAX_CLIENT_ATTEMPTS = 32  # of one event loop, at one address
 CROWD_FACTOR = 4  # for the backoff of a client that was turned away
 HURRIED_S = 0.1  # the pause between attempts while a caller has no other connection
 
@@ -240,7 +242,8 @@ class Peer(Channel):
         """Limit the attempts of a loop's clients, of which a crowd would otherwise all time out."""
         if self.credentials.role == PEER:
             return nullcontext()
-        attempts = scheduler_for(self._loop).client_attempts
+        by_address = scheduler_for(self._loop).client_attempts
+        attempts = by_address.setdefault(self.address, AttemptLimit(MAX_CLIENT_ATTEMPTS))
         self.is_queued = attempts.is_full and self.problem is None
         return attempts
 

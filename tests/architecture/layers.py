@@ -131,7 +131,7 @@ LAYERS |= {
 REGISTRATIONS = {
     "dynamo_ray/add_ons.py": {"first_seen.logic"},
     "dynamo_ray/codecs/add_ons.py": {"crdt.logic", "crdt.payloads"},
-    "dynamo_ray/client/add_ons.py": {"crdt", "first_seen"},
+    "dynamo_ray/client/add_ons.py": {"crdt", "first_seen", "redis.logic"},
     "dynamo_ray/server/coordinator/add_ons.py": {"first_seen.server", "redis.port"},
     "dynamo_ray/admin/add_ons.py": {"crdt.logic", "crdt.restoring"}
     | {"redis.admin.status", "redis.logic"},

@@ -30,7 +30,7 @@ from tests.architecture.modules import Module, all_modules, dotted
 # core/ and every logic/ are pure: none of these modules gives access to time, randomness or files.
 PURE_IMPORTS = frozenset(
     "__future__ _md5 abc array bisect collections dataclasses enum fractions functools hashlib"
-    " heapq hmac itertools math operator struct typing zlib".split()
+    " heapq hmac itertools math operator re struct typing zlib".split()
 )
 
 # A seed must replay a whole run, so simulated code may not use real time or randomness.

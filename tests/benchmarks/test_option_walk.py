@@ -14,7 +14,7 @@ from dynamo_ray.codecs import CodecName
 from dynamo_ray.core.settings import Settings
 from tests.support.loopback import Loopback, run
 
-NOT_REPEATED = {"close", "staleness", "exact.forget_seen"}
+NOT_REPEATED = {"close", "staleness", "usage", "activity", "exact.forget_seen"}
 ONLY_FIND_THE_CLUSTER = {("connect", name) for name in ("name", "address", "token")}
 
 

@@ -68,6 +68,7 @@ def test_commands_work_or_name_the_nodes_that_they_need(outside, dr, tmp_path):
     node = served.cluster.nodes["n2"].record
     for words in (
         ["verify"],
+        ["where", "k", "--exact"],
         ["repair", "run"],
         ["backup", "create", str(tmp_path / "b")],
         ["dump", str(tmp_path / "dump.jsonl")],
@@ -84,7 +85,11 @@ def test_only_a_node_that_is_down_is_shown_as_down(outside, dr):
         async with admin_session(arguments) as (session, credentials):
             collector = Collector(session, credentials)
             try:
-                return (await collector.poll(20)).states
+                states = (await collector.poll(20)).states
+                await asyncio.to_thread(served.run, served.cluster.kill_coordinator("c1"))
+                with pytest.raises(dynamo_ray.ClusterNotFoundError, match="state is unknown"):
+                    await collector.poll(20)
+                return states
             finally:
                 collector.close()
 

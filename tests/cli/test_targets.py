@@ -36,7 +36,7 @@ def lines(text):
 # A new command needs a line in one of these lists.
 READ = lines(
     "status, top, ui, metrics, staleness, where k, verify, get k, keys, wait k, dump -, ring,"
-    " ring plan, ring transfers, repair status, redis, token --read-only"
+    " usage, activity, ring plan, ring transfers, repair status, redis, token --read-only"
 )
 WRITE = lines(
     "put k v, delete k, add k 1, renew k 5, lock k true, load {rows} --key key, repair run, token,"

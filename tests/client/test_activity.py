@@ -106,6 +106,17 @@ def test_slow_call_names_its_client_and_the_node_that_it_waited_for(tmp_path, pa
     run(scenario())
 
 
+def test_listing_counts_for_its_client_but_as_no_key(tmp_path):
+    async def scenario():
+        async with Loopback(tmp_path, settings=FEW) as cluster:
+            shop = await named(cluster, ClientName("a task"))
+            shop.session.rename(SHOP)
+            found = await sampled_during(shop, lambda _: anext(shop.keys("cart:"), None))
+            assert ([one.client for one in found.clients], found.keys) == ([SHOP], [])
+
+    run(scenario())
+
+
 def test_missing_coordinator_is_named(tmp_path):
     async def scenario():
         async with Loopback(tmp_path, settings=FEW) as cluster:

@@ -49,6 +49,8 @@ CALLS: dict[str, Callable[[Any], Any]] = {
     "keys": lambda client: all_of(client.keys("key")),
     "scan": lambda client: all_of(client.scan("key")),
     "staleness": lambda client: client.staleness(0.05),
+    "usage": lambda client: client.usage(timeout_s=TIMEOUT_S),
+    "activity": lambda client: client.activity(0.05),
     "ask": lambda client: client.ask(STATUS, ()),
     "shared_set": lambda client: client.shared_set(fresh()).add("item"),
     "shared_dict": lambda client: client.shared_dict(fresh()).update(field=1),

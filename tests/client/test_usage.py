@@ -4,11 +4,11 @@ import asyncio
 
 import pytest
 
-from dynamo_ray import CONCURRENT, UnavailableError
+from dynamo_ray import CONCURRENT, BadRequestError, UnavailableError
 from dynamo_ray.core.heaviest import Heaviest
 from dynamo_ray.core.replica.replica import Replica
-from dynamo_ray.core.scan.usage import prefix_finder
 from dynamo_ray.core.settings import Settings
+from dynamo_ray.core.usage import prefix_finder
 from dynamo_ray.server.node import usage_driver
 from dynamo_ray.wire.connections import Connection
 from tests.support.loopback import Loopback, run, until
@@ -85,6 +85,8 @@ def test_other_owners_count_for_those_that_are_away_and_the_rest_is_estimated(tm
             await cluster.kill_node("n4")
             usage = await client.usage()
             assert usage.keys == pytest.approx(852, rel=0.2) and "estimated" in usage.notes[0]
+            with pytest.raises(BadRequestError, match="longer than any key"):
+                await client.usage(bytes(5000))
             await cluster.kill_node("n5")
             with pytest.raises(UnavailableError):
                 await client.usage()

@@ -6,7 +6,7 @@ import asyncio
 from dataclasses import dataclass
 from typing import Any
 
-from dynamo_ray.client.diagnosis.rows import TOO_OLD, kind_and_name, plain
+from dynamo_ray.client.diagnosis.rows import error_of, kind_and_name, plain
 from dynamo_ray.client.transport.relaying import relay
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.coordination import activity as recorded
@@ -14,8 +14,7 @@ from dynamo_ray.core.coordination.activity import ClientName
 from dynamo_ray.core.heaviest import Heaviest
 from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.core.messages.kinds import ACTIVE, ACTIVITY
-from dynamo_ray.core.messages.messages import Code, Refused
-from dynamo_ray.errors import BadRequestError, UnavailableError
+from dynamo_ray.errors import BadRequestError
 
 MAX_SAMPLING_S = 60.0
 ANSWER_S = 2.0
@@ -93,10 +92,7 @@ async def sample_activity(session: Session, for_s: float) -> Activity:
     replies = dict(zip(names, await asyncio.gather(*asking), strict=True))
     answers = {name: one[1] for name, one in replies.items() if one and one[0] == ACTIVE}
     if not answers:
-        refusals = [Refused(*one[1]) for one in replies.values() if one and one[0] == Refused.KIND]
-        if any(one.code != Code.OVERLOADED for one in refusals):
-            raise BadRequestError(TOO_OLD)
-        raise session.own_fault() or UnavailableError(1, 0, "no coordinator has sampled its calls")
+        raise session.own_fault() or error_of(replies.values(), "no coordinator sent a sample")
     notes = [ALWAYS_NOTED]
     if missing := [name for name in names if name not in answers]:
         notes.append(f"the calls of {', '.join(missing)} are missing, because they sent no sample")

@@ -3,14 +3,25 @@
 from __future__ import annotations
 
 import base64
+from collections.abc import Iterable
 from dataclasses import fields, is_dataclass
 from typing import Any
 
 from dynamo_ray.client.add_ons import exact_namespaces
 from dynamo_ray.core.coordination.activity import ClientName
+from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.errors import BadRequestError, DynamoError, UnavailableError
 
 ORDINARY, EXACT = "ordinary", "exact"
-TOO_OLD = "the coordinators run an earlier release, which cannot tell; run `dynamo-ray upgrade`"
+TOO_OLD = "the members run an earlier release, which cannot tell; run `dynamo-ray upgrade`"
+
+
+def error_of(replies: Iterable[tuple[int, list[Any]] | None], text: str) -> DynamoError:
+    """Return the error for a question that no member has answered, from the `replies`."""
+    refusals = [Refused(*one[1][:2]) for one in replies if one and one[0] == Refused.KIND]
+    if refusals and all(one.code in (Code.BAD_REQUEST, Code.FORBIDDEN) for one in refusals):
+        return BadRequestError(TOO_OLD)
+    return UnavailableError(1, 0, f"{text} ({refusals[0].text})" if refusals else text)
 
 
 def kind_and_name(is_exact: bool, key: bytes) -> tuple[str, bytes]:

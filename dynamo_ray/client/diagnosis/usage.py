@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Container
 from dataclasses import dataclass
 from typing import Any
 
 from dynamo_ray.client.add_ons import exact_namespaces
-from dynamo_ray.client.diagnosis.rows import TOO_OLD, kind_and_name, plain
-from dynamo_ray.client.transport.relaying import relay
+from dynamo_ray.client.diagnosis.rows import error_of, kind_and_name, plain
+from dynamo_ray.client.transport.relaying import Reply, relay
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.messages.kinds import USAGE, USED
-from dynamo_ray.core.messages.messages import Refused
-from dynamo_ray.core.scan.usage import TOP_KEYS, Tally
-from dynamo_ray.errors import BadRequestError, UnavailableError
+from dynamo_ray.core.usage import TOP_KEYS, Tally
+from dynamo_ray.errors import BadRequestError
 
 ROUND_S = 1.0
 ANSWER_S = 2.0  # beyond a round, in which a node finishes the partition that it has begun
@@ -63,19 +63,19 @@ class Usage:
 
 
 async def measure_usage(session: Session, prefix: bytes, timeout_s: float) -> Usage:
+    if len(prefix) > (most := session.settings.limits.key_bytes):
+        raise BadRequestError(f"the prefix is longer than any key; pass at most {most:,} bytes")
     loop, ring = asyncio.get_running_loop(), session.placement().ring
     ends_at, names = loop.time() + timeout_s, {one.node: one.name for one in ring.members}
     starts = [prefix, *(start + prefix for start in exact_namespaces())]
     owners = {at: [names[node] for node in ring.owners(at)] for at in range(ring.partitions)}
-    tallies, failed, is_old = (Tally(), Tally()), set[str](), False
+    tallies, failed = (Tally(), Tally()), dict[str, Reply | None]()
 
     async def ask(name: str, partitions: list[int], within_s: float) -> None:
-        nonlocal is_old
         request = prefix, starts, partitions, int(1000 * within_s)
         reply = await relay(session, name, USAGE, request, within_s + ANSWER_S)
         if reply is None or reply[0] != USED:
-            is_old |= reply is not None and reply[0] == Refused.KIND
-            failed.add(name)
+            failed[name] = reply
             return
         counted, lacking, *found = reply[1]
         for tally, fields in zip(tallies, found, strict=False):
@@ -91,14 +91,12 @@ async def measure_usage(session: Session, prefix: bytes, timeout_s: float) -> Us
         within_s = max(0.0, min(ROUND_S, ends_at - loop.time()))
         await asyncio.gather(*(ask(*share, within_s) for share in shares.items()))
     if len(owners) == ring.partitions:
-        if is_old:
-            raise BadRequestError(TOO_OLD)
-        raise session.own_fault() or UnavailableError(1, 0, "no node has counted its keys")
+        raise session.own_fault() or error_of(failed.values(), "no node has counted its keys")
     why = "a longer time-out counts more" if shares else "the others have no owner that could tell"
     return _usage(tallies, ring.partitions - len(owners), ring.partitions, why)
 
 
-def _shares(owners: dict[int, list[str]], failed: set[str]) -> dict[str, list[int]]:
+def _shares(owners: dict[int, list[str]], failed: Container[str]) -> dict[str, list[int]]:
     """Give each partition to that of its remaining owners which has the fewest so far."""
     shares: dict[str, list[int]] = {}
     for partition, names in owners.items():

@@ -372,6 +372,13 @@ class Session:
         reached = {peer.address for peer in self._peers() if peer.connected}
         return bool(reached) and reached.isdisjoint(known)
 
+    def rename(self, name: ClientName) -> None:
+        """Tell the coordinators who this client is, unless they know."""
+        if name != self.name:
+            self.name = name
+            for connection in self._connections():
+                connection.send(NAME, name)
+
     def connected_members(self) -> list[Channel]:
         """Return the connected coordinators in the order of their use, and then such seeds."""
         return [one for one in (*self.ordered(), *self._seed_peers.peers) if one.connected]

@@ -223,6 +223,7 @@ async def _reuse_or_connect(
     """Return a blocking client's session, and its members' addresses. A Ray worker keeps both."""
     way = arguments.way
     if (sessions := kept_sessions()) and (kept := await sessions.reuse(way)):
+        kept.shared.session.rename(own_name())  # a task's worker may have become an actor
         return kept.shared, kept.location
     session, location = await connect_first(arguments, known=known)
     records = [*serving(session.view), *session.view.nodes().values()]

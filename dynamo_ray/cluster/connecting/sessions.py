@@ -11,6 +11,7 @@ from itertools import chain
 from typing import TYPE_CHECKING
 
 from dynamo_ray.actors.ray_cluster.process_state import parents_ray
+from dynamo_ray.client.blocking.client import MIN_CONNECT_S
 from dynamo_ray.client.transport.channels import Channel, OpenChannel
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.cluster.connecting.arguments import ConnectArguments
@@ -47,6 +48,7 @@ if TYPE_CHECKING:
     from dynamo_ray.server.coordinator.embedded import EmbeddedChannel
 
 RAY_REQUERY_S = 15.0
+CROWD_S = 60.0  # for connecting to a cluster that accepts connections, without a `timeout_s`
 NO_ADDRESS = "found no address for cluster {!r}; check that it is running"
 OPTIONS = Options(interval_s=0.5, missed_pings=10)
 
@@ -154,11 +156,13 @@ async def _session(arguments: ConnectArguments, location: Location, members_only
         seeds, credentials_of(location.token), channels, OPTIONS, opens, finder if name else None
     )
     # Connecting to an unreachable cluster must not take longer than the caller's request timeout.
-    timeout_s = dict(arguments.defaults).get("timeout_s") or CONNECT_S
+    given_s = dict(arguments.defaults).get("timeout_s")
+    timeout_s, least_s = given_s or CONNECT_S, max(MIN_CONNECT_S, given_s or CROWD_S)
     # An operator wants to hear of a hung cluster soon, and a cached address has a successor.
-    least_s = None if members_only or location.patience_s < CONNECT_S else timeout_s
+    is_patient = not members_only and location.patience_s >= CONNECT_S
     session.name = own_name()
-    await session.open(min(CONNECT_S, timeout_s, location.patience_s), members_only, least_s)
+    absent_s = min(CONNECT_S, timeout_s, location.patience_s)
+    await session.open(absent_s, members_only, least_s if is_patient else None)
     finder.cluster_id = session.cluster_id
     if arguments.expected_name and not _has_name(session, arguments.expected_name):
         session.close()

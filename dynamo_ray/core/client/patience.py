@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from enum import Enum, auto
 
-FACTOR = 12  # for the time limit, if the cluster shows signs of life
+FACTOR = 12  # a member that has answered earns this many times `absent_s`, if that is more
 MAX_LAG_S = 0.25  # of a look that comes later still, the client itself has lacked a processor
 FIRST_PAUSE_S, MAX_PAUSE_S = 0.05, 1.0
 PAUSE_SHARE = 0.1  # looks get rarer, or a crowd would do nothing else
@@ -21,7 +21,7 @@ class Sign(Enum):
 
 
 class Patience:
-    """`absent_s` is the limit without any sign. With one, it is at least `least_s`.
+    """`absent_s` is the limit without any sign, and `least_s` the limit with one.
 
     If `least_s` is None, signs earn no more time.
     """
@@ -61,4 +61,5 @@ class Patience:
             return now - self._began > self._absent_s
         if self.sign is Sign.NONE:
             return self._signless_s > self._absent_s
-        return self._watched_s > max(self._least_s, FACTOR * self._absent_s)
+        earned_s = FACTOR * self._absent_s if self.sign is Sign.BUSY else 0.0
+        return self._watched_s > max(self._least_s, earned_s)

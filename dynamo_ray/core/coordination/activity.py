@@ -57,6 +57,11 @@ class Sampling:
         self._clients.add(client, amounts)
         self._pairs.add((is_exact, key, client), amounts)
 
+    def add_listing(self, client: ClientName) -> None:
+        """Count a page of a listing as one read, which belongs to no key."""
+        self.operations += 1
+        self._clients.add(client, (1, 0))
+
     def fields(self) -> list[Any]:
         tallies: tuple[Heaviest[Any], ...] = self._keys, self._clients, self._pairs
         return [self.operations, *(one.rows()[:SENT_ROWS] for one in tallies)]

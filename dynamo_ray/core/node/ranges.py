@@ -96,7 +96,7 @@ class RangeQueries:
         is_whole = message.exact or message.with_sizes
         read = index.ranged if is_whole else index.ranged_without_values
         keys, states = read(message.prefix, message.after, most)
-        is_last, sizes = len(keys) < most, [*map(len, states)] if message.with_sizes else []
+        is_last, sizes = len(keys) < most, tuple(map(len, states)) if message.with_sizes else ()
         if not message.exact:
             states = [*map(strip_values, states)] if is_whole else states
             if sum(map(len, states)) > PAGE_BYTES:  # siblings can be many

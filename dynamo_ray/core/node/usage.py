@@ -1,4 +1,4 @@
-"""Counts a node's keys for `usage`, a slice at a time (core/scan/usage.py)."""
+"""Counts a node's keys for `usage`, a slice at a time (core/usage.py)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from dynamo_ray.core.node.census import is_live_content
 from dynamo_ray.core.node.exact_pages import has_all_votes
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.pace import SLICE_KEYS
-from dynamo_ray.core.scan.usage import TOP_KEYS, Tally, prefix_finder
+from dynamo_ray.core.usage import TOP_KEYS, Tally, prefix_finder
 from dynamo_ray.core.versions.duplicate_puts import visible_state
 from dynamo_ray.core.versions.version import (
     KIND_AT,

@@ -18,13 +18,15 @@ NO_MAJORITY = (
 )
 FULL = (
     "OOM the cluster is full and evicts nothing, so the command had no effect; delete keys or add"
-    " nodes, and see `dynamo-ray status`"
+    " nodes, and see `dynamo-ray usage` and `dynamo-ray status`"
 )
 OVERLOADED = (
     "OVERLOADED the cluster did not get to the command in time, so it had no effect; retry later"
+    " (`dynamo-ray activity` shows who calls)"
 )
 CONTENDED = (
     "OVERLOADED other clients kept changing the key, so the command had no effect; retry later"
+    " (`dynamo-ray activity` shows who calls)"
 )
 
 

@@ -107,7 +107,10 @@ class ActivityDriver:
         is_listing = isinstance(message, ClientRange)
         keys = [message.prefix] if is_listing else message.keys
         is_exact = message.exact if is_listing else isinstance(message, ClientExact)
-        if self.samplings and not _samples_itself(client):
+        if is_listing:
+            for sampling in () if _samples_itself(client) else self.samplings:
+                sampling.add_listing(_name_of(client))
+        elif self.samplings and not _samples_itself(client):
             self._sample(message, _name_of(client), keys, is_exact)
         wall_ms = self._member.time.wall_ms()
         if took_s >= SLOW_S and keys and not self._slow.counts_only(wall_ms, took_s):

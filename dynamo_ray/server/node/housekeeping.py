@@ -118,7 +118,8 @@ class Housekeeping:
         space = self._snapshots.space
         missing = space.missing if resource == "disk" and space is not None else 0
         if not missing:
-            cause = "its disk is full or failing" if resource == "disk" else "its memory is full"
+            cause = "its memory is full (`dynamo-ray usage` shows what takes it)"
+            cause = "its disk is full or failing" if resource == "disk" else cause
             return f"the node refuses new data because {cause}"
         advice = f"free {missing / 1e6:,.1f} MB, and it resumes automatically"
         return f"the node refuses new data because its disk is full; {advice}"

@@ -48,12 +48,12 @@ def test_client_that_is_turned_away_gets_in_later_and_the_status_tells(tmp_path)
     with_cluster(tmp_path, scenario)
 
 
-@pytest.mark.parametrize(("timeout_s", "limit_s"), [(None, 60), (0.5, 6), (90, 90)])
+@pytest.mark.parametrize(("timeout_s", "limit_s"), [(None, 60), (0.5, 1), (90, 90)])
 def test_error_does_not_deny_a_cluster_that_accepts_connections(tmp_path, timeout_s, limit_s):
     async def scenario(cluster):
         cluster.hang("c1")
         took_s, error = await seconds_to_connect(cluster, timeout_s=timeout_s)
-        assert took_s == pytest.approx(limit_s, abs=1.5)
+        assert took_s == pytest.approx(limit_s, abs=0.2, rel=0.02)
         assert error.retryable and "too busy or hangs" in str(error)
 
     with_cluster(tmp_path, scenario)
@@ -73,5 +73,19 @@ def test_crowd_in_one_process_takes_turns_instead_of_being_turned_away(tmp_path)
         ends = await asyncio.gather(*(seconds_to_connect(cluster) for _ in range(300)))
         assert [error for _, error in ends if error] == []
         assert not cluster.coordinators["c1"].listener.counts["turned away"]
+
+    with_cluster(tmp_path, scenario)
+
+
+def test_crowd_at_a_coordinator_that_hangs_holds_up_no_attempt_at_another(tmp_path):
+    async def scenario(cluster):
+        cluster.hang("c1")
+        crowd = asyncio.gather(*(seconds_to_connect(cluster, timeout_s=8) for _ in range(100)))
+        await asyncio.sleep(1)
+        record = (await cluster.start_coordinator("c2")).record
+        cluster.seeds = [(record.host, record.port)]
+        took_s, error = await seconds_to_connect(cluster)
+        assert took_s < 0.5 and error is None
+        await crowd
 
     with_cluster(tmp_path, scenario)

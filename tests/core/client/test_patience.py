@@ -5,7 +5,7 @@ import pytest
 from dynamo_ray.core.client.patience import Patience, Sign
 
 
-def waited_s(sign_at, least_s=5.0, step_s=0.05):
+def waited_s(sign_at, least_s=60.0, step_s=0.05):
     patience, now = Patience(5.0, least_s, 0.0), 0.0
     while not patience.is_over(sign_at(now), now):
         now += step_s
@@ -14,13 +14,14 @@ def waited_s(sign_at, least_s=5.0, step_s=0.05):
 
 def test_absent_cluster_is_reported_after_five_seconds_whatever_the_timeout():
     assert waited_s(lambda _: Sign.NONE, 60.0) == 5
-    assert waited_s(lambda now: Sign.SILENT if now % 1 < 0.48 else Sign.NONE) == 10
+    assert waited_s(lambda now: Sign.SILENT if now % 1 < 0.48 else Sign.NONE) == 9.6
 
 
 def test_cluster_with_signs_of_life_is_waited_for():
     assert waited_s(lambda _: Sign.SILENT) == 60
     assert waited_s(lambda _: Sign.SILENT, 90.0) == 90
-    assert waited_s(lambda now: Sign.BUSY if now < 1 else Sign.NONE) == 60
+    assert waited_s(lambda _: Sign.SILENT, 10.0) == 10
+    assert waited_s(lambda now: Sign.BUSY if now < 1 else Sign.NONE, 10.0) == 60
     assert waited_s(lambda _: Sign.BUSY, None) == 5
 
 

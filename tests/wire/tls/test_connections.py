@@ -298,7 +298,6 @@ def test_member_certificate_of_another_authority_is_refused(
     [
         (ENDED, "has expired; renew it there"),
         (EARLY, "is not valid yet"),
-        ({"host": "10.1.2.3"}, "is not for that address"),
     ],
 )
 def test_client_error_says_why_a_server_certificate_is_invalid(
@@ -314,6 +313,22 @@ def test_client_error_says_why_a_server_certificate_is_invalid(
         with pytest.raises(RefusedError, match=why) as caught:
             await net.connect(listener, CLIENT_S)
         assert caught.value.code is RefusalCode.CERTIFICATE
+
+
+def test_only_members_check_the_address_in_a_certificate(
+    on_net: Any, folder: Path, renew: Callable[..., Path], authority: Any
+) -> None:
+    @on_net
+    async def _(net: Any) -> None:
+        renew()
+        listener = await net.listen(options=speaking(str(folder)))
+        remember(peer := peer_credentials(KEY), EncryptionInfo(str(folder), is_fixed=True))
+        other = write(folder.parent / "other", authority, host="10.1.2.3")
+        loaded = listener.lock._certificates.now().accepting
+        loaded.load_cert_chain(other / "tls.crt", other / "tls.key")
+        assert (await net.connect(listener, CLIENT_S)).connected
+        with pytest.raises(RefusedError, match="is not for that address"):
+            await net.connect(listener, peer)
 
 
 # ---- man in the middle
