@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import ssl
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -316,19 +317,17 @@ def test_client_error_says_why_a_server_certificate_is_invalid(
 
 
 def test_only_members_check_the_address_in_a_certificate(
-    on_net: Any, folder: Path, renew: Callable[..., Path], authority: Any
+    on_net: Any, folder: Path, renew: Callable[..., Path]
 ) -> None:
     @on_net
     async def _(net: Any) -> None:
         renew()
         listener = await net.listen(options=speaking(str(folder)))
         remember(peer := peer_credentials(KEY), EncryptionInfo(str(folder), is_fixed=True))
-        other = write(folder.parent / "other", authority, host="10.1.2.3")
-        loaded = listener.lock._certificates.now().accepting
-        loaded.load_cert_chain(other / "tls.crt", other / "tls.key")
-        assert (await net.connect(listener, CLIENT_S)).connected
+        dial = partial(handshake_protocol.connect, "localhost", listener.port)  # not in its names
+        (await dial(CLIENT_S)).close()
         with pytest.raises(RefusedError, match="is not for that address"):
-            await net.connect(listener, peer)
+            await dial(peer)
 
 
 # ---- man in the middle
