@@ -11,13 +11,21 @@ from typing import Any
 
 from dynamo_ray.client.transport.channels import call_channel
 from dynamo_ray.client.transport.own_faults import raise_own_fault
+from dynamo_ray.client.transport.relaying import relay
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.membership.membership import MemberRecord, View, view_from
 from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
-from dynamo_ray.core.messages.kinds import STATUS, STATUS_SUMMARY, STATUSED, VIEW, VIEWED
+from dynamo_ray.core.messages.kinds import (
+    STATUS,
+    STATUS_SUMMARY,
+    STATUSED,
+    UNANSWERED,
+    VIEW,
+    VIEWED,
+)
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.read_only import ONLY_READS
 from dynamo_ray.errors import ReadOnlyTokenError, UnavailableError
@@ -94,7 +102,14 @@ class NodeConnections:
         tried = {one.name for one in self.ring.members if one.node in self._problems}
         for member in self._session.connected_members()[:1]:
             answer = await call_channel(member, STATUS, (STATUS_SUMMARY,), ANSWER_S)
-            if answer and tried.difference(json.loads(answer[0]).get("suspected", tried)):
+            heard = tried.difference(
+                json.loads(answer[0]).get("suspected", tried) if answer else tried
+            )
+            if not heard:
+                return
+            # A node that has just died is not suspected yet.
+            reply = await relay(self._session, min(heard), STATUS, (STATUS_SUMMARY,), COORDINATOR_S)
+            if reply is not None and reply[0] != UNANSWERED:
                 raise UnavailableError(1, 0, self._none_reached())
 
     def _none_reached(self) -> str:

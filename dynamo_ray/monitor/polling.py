@@ -10,7 +10,7 @@ from contextlib import suppress
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.membership.pool import addresses_in
-from dynamo_ray.errors import AuthenticationError, DynamoError
+from dynamo_ray.errors import AuthenticationError, ClusterNotFoundError, DynamoError
 from dynamo_ray.monitor.collecting import Collector
 from dynamo_ray.monitor.history import History
 from dynamo_ray.profiles.files import load_profile, save_addresses
@@ -92,6 +92,7 @@ class Poller:
             self.problem, self.is_blind = str(error), True
             if isinstance(error, AuthenticationError):  # a search may find the new token
                 self._unanswered = UNANSWERED_POLLS
+            self._unanswered += isinstance(error, ClusterNotFoundError)
             return
         self.is_blind = False
         is_all_down = not any(state != "down" for state in sample.states.values())

@@ -38,6 +38,7 @@ class AttemptLimit:
     """Lets `most` tasks in at a time. Unlike a Semaphore, it keeps no reference to a loop."""
 
     def __init__(self, most: int) -> None:
+        self.last_error: type[BaseException] | None = None  # with which a task has left
         self._free = most
         self._waiting: deque[asyncio.Future[None]] = deque()
 
@@ -54,10 +55,14 @@ class AttemptLimit:
             await turn
         except asyncio.CancelledError:
             if not turn.cancelled():  # it had just been given a place
-                await self.__aexit__()
+                self._pass_on()
             raise
 
-    async def __aexit__(self, *_: object) -> None:
+    async def __aexit__(self, error: type[BaseException] | None, *_: object) -> None:
+        self.last_error = error
+        self._pass_on()
+
+    def _pass_on(self) -> None:
         while self._waiting:
             if not (first := self._waiting.popleft()).done():
                 first.set_result(None)

@@ -85,7 +85,7 @@ class Peer(Channel):
         self.connection: Connection | None = None
         self.problem: WireError | None = None  # why the last attempt failed
         self.is_waiting = False  # the address accepts connections, but no handshake has ended
-        self.is_queued = False  # its first attempt waits for its turn
+        self.queue: AttemptLimit | None = None  # while its first attempt waits for its turn
         self._hooks = hooks
         self._options = options
         self._server_id = server_id
@@ -216,7 +216,7 @@ class Peer(Channel):
         host, port = self.address
         try:
             async with self._turn():
-                self.is_queued = False
+                self.queue = None
                 connection = await connect(
                     host,
                     port,
@@ -244,7 +244,7 @@ class Peer(Channel):
             return nullcontext()
         by_address = scheduler_for(self._loop).client_attempts
         attempts = by_address.setdefault(self.address, AttemptLimit(MAX_CLIENT_ATTEMPTS))
-        self.is_queued = attempts.is_full and self.problem is None
+        self.queue = attempts if attempts.is_full and self.problem is None else None
         return attempts
 
     def _on_reached(self) -> None:

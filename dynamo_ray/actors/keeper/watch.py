@@ -59,6 +59,7 @@ class Watch:
     def __init__(self) -> None:
         self._actors: dict[str, _Watched] = {}
         self.died: set[str] = set()
+        self._has_paused = False  # in this `wait`
         first_s = random.uniform(0, HOLD_S)  # another watcher may have the same clock
         self._phases_s = cycle(first_s + group * HOLD_S / GROUPS for group in range(GROUPS))
 
@@ -77,6 +78,7 @@ class Watch:
     def wait(self, limit_s: float) -> None:
         """Wait until an actor has died, or for `limit_s` seconds."""
         self.died, deadline = set(), time.monotonic() + limit_s
+        self._has_paused = False
         while calls := {one.call: member for member, one in self._actors.items() if one.call}:
             left_s = 0 if self.died else max(0, deadline - time.monotonic())
             if not ray.wait([*calls], timeout=left_s)[0]:
@@ -92,7 +94,8 @@ class Watch:
             one.ray_node, one.problem, may_wait = ray.get(one.call, timeout=LATE_S)
         except (ray.exceptions.RayError, TimeoutError):
             one.call, one.ray_node, one.problem = None, "", ""
-            if not self.died:
+            if not self._has_paused:
+                self._has_paused = True
                 time.sleep(SURVIVORS_S)
             if ray_internals.actor_record(ray_internals.actor_id(one.handle)).is_dead:
                 del self._actors[member]

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from asyncio import CancelledError
 from collections.abc import Callable, Collection, Iterable
 
 from dynamo_ray.core.client.patience import Sign
 from dynamo_ray.core.membership.membership import MemberRecord
 from dynamo_ray.errors import AuthenticationError
 from dynamo_ray.process import runtime
-from dynamo_ray.wire.errors import RefusalCode, RefusedError
+from dynamo_ray.wire.errors import BusyError, RefusalCode, RefusedError
 from dynamo_ray.wire.open_files import AT_LIMIT
 from dynamo_ray.wire.peers import Address, Peer
 
@@ -78,9 +79,10 @@ def sign_of(peers: Collection[Peer]) -> Sign:
         is_turned_away = getattr(peer.problem, "code", None) is RefusalCode.BUSY
         if peer.connected or (is_turned_away and AT_LIMIT not in str(peer.problem)):
             return Sign.BUSY
-    if any(peer.is_waiting for peer in peers):
+    ahead = {peer.queue.last_error for peer in peers if peer.queue}  # how those attempts ended
+    if any(peer.is_waiting for peer in peers) or ahead & {BusyError, CancelledError}:
         return Sign.SILENT
-    return Sign.QUEUED if any(peer.is_queued for peer in peers) else Sign.NONE
+    return Sign.QUEUED if ahead & {None, RefusedError} else Sign.NONE
 
 
 def _refusal(problem: RefusedError, address: Address) -> str:

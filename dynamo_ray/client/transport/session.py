@@ -110,6 +110,7 @@ class Session:
         self.channels = Channels(channels or {}, opens, turn, ring)
         self._seed_peers = Seeds(lambda address: self._peer(address, _text(address)))
         self.name: ClientName | None = None  # for the coordinators' records of activity
+        self._last_reached: set[Address] = set()
         self._second_peer: Peer | None = None
         self._pending = 0
         self._idle = asyncio.Event()
@@ -181,6 +182,8 @@ class Session:
         self._seeds = list(dict.fromkeys([*self._seeds, *other._seeds]))
         self._find = self._find or other._find
         self.renew = self.renew or other.renew
+        if other.name is not None:
+            self.rename(other.name)
 
     async def open(
         self, timeout_s: float, members_only: bool = False, least_s: float | None = None
@@ -367,10 +370,10 @@ class Session:
 
     @property
     def is_forwarded(self) -> bool:
-        """Whether the members that this session reaches are all at addresses of no member."""
+        """Whether all that this session reaches, or last reached, is at no member's address."""
         known = {(one.host, one.port) for one in self.view.records.values()}
         reached = {peer.address for peer in self._peers() if peer.connected}
-        return bool(reached) and reached.isdisjoint(known)
+        return (reached or self._last_reached).isdisjoint(known) and bool(self._last_reached)
 
     def rename(self, name: ClientName) -> None:
         """Tell the coordinators who this client is, unless they know."""
@@ -534,6 +537,7 @@ class Session:
 
     def _on_up(self, name: str, connection: Connection) -> None:
         self._connected.set()
+        self._last_reached = {peer.address for peer in self._peers() if peer.connected}
         if self.name is not None:  # nodes and earlier releases ignore it
             connection.send(NAME, self.name)
         self.channels.on_connected(name, connection.own_host)

@@ -15,7 +15,7 @@ class Sign(Enum):
     """What a client's attempts to connect have shown."""
 
     NONE = auto()
-    QUEUED = auto()  # nothing yet, because they wait behind those of the process's other clients
+    QUEUED = auto()  # nothing yet, because they wait behind other clients' that get answers
     SILENT = auto()  # an address accepts connections
     BUSY = auto()  # a member has answered, but has not let the client in yet
 

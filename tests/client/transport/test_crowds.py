@@ -89,3 +89,12 @@ def test_crowd_at_a_coordinator_that_hangs_holds_up_no_attempt_at_another(tmp_pa
         await crowd
 
     with_cluster(tmp_path, scenario)
+
+
+def test_crowd_hears_of_a_cluster_that_hangs_almost_as_soon_as_one_client(tmp_path):
+    async def scenario(cluster):
+        cluster.hang("c1")
+        ends = await asyncio.gather(*(seconds_to_connect(cluster, timeout_s=1) for _ in range(320)))
+        assert all(error and took_s < 3 for took_s, error in ends)
+
+    with_cluster(tmp_path, scenario)

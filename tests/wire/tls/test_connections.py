@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 import trustme
 
+from dynamo_ray.wire import handshake_protocol
 from dynamo_ray.wire.errors import RefusalCode, RefusedError, UnreachableError
 from dynamo_ray.wire.frames import FrameReader, pack
 from dynamo_ray.wire.handshake import ConnectingHandshake, EncryptionInfo
@@ -252,7 +253,6 @@ def test_member_without_a_certificate_is_refused(on_net: Any, folder: Path) -> N
         peer = peer_credentials(KEY)
         authority = (folder / "ca.crt").read_bytes()
         with pytest.MonkeyPatch.context() as patch:
-            from dynamo_ray.wire import handshake_protocol
             from dynamo_ray.wire.tls.certificates import trust_context
 
             patch.setattr(handshake_protocol, "client_context", lambda *_: trust_context(authority))
@@ -276,7 +276,6 @@ def test_member_certificate_of_another_authority_is_refused(
         here = write(tmp_path / "here", authority)
         listener = await net.listen(options=speaking(str(here)))
         peer = peer_credentials(KEY)
-        from dynamo_ray.wire import handshake_protocol
         from dynamo_ray.wire.tls.certificates import load_certificates, trust_context
 
         with pytest.MonkeyPatch.context() as patch:
