@@ -29,6 +29,7 @@ AS_LEFT_OUT = {
     ("start", "encrypt"),
     ("start", "redis_port"),
     ("keys", "prefix"),
+    ("usage", "prefix"),
     ("keys", "after"),
     ("dump", "prefix"),
     ("get", "prefix"),

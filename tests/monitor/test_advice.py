@@ -136,7 +136,10 @@ def test_full_cluster_explains_itself_and_resumes_once_its_dead_keys_have_left(
         with pytest.raises(BatchError):
             for batch in range(100):
                 await client.put_many({f"{batch}:{i}": bytes(5000) for i in range(9)}, ttl_s=5)
-        for wait_s, advice in (2, "applied: delete keys, or add"), (5, "leave by themselves"):
+        for wait_s, advice in (
+            (2, "applied: delete keys .*usage.*, or add"),
+            (5, "leave by themselves"),
+        ):
             await asyncio.sleep(wait_s)
             with pytest.raises(ClusterFullError, match=advice):
                 await client.put("new", b"v")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import socket
 import sys
 
 from dynamo_ray.actors.ray_cluster.process_state import is_connected
@@ -19,6 +18,6 @@ def own_name() -> ClientName:
     if actor.startswith(REPLICA):
         deployment, _, actor = actor.removeprefix(REPLICA).rpartition("#")
     program = "" if is_worker or not sys.argv else os.path.basename(sys.argv[0])
-    texts = socket.gethostname(), program, job, actor, deployment.replace("#", "/")
+    texts = os.uname().nodename, program, job, actor, deployment.replace("#", "/")
     host, *more = (one.encode(errors="replace").decode() for one in texts)
     return ClientName(host, os.getpid(), *more)
