@@ -281,7 +281,8 @@ def test_each_documented_guarantee_and_invariant_names_its_test() -> None:
     rules = re.split(r"\n(?:- \*\*|### )", text)[1:]
     assert len(rules) >= 30
     assert [rule for rule in rules if "`tests/" not in rule] == []
-    promises = re.findall(r"^- \*\*(.+?)\.?\*\*", README.split("## Promises")[1], re.MULTILINE)
+    listed = PAGES["docs/using/limits.md"].split("\n## Promises")[1]
+    promises = re.findall(r"^- \*\*(.+?)\.?\*\*", listed, re.MULTILINE)
     assert len(promises) >= 5
     assert [promise for promise, _, tests in rows(table) if "`tests/" in tests] == promises
     assert set(judge(Calls(), Limits())) <= set(re.findall(r"`(\w+)`", table))

@@ -10,7 +10,7 @@ from dynamo_ray.sim.outside.limits import Limits
 
 
 def calls_answered(calls: Calls, limits: Limits) -> Iterator[str]:
-    """README: "Writes are accepted while a coordinator and any W nodes can be reached". guide.md
+    """limits.md: "Writes are accepted while a coordinator and any W nodes can be reached". guide.md
     has reads continue too. So no call fails once the cluster has settled after the last fault."""
     shared = chain(calls.changes, calls.shared_reads)
     for call in chain(calls.puts, calls.gets, shared, calls.locks, calls.others):
@@ -19,7 +19,7 @@ def calls_answered(calls: Calls, limits: Limits) -> Iterator[str]:
 
 
 def writes_accepted(calls: Calls, limits: Limits) -> Iterator[str]:
-    """README: "One faulty machine fails no call of another machine's client". So no write fails
+    """limits.md: "One faulty machine fails no call of another machine's client". So no write fails
     without a fault, and none with default options because of one other machine."""
     writes: list[Put | Change] = [*calls.puts, *calls.changes]
     of_key = by_key(writes)

@@ -57,8 +57,9 @@ def shared_values_of(calls: Calls, limits: Limits) -> list[SharedCalls]:
 
 
 def items_added(value: SharedCalls) -> Iterator[str]:
-    """README: "An error says what happened: either nothing was applied, or the write may have been
-    applied." So every item that is read comes from a change that had begun, and did not fail."""
+    """limits.md: "An error says what happened: either nothing was applied, or the write may have
+    been applied." So every item that is read comes from a change that had begun, and did not
+    fail."""
     for read, item, additions in value.shown():
         if not additions:
             yield f"{read} shows {item!r}, which no change can have added"
@@ -79,7 +80,7 @@ def items_kept(value: SharedCalls) -> Iterator[str]:
 
 
 def items_stay_removed(value: SharedCalls) -> Iterator[str]:
-    """README: "An item that was removed from a shared set stays removed." shared.md: "A removal
+    """limits.md: "An item that was removed from a shared set stays removed." shared.md: "A removal
     also begins with a read; if that read misses the item's addition, the item stays."""
     must_see = value.limits.must_see
     for read, item, additions in value.shown():

@@ -143,7 +143,8 @@ class Limits:
         """Return whether a read must reflect a write.
 
         guide.md: "To be sure that a read sees your earlier write, use R + W > N and pass
-        strict=True to both calls." README: "Replicas of ordinary keys converge once faults stop."
+        strict=True to both calls." limits.md: "Replicas of ordinary keys converge once faults
+        stop."
         """
         if write.outcome != OK or write.ended > read.began:
             return False

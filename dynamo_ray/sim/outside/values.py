@@ -101,8 +101,8 @@ def keys_of(calls: Calls, limits: Limits) -> list[KeyCalls]:
 
 
 def values_written(key: KeyCalls) -> Iterator[str]:
-    """README: "An error says what happened: either nothing was applied, or the write may have been
-    applied." So every value that is read comes from a put that had begun, and did not fail."""
+    """limits.md: "An error says what happened: either nothing was applied, or the write may have
+    been applied." So every value that is read comes from a put that had begun, and did not fail."""
     for get in key.gets:
         for value in sorted(get.values, key=repr):
             if value not in key.by_value or key.by_value[value].began > get.ended:
@@ -110,9 +110,9 @@ def values_written(key: KeyCalls) -> Iterator[str]:
 
 
 def values_kept(key: KeyCalls) -> Iterator[str]:
-    """README: "An acknowledged write is never lost", and "Conflicting values are kept if each write
-    passes the context of its read, and a put then beats a concurrent delete." A lifetime that ends
-    early breaks this rule too."""
+    """limits.md: "An acknowledged write is never lost", and "Conflicting values are kept if each
+    write passes the context of its read, and a put then beats a concurrent delete." A lifetime that
+    ends early breaks this rule too."""
     for get in key.gets:
         excused = key.may_miss(get)
         for put in key.puts:
@@ -138,7 +138,7 @@ def contexts_replace(key: KeyCalls) -> Iterator[str]:
 
 
 def puts_overwrite(key: KeyCalls) -> Iterator[str]:
-    """README: "A put or delete without a context overwrites every value that was acknowledged
+    """limits.md: "A put or delete without a context overwrites every value that was acknowledged
     before it began, if neither write is degraded."""
     limits, without_context = key.limits, [put for put in key.puts if put.context is None]
     for get in key.gets:
