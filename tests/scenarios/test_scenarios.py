@@ -58,10 +58,10 @@ def test_scenario_matches_recorded_output(path: Path, rewrite: bool) -> None:
 
 
 def test_table_of_resends_has_each_counted_way_with_a_scenario_that_takes_it() -> None:
-    _, *rows = re.findall(r"^\| (.+?) \|.*\| (.+) \|$", RESENDS.read_text("utf-8"), re.MULTILINE)
+    rows = re.findall(r"^\| \[(.+?)\]\((.+?)\) \|", RESENDS.read_text("utf-8"), re.MULTILINE)
     assert sorted(way for way, _ in rows) == sorted(WAYS)
     for way, link in rows:
-        path = (RESENDS.parent / link.partition("](")[2].rstrip(")")).resolve()
+        path = (RESENDS.parent / link).resolve()
         assert path in SCENARIOS and AGAIN + way in path.read_text("utf-8").splitlines(), way
 
 
