@@ -176,7 +176,7 @@ def test_every_message_kind_is_in_protocol_table() -> None:
 
 def commands(command: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
     inner = getattr(command, "commands", None)
-    if inner is None:
+    if inner is None or (path and command.invoke_without_command):
         yield path, command
     for name, one in (inner or {}).items():
         yield from commands(one, (*path, name))
