@@ -5,7 +5,7 @@ from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from datetime import date
 from decimal import Decimal
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from uuid import UUID
 
 import cloudpickle
@@ -18,6 +18,7 @@ from dynamo_ray import (
     ExactKeys,
     OperationTimeoutError,
     UnavailableError,
+    last_write_wins,
 )
 from tests.testing.pages import code_of
 
@@ -89,6 +90,109 @@ def test_cart_takes_clicks_on_both_sides_of_a_split(page, cluster):
     page.add_to_cart("ada", "milk", 4)
     assert page.cart_of("ada") == {"milk": 1, "tea": 2}
     assert len(page.carts.get(page.key_of("cart", "ada")).values) == 1
+
+
+@pytest.fixture
+def pass_hours(page, cluster):
+    """Give the recipes a clock that begins at a full hour, and return a function that moves it."""
+    now = [500_000 * 3600]
+    page.time = SimpleNamespace(time=lambda: now[0])
+
+    def move(hours):
+        now[0] += hours * 3600
+        cluster.advance(max(hours, 0) * 3600)
+
+    return move
+
+
+def sell(sales, *items):
+    for item in items:
+        sales.count(item)
+    sales.save()
+
+
+def bestsellers(page):
+    page.publish_bestsellers()
+    return page.store.with_options(resolver=last_write_wins).get("bestsellers").value
+
+
+def test_bestsellers_count_every_sale_of_racing_threads(page, cluster):
+    def work(at):
+        sales = page.Sales()
+        for sold in range(25):
+            sell(sales, "milk")
+            if (at, sold) == (0, 5):
+                cluster.kill("n1")
+
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(work, range(4), timeout=200))
+    assert bestsellers(page) == [("milk", 100)]
+
+
+def test_bestsellers_count_on_both_sides_of_a_split(page, cluster, pass_hours):
+    here, there, moving = page.Sales(), page.Sales(), page.Sales()
+    sell(moving, "milk")
+    cluster.split()
+    sell(here, "milk", "tea")
+    sell(moving, "milk")
+    cluster.switch_side()
+    with pytest.raises(UnavailableError):
+        page.exact.add("milk")
+    sell(there, "milk", "eggs")
+    sell(moving, "tea")
+    cluster.heal()
+    assert bestsellers(page) == [("milk", 4), ("tea", 2), ("eggs", 1)]
+
+
+def test_bestsellers_count_where_no_node_has_the_totals(page, cluster, pass_hours):
+    sales = page.Sales()
+    sell(sales, "milk")
+    cluster.split(owners=False)
+    sell(sales, "milk")
+    sell(sales, "tea")
+    cluster.heal()
+    assert len(page.counts.get(sales.key).values) == 2
+    assert bestsellers(page) == [("milk", 2), ("tea", 1)]
+
+
+def test_bestsellers_count_a_repeated_put_once(page, pass_hours, monkeypatch):
+    sales = page.Sales()
+    after_next(monkeypatch, "update", lose_the_reply, Client)
+    with pytest.raises(OperationTimeoutError):
+        sell(sales, "milk", "milk")
+    sales.save()
+    assert bestsellers(page) == [("milk", 2)]
+
+
+def test_bestsellers_keep_the_sales_of_an_hour_that_ends_in_an_outage(page, cluster, pass_hours):
+    sales, nodes = page.Sales(), ("n1", "n2", "n3")
+    for node in nodes:
+        cluster.kill(node)
+    with pytest.raises(UnavailableError):
+        sell(sales, "milk")
+    for node in nodes:
+        cluster.restart(node)
+    pass_hours(1)
+    sell(sales, "milk")
+    pass_hours(-1)  # a clock that is set back must not make the totals fall
+    sell(sales, "milk")
+    assert bestsellers(page) == [("milk", 3)]
+
+
+def test_bestsellers_cover_a_day_and_stay_bounded(page, pass_hours):
+    sales = page.Sales()
+    for hour in range(30):
+        pass_hours(1)
+        sell(sales, "milk", f"paper {hour}")
+    ranking = bestsellers(page)
+    assert ranking[0] == ("milk", 24) and len(ranking) == 10
+    assert len(list(page.store.keys("sales:"))) <= 25 and not sales.unsaved
+    pass_hours(0.9)
+    sell(sales, "tea")
+    pass_hours(23.2)  # its key still lives, but its hour has left the list
+    assert list(page.store.keys("sales:")) and bestsellers(page) == []
+    pass_hours(1)
+    assert not list(page.store.keys("sales:"))
 
 
 ODD_NAMES = "", "x" * 5000, "Zoë \0", 0, numpy.int64(1), UUID(int=7), b"\xff"
