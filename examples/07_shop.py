@@ -3,28 +3,72 @@
     pip install 'ray[serve]'
     python examples/07_shop.py
 
-The replicas of the shop hold no state. Carts are ordinary keys, which stay writable during
-failures. Sessions, order numbers and the lock are exact keys, on which all replicas agree.
+The catalogue, the carts and the sales figures are ordinary keys, which stay available on both sides
+of a network split. Sessions, order numbers and the lock are exact keys, on which all replicas of
+the shop agree. They need most of their nodes, so only one side of a split can log in and order.
 """
 
 import secrets
 import socket
+import subprocess
+import sysconfig
 import tempfile
+import time
 from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from decimal import Decimal
 from functools import reduce
+from pathlib import Path
+from typing import Any, Generic, TypeVar
 
 import requests
 from fastapi import FastAPI, HTTPException
+from pydantic import PositiveInt, TypeAdapter
 from ray import serve
 
 import dynamo_ray
 
+T = TypeVar("T")
 api = FastAPI()
+CATALOGUE = Path(__file__).with_name("catalogue.csv")
 SESSION_S = 3600  # a cart only grows, so each session has a new one
+HOURS = 24  # the bestseller list covers this many
+OUTAGE = dynamo_ray.UnavailableError, dynamo_ray.OperationTimeoutError
+
+# --- the catalogue
+
+
+@dataclass
+class Product:
+    sku: str
+    name: str
+    price: Decimal
+
+
+class Json(Generic[T]):
+    """A codec that reads the rows of `dynamo-ray load` into a class. See docs/using/codecs.md."""
+
+    def __init__(self, kind: type[T]) -> None:
+        self.adapter = TypeAdapter(kind)
+
+    def encode(self, value: T) -> bytes:
+        return self.adapter.dump_json(value, by_alias=True, round_trip=True, warnings="error")
+
+    def decode(self, data: bytes) -> T:
+        return self.adapter.validate_json(data, extra="forbid")
+
+
+def load_catalogue(cluster: str) -> None:
+    program = Path(sysconfig.get_path("scripts"), "dynamo-ray")
+    options = ["--key", "sku", "--prefix", "product:", "--cluster", cluster]
+    subprocess.run([program, "load", CATALOGUE, *options], check=True, timeout=120)
+
+
+# --- carts
 
 
 @dataclass
@@ -41,78 +85,152 @@ def merge_carts(siblings: Sequence[dynamo_ray.Sibling[Cart]]) -> Cart:
     return reduce(Cart.__or__, (one.value for one in siblings))
 
 
-@serve.deployment(num_replicas=2, ray_actor_options={"num_cpus": 0})
-@serve.ingress(api)
-class Shop:
-    def __init__(self, cluster: str) -> None:
-        self.store = dynamo_ray.connect(cluster, codec="objects", timeout_s=30)
-        self.carts = self.store.with_options(codec=Cart, resolver=merge_carts)
+# --- bestsellers, as in docs/using/recipes.md
 
-    def user_of(self, session: str) -> str:
-        if len(session) > 64 or not (found := self.store.exact.get(f"session:{session}")):
+
+def this_hour() -> int:
+    return int(time.time() // 3600)
+
+
+def highest(siblings: Sequence[dynamo_ray.Sibling[Counter[str]]]) -> Counter[str]:
+    """Merge the totals of one writer. They only rise, so the highest are the latest."""
+    return reduce(Counter.__or__, (one.value for one in siblings))
+
+
+class Sales:
+    """Counts what one replica sells in each hour, under a key that no other replica writes."""
+
+    def __init__(self, store: dynamo_ray.AsyncClient[Any]) -> None:
+        self.counts = store.with_options(resolver=highest)
+        self.hour, self.key, self.totals = 0, "", Counter[str]()
+        self.unsaved: dict[str, Counter[str]] = {}
+
+    def count(self, items: Counter[str]) -> None:
+        if self.hour != (hour := this_hour()):
+            self.hour, self.totals = hour, Counter()
+            self.key = f"sales:{hour}:{secrets.token_hex(8)}"
+        self.unsaved[self.key] = self.totals = self.totals + items
+
+    async def save(self) -> None:
+        for key, totals in list(self.unsaved.items()):
+            await self.counts.update(
+                key, lambda old, new=totals: new | (old or Counter()), ttl_s=HOURS * 3600
+            )
+            if self.unsaved.get(key) is totals:  # or another request has counted meanwhile
+                del self.unsaved[key]
+
+
+def publish_bestsellers(store: dynamo_ray.Client[Any]) -> None:
+    """Add up the totals of all replicas. A real shop lets one task do this every minute."""
+    sold = Counter[str]()
+    for key, found in store.with_options(resolver=highest).scan("sales:"):
+        if int(key.split(b":")[1]) > this_hour() - HOURS:
+            sold += found.value
+    store.put("bestsellers", sold.most_common(10))
+
+
+# --- the shop
+
+
+class Shop:
+    async def __init__(self, cluster: str) -> None:  # Serve awaits it in the replica's event loop
+        self.store = await dynamo_ray.connect_async(
+            cluster, codec="objects", resolver=dynamo_ray.last_write_wins, timeout_s=30
+        )
+        self.products = self.store.with_options(codec=Json(Product))
+        self.carts = self.store.with_options(codec=Cart, resolver=merge_carts)
+        self.sales = Sales(self.store)
+
+    async def user_of(self, session: str) -> str:
+        if len(session) > 64 or not (found := await self.store.exact.get(f"session:{session}")):
             raise HTTPException(401, "please log in")
         return found.value["user"]
 
+    async def product(self, item: str) -> Product:
+        if len(item) > 64 or not (product := (await self.products.get(f"product:{item}")).value):
+            raise HTTPException(404, "there is no such product")
+        return product
+
     @api.post("/login")
-    def login(self, user: str) -> str:
+    async def login(self, user: str) -> str:
         session = secrets.token_hex()
         login = {"user": user, "since": datetime.now(UTC)}
-        self.store.exact.put(f"session:{session}", login, ttl_s=SESSION_S)
+        await self.store.exact.put(f"session:{session}", login, ttl_s=SESSION_S)
         return session
 
     @api.post("/cart")
-    def choose(self, session: str, item: str, click_id: str, count: int = 1) -> None:
-        self.user_of(session)
+    async def choose(self, session: str, item: str, click_id: str, count: PositiveInt = 1) -> None:
+        with suppress(*OUTAGE):  # take the click anyway, because the checkout checks the session
+            await self.user_of(session)
+        await self.product(item)
         click = Cart({(click_id, item, count)})  # a request that is sent again has the same id
-        self.carts.update(f"cart:{session}", lambda cart: (cart or Cart()) | click, ttl_s=SESSION_S)
+        await self.carts.update(
+            f"cart:{session}", lambda cart: (cart or Cart()) | click, ttl_s=SESSION_S
+        )
 
     @api.post("/checkout")
-    def checkout(self, session: str) -> int | None:
+    async def checkout(self, session: str) -> int | None:
         """Turn the cart into an order, and return its number, or None if the cart is empty."""
-        user = self.user_of(session)
+        user, key = await self.user_of(session), f"cart:{session}"
         # Without the lock, a double click would order the cart twice. With `strict`, the next
         # holder sees that order even during a network split. Without `wait_s`, requests would pile
         # up in an outage.
-        with self.store.exact.lock(f"checkout:{user}", ttl_s=30, wait_s=60):
-            found = self.carts.get(f"cart:{session}", strict=True)
+        async with self.store.exact.lock(f"checkout:{user}", ttl_s=30, wait_s=60):
+            found = await self.carts.get(key, strict=True)
             cart, items = found.value or Cart(), Counter[str]()
             for _, item, count in cart.clicks - cart.ordered:
                 items[item] += count
             if not items:
                 return None
-            number = self.store.exact.add("last-order")
-            self.store.exact.put(f"order:{number}", {"user": user, "items": dict(items)})
+            total = sum([(await self.product(item)).price * items[item] for item in items])
+            number = await self.store.exact.add("last-order")
+            order = {"user": user, "items": dict(items), "total": total}
+            await self.store.exact.put(f"order:{number}", order)
+            self.sales.count(items)
             cart.ordered |= cart.clicks
-            self.carts.put(f"cart:{session}", cart, found.context, ttl_s=SESSION_S, strict=True)
-            return number
+            await self.carts.put(key, cart, found.context, ttl_s=SESSION_S, strict=True)
+        with suppress(*OUTAGE):  # the order stands, and this replica's next one saves both
+            await self.sales.save()
+        return number
+
+    @api.get("/bestsellers")
+    async def bestsellers(self) -> dict[str, int]:
+        ranking = (await self.store.get("bestsellers")).value or []
+        return {(await self.product(item)).name: sold for item, sold in ranking}
 
 
 def go_shopping(cluster: dynamo_ray.Cluster, port: int) -> None:
-    def post(path: str, **params: str):
-        reply = requests.post(f"http://127.0.0.1:{port}/{path}", params=params, timeout=120)
+    def ask(method: str, path: str, **params: str) -> Any:
+        url = f"http://127.0.0.1:{port}/{path}"
+        reply = requests.request(method, url, params=params, timeout=120)
         reply.raise_for_status()
         return reply.json()
 
-    sessions = [post("login", user=user) for user in ("ada", "bob", "eve", "joe")]
+    def click(session: str, item: str) -> None:
+        ask("POST", "cart", session=session, item=item, click_id=secrets.token_hex(8))
+
+    sessions = [ask("POST", "login", user=user) for user in ("ada", "bob", "eve", "joe")]
     with ThreadPoolExecutor(8) as browsers:
         clicks = [
-            browsers.submit(post, "cart", session=session, item=item, click_id=secrets.token_hex(8))
+            browsers.submit(click, session, item)
             for session in sessions
-            for item in ("book", "lamp", "pen")
+            for item in ("pen", "book", "pen", "lamp", "book", "pen")
         ]
         clicks[0].result()
         cluster.kill_node("n2")
         print("killed the storage node n2")
-        for click in clicks:
-            click.result()
+        for one in clicks:
+            one.result()
         # Every customer clicks twice.
-        numbers = browsers.map(lambda session: post("checkout", session=session), sessions * 2)
+        numbers = browsers.map(lambda one: ask("POST", "checkout", session=one), sessions * 2)
         placed = sorted(filter(None, numbers))
 
     with cluster.connect(codec="objects", timeout_s=30) as store:
         orders = [found.value for _, found in store.exact.scan("order:")]
+        publish_bestsellers(store)
     print(*orders, sep="\n")
-    print(f"orders {placed} hold {sum(len(order['items']) for order in orders)} items")
+    print(f"orders {placed} are worth {sum(order['total'] for order in orders)}")
+    print("bestsellers:", ask("GET", "bestsellers"))
 
 
 def main() -> None:
@@ -120,11 +238,14 @@ def main() -> None:
         tempfile.TemporaryDirectory() as folder,
         dynamo_ray.start("webshop", nodes=3, data_dir=folder) as cluster,
     ):
+        load_catalogue(cluster.name)
         with socket.create_server(("127.0.0.1", 0)) as unused:
             port = unused.getsockname()[1]
+        replicated = serve.deployment(num_replicas=2, ray_actor_options={"num_cpus": 0})
+        shop = replicated(serve.ingress(api)(Shop)).bind(cluster.name)
         try:
             serve.start(http_options={"host": "127.0.0.1", "port": port})
-            serve.run(Shop.bind(cluster.name), logging_config={"enable_access_log": False})
+            serve.run(shop, logging_config={"enable_access_log": False})
             go_shopping(cluster, port)
         finally:
             serve.shutdown()

@@ -15,7 +15,10 @@ PROMISED = {
     "04_leader.py": "the schedule  ['by bob']",
     "05_once_only.py": "149,997, and it should be 149,997",
     "06_agent.py": "each of the 8 steps is in the plan once, by 2 actors",
-    "07_shop.py": "orders [1, 2, 3, 4] hold 12 items",
+    "07_shop.py": (
+        "orders [1, 2, 3, 4] are worth 505.20\n"
+        "bestsellers: {'Fountain pen': 12, 'Dynamo, annotated': 8, 'Reading lamp': 4}"
+    ),
     "08_features.py": "5,000 of 5,000 rows came back unchanged",
 }
 IN_CI = ("01_quickstart.py", "03_conflicts.py")
