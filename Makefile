@@ -44,7 +44,7 @@ help:
 	@echo 'make cluster-test  test cluster.yaml on hosts in network namespaces (needs root)'
 	@echo 'make redis-test    run the tests of Redis clients against a cluster (needs npm)'
 	@echo 'make soak          run all tests, with seeds=$(seeds) simulated clusters'
-	@echo 'make docs          generate docs/reference/api.md from the docstrings'
+	@echo 'make docs          generate docs/reference/api.md, and build a site with search in build/docs'
 	@echo 'make wheel         build a wheel for this system and a source archive in build/packages'
 	@echo 'make clean         remove caches and built packages, but not .venv'
 
@@ -103,6 +103,7 @@ format: setup
 
 docs: setup
 	@$(run) docs.generate_api
+	@$(run) docs.generate_site
 
 bench: setup
 	@$(run) benchmarks latency_across_failure
