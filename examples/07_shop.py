@@ -62,6 +62,9 @@ class Json(Generic[T]):
         return self.adapter.validate_json(data, extra="forbid")
 
 
+PRODUCTS = Json(Product)  # here, because pydantic cannot inspect a dataclass that Ray has pickled
+
+
 def load_catalogue(cluster: str) -> None:
     program = Path(sysconfig.get_path("scripts"), "dynamo-ray")
     options = ["--key", "sku", "--prefix", "product:", "--cluster", cluster]
@@ -137,7 +140,7 @@ class Shop:
         self.store = await dynamo_ray.connect_async(
             cluster, codec="objects", resolver=dynamo_ray.last_write_wins, timeout_s=30
         )
-        self.products = self.store.with_options(codec=Json(Product))
+        self.products = self.store.with_options(codec=PRODUCTS)
         self.carts = self.store.with_options(codec=Cart, resolver=merge_carts)
         self.sales = Sales(self.store)
 

@@ -1,11 +1,13 @@
 """Runs the shop of examples/07_shop.py without Ray, while a node dies and the network splits."""
 
 import asyncio
+import pickle
 import runpy
 from contextlib import asynccontextmanager
 from decimal import Decimal
 from types import SimpleNamespace
 
+import cloudpickle
 import pytest
 
 import dynamo_ray
@@ -31,8 +33,8 @@ def store(dynamo_ray_cluster):
 
 @asynccontextmanager
 async def replica(example):
-    """Create a replica as Serve does, which awaits the constructor."""
-    shop = object.__new__(example.Shop)
+    """Create a replica as Serve does, which pickles the class and awaits its constructor."""
+    shop = object.__new__(pickle.loads(cloudpickle.dumps(example.Shop)))
     await shop.__init__("webshop")
     async with shop.store, asyncio.timeout(200):
         yield shop
