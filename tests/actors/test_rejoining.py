@@ -126,9 +126,11 @@ def test_drained_node_with_a_lost_disk_stays_drained(ray_here: str, tmp_path: Pa
         os.kill(before, signal.SIGKILL)
 
         deadline = time.monotonic() + 90
-        while (node := fleet.describe(fleet.members("drained"), 5)["n1"])["state"] != "up":
+        node = DOWN  # until a keeper has restarted it, the node has no actor
+        while node["state"] != "up":
             assert time.monotonic() < deadline, node
             time.sleep(0.2)
+            node = fleet.describe(fleet.members("drained"), 5).get("n1", DOWN)
         assert (node["weight"], node["owned"]) == (0, 0)
 
 
