@@ -32,10 +32,11 @@ from benchmarks.questions.latency_across_failure.__main__ import ORDINARY, selec
 from benchmarks.questions.latency_across_failure.clusters import dynamo_in, exact_keys_in
 from benchmarks.questions.latency_across_failure.etcd import running_etcd
 from benchmarks.questions.latency_across_failure.hangs import Hangs, hang_table
+from benchmarks.questions.latency_across_failure.headline import headline_table
 from benchmarks.questions.latency_across_failure.picture import curve_of, svg_of
 from benchmarks.questions.latency_across_failure.rounds import measure_round
 from benchmarks.questions.latency_across_failure.sentinel import watched_redis
-from benchmarks.questions.latency_across_failure.table import Results, table
+from benchmarks.questions.latency_across_failure.table import Results, Speed, table
 
 
 class Scripted:
@@ -212,3 +213,17 @@ def test_hangs_are_reported_by_their_median_and_their_worst() -> None:
         "| lowest pace after it wakes | 0.30 × | 0.10 × |",
         "Calls failed: 4. Puts lost: 0.",
     ]
+
+
+def test_headline_has_a_column_for_each_store_with_the_median_round_and_the_higher_tail() -> None:
+    def runs(get_s: float, put_s: float) -> list[Run]:
+        return [Run([get_s] * 2000, [put_s] * 2000)]
+
+    faults = {Fault("node", KILLED): runs(0.07, 0.05), Fault("node", HUNG): runs(0.02, 0.03)}
+    speeds = [Speed(1e-4 * times, 2e-4 * times, 3e4 / times, 1e4 / times) for times in (1, 2, 9)]
+    head, _, *rows = headline_table(
+        {"ours": Results({None: runs(0.004, 0.005)} | faults, [], speeds)}
+    )
+    assert head == "| from one Python client | ours |"
+    cells = [row.split(" | ")[1].removesuffix(" |") for row in rows]
+    assert cells == ["200 µs; 400 µs", "15,000; 5,000", "5.00 ms", "70.0 ms", "30.0 ms"]
