@@ -25,7 +25,7 @@ def prefix_finder(starts: Sequence[bytes]) -> Callable[[bytes], re.Match[bytes] 
 
 
 class Tally:
-    """What some partitions hold of one kind of keys. Bytes are those of one copy.
+    """The sums of one kind of keys in some partitions. Bytes are those of one copy.
 
     - `prefixes`, and their sum `live`: (bytes, keys, bytes without a lifetime) of keys with a value
     - `dead`: (bytes, keys) of those that are deleted or expired

@@ -67,7 +67,7 @@ class SlowCall:
 
 @dataclass(frozen=True, slots=True)
 class Activity:
-    """Who called a cluster during a sample, and its slow calls of the last day.
+    """The busiest keys and clients of a sample, and the slow calls of the last day.
 
     Each key of a batch counts. `keys` and `clients` begin with the busiest, and `slow_calls` with
     the latest. `notes` says what is estimated or was not seen.

@@ -1,4 +1,4 @@
-"""What the results of `usage` and `activity` share: kinds of keys, and their form in JSON."""
+"""Helpers for `usage` and `activity`: kinds of keys, errors, and the results' form in JSON."""
 
 from __future__ import annotations
 

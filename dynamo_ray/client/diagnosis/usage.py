@@ -41,7 +41,7 @@ class KeyUsage:
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """What takes the memory under a prefix. Bytes are those of one copy, with keys and clocks.
+    """The keys and bytes under a prefix. Bytes are those of one copy, with keys and clocks.
 
     `prefixes`, `largest` and `most_siblings` begin with the highest. The `dead` keys are deleted or
     expired, and count nowhere else. `notes` says what is estimated or was not seen.

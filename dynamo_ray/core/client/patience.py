@@ -12,7 +12,7 @@ CROWDED_S = 1.0
 
 
 class Sign(Enum):
-    """What a client's attempts to connect have shown."""
+    """The sign of life that a client's attempts to connect have found."""
 
     NONE = auto()
     QUEUED = auto()  # nothing yet, because they wait behind other clients' that get answers

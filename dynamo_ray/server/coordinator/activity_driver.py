@@ -52,7 +52,8 @@ class ActivityDriver:
         self._slow = SlowCalls()
 
     def start(self) -> None:
-        """Let the fast path note slow calls. Not in a client, whose callers' threads run it."""
+        """Make the fast path note slow calls."""
+        # A coordinator inside a client never calls this: its callers' threads must run no Python.
         if self.fast_path is not None:
             self.fast_path.note_calls_from(SLOW_S)
 
