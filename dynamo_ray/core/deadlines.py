@@ -25,10 +25,8 @@ class Deadlines(Generic[T]):
     @property
     def earliest(self) -> float:
         """The earliest deadline, or infinity if there is none."""
-        heap = self._heap
-        while heap and self._entries.get(heap[0][2]) is not heap[0]:
-            heappop(heap)
-        return heap[0][0] if heap else inf
+        self._drop_stale()
+        return self._heap[0][0] if self._heap else inf
 
     def set(self, item: T, due: float) -> None:
         self._count += 1
@@ -38,6 +36,7 @@ class Deadlines(Generic[T]):
 
     def discard(self, item: T) -> None:
         if self._entries.pop(item, None) is not None:
+            self._drop_stale()  # an item may keep much memory alive
             self._compact()
 
     def pop_due(self, now: float, most: float = inf) -> list[T]:
@@ -47,6 +46,11 @@ class Deadlines(Generic[T]):
             due.append(heappop(self._heap)[2])
             del self._entries[due[-1]]
         return due
+
+    def _drop_stale(self) -> None:
+        heap = self._heap
+        while heap and self._entries.get(heap[0][2]) is not heap[0]:
+            heappop(heap)
 
     def _compact(self) -> None:
         assert len(self._heap) >= len(self._entries)
