@@ -177,7 +177,7 @@ class Batch:
             if len(awaited) < len(batch):
                 rows, futures, times = zip(*awaited, strict=True)
                 columns, weight = tuple(zip(*rows, strict=True)), 0
-            on_answer = partial(self._on_answer, self._queue.on_sent(awaited, now))
+            on_answer = partial(self._on_answer, self._queue.on_sent(awaited, now), futures)
             awaits = partial(_is_awaited, futures)
             self._sender.send(columns, self._options, times[0], on_answer, awaits, weight)
         if self._waiting:
@@ -231,8 +231,10 @@ class Batch:
         if waiting:
             self._set_timer()
 
-    def _on_answer(self, batch: SentBatch[_Waiting], answer: Answer) -> None:
-        self._settle([future for _, future, _ in batch.rows], answer)
+    def _on_answer(
+        self, batch: SentBatch[_Waiting], futures: Sequence[asyncio.Future[Any]], answer: Answer
+    ) -> None:
+        self._settle(futures, answer)
         # Only overload is a reason to hold back further batches while some keys are sent anew.
         if answer.reason is Reason.OVERLOAD or batch not in self._queue.in_flight:
             return

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from hashlib import blake2b
 from math import floor
@@ -138,6 +138,8 @@ class Request:
         if held is not None:
             traffic.ended(*held, None if answer.reason is Reason.SECOND_PUT else answer.reply)
         self.on_answer(answer)
+        if held is not None:
+            traffic.check_idle()  # only now, because an answered batch begins a burst
 
 
 def encoded(attempt: Attempt[Channel]) -> tuple[int, tuple[Any, ...]]:
@@ -154,9 +156,7 @@ def _with_window(attempt: Attempt[Channel]) -> Any:
     # The clocks are read in this order so that a pause of the process cannot prolong the window.
     remote_ms = attempt.coordinator.earliest_remote_ms()
     left_ms = floor((attempt.mint_by - asyncio.get_running_loop().time()) * 1000)
-    return replace(
-        message, options=message.options._replace(mint_by_ms=max(1, remote_ms + left_ms))
-    )
+    return message.with_options(message.options._replace(mint_by_ms=max(1, remote_ms + left_ms)))
 
 
 def _decoded(kind: int, fields: list[Any]) -> Any:

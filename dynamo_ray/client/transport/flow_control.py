@@ -99,7 +99,10 @@ class FlowControl:
         self.on_busy(True)
 
     def ended(self, weight: int, sent_at: float, reply: Any) -> None:
-        """Take a request out of the window. A `reply` of None counts as a success."""
+        """Take a request out of the window, and leave `check_idle` to the caller.
+
+        A `reply` of None counts as a success.
+        """
         now, congested = self.loop.time(), 0
         if isinstance(reply, Refused):
             congested = reply.code in CONGESTED
@@ -119,7 +122,6 @@ class FlowControl:
                     self._is_waking = False
             finally:
                 self._is_granting = self._is_waking = False
-            self._check_idle()
 
     def begin_burst(self) -> None:
         """Batch the client's operations until `end_burst`, instead of sending each one at once."""
@@ -128,7 +130,7 @@ class FlowControl:
 
     def end_burst(self) -> None:
         self.bursts -= 1
-        self._check_idle()
+        self.check_idle()
 
     @property
     def is_congested(self) -> bool:
@@ -139,6 +141,7 @@ class FlowControl:
     def is_busy(self) -> bool:
         return bool(self._held or self._window.in_flight or self.bursts)
 
-    def _check_idle(self) -> None:
+    def check_idle(self) -> None:
+        """Open the fast path if nothing is in flight."""
         if not self.is_busy:
             self.on_busy(False)

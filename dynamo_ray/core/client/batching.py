@@ -63,8 +63,12 @@ class BatchQueue(Generic[R]):
         """Dequeue the operations for one request. The first is taken even if over `max_size`."""
         count = min(max_rows, len(self.rows))
         if self._size_of is None:
-            return [self.rows.popleft() for _ in range(count)]
-        rows, size = list[R](), 0
+            if count < len(self.rows):
+                return [self.rows.popleft() for _ in range(count)]
+            rows = list(self.rows)
+            self.rows.clear()
+            return rows
+        rows, size = [], 0
         while len(rows) < count:
             size += self._size_of(self.rows[0])
             if rows and size > max_size:

@@ -101,7 +101,7 @@ class OpenWindows(dict[Any, _Window]):
 
     def open(self, attempt: Any) -> None:
         rows, contexts = attempt.rows, attempt.message.contexts
-        if any(one is not None for one in contexts):
+        if contexts.count(None) < len(contexts):
             rows = [row for row, context in zip(rows, contexts, strict=True) if context is None]
         self[attempt] = _Window(rows, attempt.mint_by + MARGIN_S)
 
