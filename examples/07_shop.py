@@ -4,11 +4,13 @@
     python examples/07_shop.py
 
 The catalogue, the carts and the sales figures are ordinary keys, which stay available on both sides
-of a network split. Sessions, order numbers and the lock are exact keys, on which all replicas of
-the shop agree. They need most of their nodes, so only one side of a split can log in and order.
+of a network split. Sessions, orders and the lock are exact keys, on which all replicas of the shop
+agree. They need most of their nodes, so only one side of a split can log in and order.
 """
 
+import asyncio
 import secrets
+import shutil
 import socket
 import subprocess
 import sysconfig
@@ -37,6 +39,7 @@ api = FastAPI()
 CATALOGUE = Path(__file__).with_name("catalogue.csv")
 SESSION_S = 3600  # a cart only grows, so each session has a new one
 HOURS = 24  # the bestseller list covers this many
+RETRY_S = 5
 OUTAGE = dynamo_ray.UnavailableError, dynamo_ray.OperationTimeoutError
 
 # --- the catalogue
@@ -66,7 +69,7 @@ PRODUCTS = Json(Product)  # here, because pydantic cannot inspect a dataclass th
 
 
 def load_catalogue(cluster: str) -> None:
-    program = Path(sysconfig.get_path("scripts"), "dynamo-ray")
+    program = shutil.which("dynamo-ray", path=sysconfig.get_path("scripts")) or "dynamo-ray"
     options = ["--key", "sku", "--prefix", "product:", "--cluster", cluster]
     subprocess.run([program, "load", CATALOGUE, *options], check=True, timeout=120)
 
@@ -77,10 +80,9 @@ def load_catalogue(cluster: str) -> None:
 @dataclass
 class Cart:
     clicks: set[tuple[str, str, int]] = field(default_factory=set)  # id, item and count
-    ordered: set[tuple[str, str, int]] = field(default_factory=set)  # kept, or they could return
 
     def __or__(self, other: "Cart") -> "Cart":
-        return Cart(self.clicks | other.clicks, self.ordered | other.ordered)
+        return Cart(self.clicks | other.clicks)
 
 
 def merge_carts(siblings: Sequence[dynamo_ray.Sibling[Cart]]) -> Cart:
@@ -107,6 +109,7 @@ class Sales:
         self.counts = store.with_options(resolver=highest)
         self.hour, self.key, self.totals = 0, "", Counter[str]()
         self.unsaved: dict[str, Counter[str]] = {}
+        self.retries = asyncio.create_task(self.keep_saving())
 
     def count(self, items: Counter[str]) -> None:
         if self.hour != (hour := this_hour()):
@@ -115,12 +118,18 @@ class Sales:
         self.unsaved[self.key] = self.totals = self.totals + items
 
     async def save(self) -> None:
-        for key, totals in list(self.unsaved.items()):
-            await self.counts.update(
-                key, lambda old, new=totals: new | (old or Counter()), ttl_s=HOURS * 3600
-            )
-            if self.unsaved.get(key) is totals:  # or another request has counted meanwhile
-                del self.unsaved[key]
+        with suppress(dynamo_ray.DynamoError):  # the totals stay unsaved until a retry
+            for key, totals in list(self.unsaved.items()):
+                await self.counts.update(
+                    key, lambda old, new=totals: new | (old or Counter()), ttl_s=HOURS * 3600
+                )
+                if self.unsaved.get(key) is totals:  # or another request has counted meanwhile
+                    del self.unsaved[key]
+
+    async def keep_saving(self) -> None:
+        while True:
+            await asyncio.sleep(RETRY_S)
+            await self.save()
 
 
 def publish_bestsellers(store: dynamo_ray.Client[Any]) -> None:
@@ -174,32 +183,34 @@ class Shop:
     @api.post("/checkout")
     async def checkout(self, session: str) -> int | None:
         """Turn the cart into an order, and return its number, or None if the cart is empty."""
-        user, key = await self.user_of(session), f"cart:{session}"
-        # Without the lock, a double click would order the cart twice. With `strict`, the next
-        # holder sees that order even during a network split. Without `wait_s`, requests would pile
-        # up in an outage.
+        user, key = await self.user_of(session), f"orders:{session}"
+        # With the lock, a double click waits instead of failing. Without `wait_s`, requests would
+        # pile up in an outage.
         async with self.store.exact.lock(f"checkout:{user}", ttl_s=30, wait_s=60):
-            found = await self.carts.get(key, strict=True)
-            cart, items = found.value or Cart(), Counter[str]()
-            for _, item, count in cart.clicks - cart.ordered:
+            cart = (await self.carts.get(f"cart:{session}")).value or Cart()
+            found = await self.store.exact.get(key)
+            orders, items = found.value or [], Counter[str]()
+            clicks = cart.clicks.difference(*(order["clicks"] for order in orders))
+            for _, item, count in clicks:
                 items[item] += count
             if not items:
                 return None
             total = sum([(await self.product(item)).price * items[item] for item in items])
             number = await self.store.exact.add("last-order")
-            order = {"user": user, "items": dict(items), "total": total}
-            await self.store.exact.put(f"order:{number}", order)
+            order = {"number": number, "user": user, "items": dict(items), "total": total}
+            # One conditional write places the order and uses up its clicks, so a checkout that is
+            # repeated after a time-out cannot order them again.
+            orders = [*orders, order | {"clicks": clicks}]
+            await self.store.exact.put(key, orders, if_version=found.version)
             self.sales.count(items)
-            cart.ordered |= cart.clicks
-            await self.carts.put(key, cart, found.context, ttl_s=SESSION_S, strict=True)
-        with suppress(*OUTAGE):  # the order stands, and this replica's next one saves both
-            await self.sales.save()
+        await self.sales.save()
         return number
 
     @api.get("/bestsellers")
     async def bestsellers(self) -> dict[str, int]:
         ranking = (await self.store.get("bestsellers")).value or []
-        return {(await self.product(item)).name: sold for item, sold in ranking}
+        found = [(await self.products.get(f"product:{item}"), sold) for item, sold in ranking]
+        return {product.value.name: sold for product, sold in found if product}
 
 
 def go_shopping(cluster: dynamo_ray.Cluster, port: int) -> None:
@@ -229,9 +240,10 @@ def go_shopping(cluster: dynamo_ray.Cluster, port: int) -> None:
         placed = sorted(filter(None, numbers))
 
     with cluster.connect(codec="objects", timeout_s=30) as store:
-        orders = [found.value for _, found in store.exact.scan("order:")]
+        orders = [order for _, found in store.exact.scan("orders:") for order in found.value]
         publish_bestsellers(store)
-    print(*orders, sep="\n")
+    for order in orders:
+        print(order["number"], order["user"], order["items"], order["total"])
     print(f"orders {placed} are worth {sum(order['total'] for order in orders)}")
     print("bestsellers:", ask("GET", "bestsellers"))
 

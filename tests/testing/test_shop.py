@@ -41,7 +41,9 @@ async def replica(example):
 
 
 def orders(store):
-    return [found.value for _, found in store.exact.scan("order:")]
+    placed = [order for _, found in store.exact.scan("orders:") for order in found.value]
+    placed.sort(key=lambda order: order["number"])
+    return [{name: order[name] for name in ("user", "items", "total")} for order in placed]
 
 
 def test_shop_sells_each_click_once_while_a_node_dies(example, store, dynamo_ray_cluster):
@@ -110,9 +112,40 @@ def test_shop_refuses_strangers_and_saves_its_sales_after_an_error(example, stor
             with monkeypatch.context() as patch:
                 patch.setattr(shop.sales, "counts", SimpleNamespace(update=time_out))
                 assert await shop.checkout(session) == 1
-            await shop.choose(session, "pen", "second")
-            assert await shop.checkout(session) == 2
-            example.publish_bestsellers(store)
-            assert await shop.bestsellers() == {PEN: 2}
+            while await shop.bestsellers() != {PEN: 1}:  # without another order
+                await asyncio.sleep(0.2)
+                example.publish_bestsellers(store)
+            store.delete("product:pen")
+            assert await shop.bestsellers() == {}
 
     asyncio.run(go_shopping())
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+def test_checkout_that_is_repeated_after_a_time_out_orders_once(
+    example, store, monkeypatch, is_late
+):
+    put, delayed = dynamo_ray.AsyncExactKeys.put, []
+
+    async def timing_out(exact, key, *value, **options):
+        if not str(key).startswith("orders:"):
+            return await put(exact, key, *value, **options)
+        monkeypatch.setattr(dynamo_ray.AsyncExactKeys, "put", put)
+        write = put(exact, key, *value, **options)
+        delayed.append(write) if is_late else await write
+        raise dynamo_ray.OperationTimeoutError(0, 0, True, "no reply came")
+
+    async def go_shopping():
+        async with replica(example) as one, replica(example) as other:
+            session = await one.login("ada")
+            await one.choose(session, "pen", "first")
+            monkeypatch.setattr(dynamo_ray.AsyncExactKeys, "put", timing_out)
+            with pytest.raises(dynamo_ray.OperationTimeoutError):
+                await one.checkout(session)
+            await other.choose(session, "book", "second")
+            assert await other.checkout(session) == 2
+            await asyncio.gather(*delayed, return_exceptions=True)
+
+    asyncio.run(go_shopping())
+    expected = [{"pen": 1, "book": 1}] if is_late else [{"pen": 1}, {"book": 1}]
+    assert [order["items"] for order in orders(store)] == expected
