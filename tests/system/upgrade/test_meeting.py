@@ -32,6 +32,7 @@ from tests.system.upgrade.releases import COMMITS, HERE, ROOT, release, sources
 
 PAGE = ROOT / "docs/reference/earlier-releases.md"
 SOME_S = 0.5
+WITHOUT_EXACT_KEYS = "0.1.0", "0.2.0"
 
 
 @contextmanager
@@ -81,7 +82,7 @@ def test_clients_and_clusters_of_different_releases_work_together(
             assert result["failed"] == [] and result["requests"] > 10
             number = version.partition(",")[0] if client is old else dynamo_ray.__version__
             assert result["version"] == number
-    if version < "0.3":
+    if version in WITHOUT_EXACT_KEYS:
         with running(old, "serving.py", str(tmp_path / "again")) as server:
             address, token = server.stdout.readline().split()
             with dynamo_ray.connect(address=address, token=token) as client:
@@ -121,7 +122,7 @@ def test_current_node_joins_a_cluster_of_each_earlier_release(version: str, tmp_
 
     async def scenario(address: str, token: str) -> None:
         async with await dynamo_ray.connect_async(address=address, token=token) as client:
-            spaces = [client] if version < "0.3" else [client, client.exact]
+            spaces = [client] if version in WITHOUT_EXACT_KEYS else [client, client.exact]
             for space in spaces:
                 await space.put_many(keys)
             node = await joined(address, secret, tmp_path / "n4")
