@@ -9,6 +9,7 @@ agree. They need most of their nodes, so only one side of a split can log in and
 """
 
 import asyncio
+import logging
 import secrets
 import shutil
 import socket
@@ -118,13 +119,15 @@ class Sales:
         self.unsaved[self.key] = self.totals = self.totals + items
 
     async def save(self) -> None:
-        with suppress(dynamo_ray.DynamoError):  # the totals stay unsaved until a retry
+        try:
             for key, totals in list(self.unsaved.items()):
                 await self.counts.update(
                     key, lambda old, new=totals: new | (old or Counter()), ttl_s=HOURS * 3600
                 )
                 if self.unsaved.get(key) is totals:  # or another request has counted meanwhile
                     del self.unsaved[key]
+        except dynamo_ray.DynamoError as error:  # the orders stand, and `keep_saving` tries again
+            logging.warning("cannot save the sales yet: %s", error)
 
     async def keep_saving(self) -> None:
         while True:
@@ -182,12 +185,12 @@ class Shop:
 
     @api.post("/checkout")
     async def checkout(self, session: str) -> int | None:
-        """Turn the cart into an order, and return its number, or None if the cart is empty."""
+        """Order the clicks that no order has yet. Return its number, or None if there are none."""
         user, key = await self.user_of(session), f"orders:{session}"
         # With the lock, a double click waits instead of failing. Without `wait_s`, requests would
         # pile up in an outage.
         async with self.store.exact.lock(f"checkout:{user}", ttl_s=30, wait_s=60):
-            cart = (await self.carts.get(f"cart:{session}")).value or Cart()
+            cart = (await self.carts.get(f"cart:{session}", strict=True)).value or Cart()
             found = await self.store.exact.get(key)
             orders, items = found.value or [], Counter[str]()
             clicks = cart.clicks.difference(*(order["clicks"] for order in orders))
@@ -202,7 +205,7 @@ class Shop:
             # repeated after a time-out cannot order them again.
             orders = [*orders, order | {"clicks": clicks}]
             await self.store.exact.put(key, orders, if_version=found.version)
-            self.sales.count(items)
+            self.sales.count(items)  # not after a time-out, so the list can miss an order
         await self.sales.save()
         return number
 

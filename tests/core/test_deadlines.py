@@ -9,7 +9,7 @@ class Item:
     pass
 
 
-def test_items_that_end_before_their_deadlines_are_freed_at_once():
+def test_discarded_items_are_freed_once_no_earlier_item_is_left():
     deadlines, items = Deadlines(), [Item(), Item(), Item()]
     for due, item in enumerate(items):
         deadlines.set(item, due)

@@ -144,7 +144,9 @@ def test_checkout_that_is_repeated_after_a_time_out_orders_once(
                 await one.checkout(session)
             await other.choose(session, "book", "second")
             assert await other.checkout(session) == 2
-            await asyncio.gather(*delayed, return_exceptions=True)
+            if is_late:
+                with pytest.raises(dynamo_ray.ConditionFailedError):
+                    await delayed[0]
 
     asyncio.run(go_shopping())
     expected = [{"pen": 1, "book": 1}] if is_late else [{"pen": 1}, {"book": 1}]
