@@ -55,7 +55,7 @@ tests:
           - exp_labels: {cluster: c, severity: page}
             exp_annotations:
               summary: "Cluster c: 0.4975% of operations fail or are refused"
-              runbook: "docs/operating/troubleshooting.md, section Warnings of status: `dynamo-ray status` shows which members are down, and the impact."
+              runbook: "docs/operating/troubleshooting.md, section Warnings of status: `dynamo-ray status` shows which members are down, and the impact. `dynamo-ray activity` shows who calls."
       - eval_time: 8m
         alertname: DynamoPartitionsWithoutQuorum
         exp_alerts:
@@ -216,14 +216,14 @@ tests:
           - exp_labels: {cluster: c, member: n1, severity: ticket}
             exp_annotations:
               summary: "The memory of n1 of cluster c will be full within an hour"
-              runbook: "docs/operating/monitoring.md, section Memory is full: nothing is evicted, and `dynamo-ray status` says how to make room."
+              runbook: "docs/operating/monitoring.md, section Memory is full: nothing is evicted, and `dynamo-ray status` says how to make room. `dynamo-ray usage` shows what takes it."
       - eval_time: 22m
         alertname: DynamoMemoryNearlyFull
         exp_alerts:
           - exp_labels: {cluster: c, member: n1, severity: ticket}
             exp_annotations:
               summary: "n1 of cluster c has more than 80 % of its memory in use"
-              runbook: "docs/operating/monitoring.md, section Memory is full: nothing is evicted, and `dynamo-ray status` says how to make room."
+              runbook: "docs/operating/monitoring.md, section Memory is full: nothing is evicted, and `dynamo-ray status` says how to make room. `dynamo-ray usage` shows what takes it."
   - name: the comparisons of n1 fail, n2 has not compared for long, n3 is well, n4 has just joined
     interval: 1m
     input_series:
