@@ -77,10 +77,10 @@ class Capped:
         fields = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
         return sum(map(int, fields[11:13])) / os.sysconf("SC_CLK_TCK")
 
-    def cap(self):
+    def cap(self, cpu_s):
         size = int(Path(f"/proc/{self.pid}/statm").read_text().split()[0]) * resource.getpagesize()
         resource.prlimit(self.pid, resource.RLIMIT_AS, (size + MAX_GROWTH_BYTES, -1))
-        resource.prlimit(self.pid, resource.RLIMIT_CPU, (int(self.cpu_s()) + MAX_CPU_S, -1))
+        resource.prlimit(self.pid, resource.RLIMIT_CPU, (int(self.cpu_s()) + cpu_s, -1))
 
     async def fill(self):
         redis = await self.redis()
@@ -95,10 +95,10 @@ class Capped:
                     break
         redis.writer.close()
 
-    async def last_reply(self, commands):
+    async def last_reply(self, commands, cpu_s=MAX_CPU_S):
         """Send commands, and check that PING is answered meanwhile. Return the last reply."""
         redis, other = await self.redis(), await self.redis()
-        self.cap()
+        self.cap(cpu_s)
         redis.writer.write(b"".join(request(*words) for words in commands))
 
         async def read_all():
@@ -143,7 +143,8 @@ def test_costly_input_is_refused_in_bounded_memory_while_ping_is_answered(capped
 @pytest.mark.slow
 @pytest.mark.parametrize("name", PIPELINES)
 def test_slow_pipeline_completes_without_blocking_a_concurrent_ping(capped, name):
-    assert not isinstance(asyncio.run(capped.last_reply(PIPELINES[name])), Error)
+    # No limit applies to a pipeline as a whole, so its time depends on the machine.
+    assert not isinstance(asyncio.run(capped.last_reply(PIPELINES[name], cpu_s=100)), Error)
 
 
 def test_transaction_out_of_cpu_time_reports_an_unknown_outcome_only_if_partly_applied(tmp_path):
