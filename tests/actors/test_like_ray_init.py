@@ -214,10 +214,11 @@ def test_cluster_started_by_a_ray_job_restarts_a_node_without_that_jobs_setup_ho
 OTHER_RELEASE = """
 import os, pathlib, ray, dynamo_ray
 from dynamo_ray.actors import fleet
+from dynamo_ray.actors.ray_cluster import job_environment
 
 pathlib.Path("release").mkdir()
 pathlib.Path("release/mark").touch()
-dynamo_ray.core.release.VERSION = "99.0"
+job_environment.VERSION = "99.0"
 dynamo_ray.attach("shop", runtime_env={"working_dir": "release"}).scale_coordinators(3)
 member = fleet.find("shop", "coordinator", "c3")
 assert ray.get(member.__ray_call__.remote(lambda _: os.path.exists("mark")))
