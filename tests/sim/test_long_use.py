@@ -87,7 +87,7 @@ def test_leak_check_detects_steady_growth_despite_one_day_without_growth():
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(3600)
+@pytest.mark.timeout(14400)  # the release check gives it only idle time
 def test_simulated_week_shows_no_memory_leak_or_numeric_drift():
     assert problems_of(live_through(WEEK)) == []
 
