@@ -321,7 +321,7 @@ def removed_nodes_serve(patch: Patch) -> None:
 
     # A node that leaves is drained first, which would keep copies away from it too.
     patch.setattr(Emptying, "on_placement", lambda *_: None)
-    patch.setattr(Ring, "drained", frozenset())
+    patch.setattr(Ring.drained, "func", lambda _: frozenset())
     original = node.Node.on_placement
     patch.setattr(node.Node, "on_placement", on_placement)
 
