@@ -14,6 +14,7 @@ from typing import Any
 
 from dynamo_ray.actors import fleet, pool_setting
 from dynamo_ray.actors.fleet import COORDINATOR, ClusterInfo
+from dynamo_ray.actors.keeper import roster
 from dynamo_ray.actors.replies import replies
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.pool import (
@@ -86,6 +87,8 @@ def reconcile(cluster: str) -> ClusterInfo | None:
 
 def scale(place: ClusterInfo, change: Scaling, host: str, exist_ok: bool = True) -> ClusterInfo:
     cluster, view = place.config.name, place.view
+    for name in roster.restarting(cluster).difference(change.wanted):
+        roster.forget_restart(cluster, name)  # or the next rolling restart would bring it back
     _stop_coordinators(cluster, [name for name in change.ends if name in change.starts])
     if change.starts:
         homes = fleet.coordinator_homes(place)

@@ -100,6 +100,7 @@ def observe(cluster: str) -> ObservedCluster:
     roles = dict.fromkeys(nodes, NODE) | dict.fromkeys(coordinators, COORDINATOR)
     expected = {member.name: NODE for member in slots.ring.members}
     expected |= {record.name: COORDINATOR for record in serving(place.view)}
+    expected |= dict.fromkeys(roster.restarting(cluster), COORDINATOR)
     for name in expected.keys() - roles.keys():
         is_due = name in fleet.member_names(cluster, expected[name])  # a keeper restarts it
         described[name] = {"state": "down" if is_due else GONE}
@@ -236,11 +237,11 @@ def restart(observed: ObservedCluster, member: MemberState, encrypt: str) -> Non
     """Stop a member and trigger its restart with the installed code, without waiting for it."""
     cluster = observed.place.config.name
     place = replace(observed.place, encrypt=encrypt)
+    is_coordinator = member.role == COORDINATOR
     if member.state != GONE:
         handle = fleet.find(cluster, member.role, member.name)
         own = replies({0: _run_at(handle, release_check.environment)}, BUSY_S)
         place = replace(place, environment=own.get(0))
-        is_coordinator = member.role == COORDINATOR
         closing = handle.leave.remote(pool.LEAVE_S) if is_coordinator else handle.stop.remote()
         ray.wait([closing], timeout=STOP_S)
         if is_coordinator and member.name not in observed.lasting:
@@ -249,10 +250,14 @@ def restart(observed: ObservedCluster, member: MemberState, encrypt: str) -> Non
         if is_same and not observed.described[member.name].get("has_new_secret"):
             entries = (one for one in roster.entries(cluster) if one.member == member.name)
             return fleet.kill_to_restart(entries, handle, None)
+    if is_coordinator:  # it has left the view, so an interruption would leave no trace of it
+        roster.note_restart(cluster, member.name)
     fleet.remove(cluster, member.role, [member.name])
     host = "" if place.has_machines else place.host
     with _recreating:
         fleet.recreate(place, member.role, member.name, folder_of(observed), host)
+    if is_coordinator:
+        roster.forget_restart(cluster, member.name)
 
 
 def frozen(observed: ObservedCluster, names: Collection[str]) -> list[str]:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import sys
 import time
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -35,6 +37,26 @@ def test_member_keeps_its_address_in_a_rolling_restart(
         assert time.monotonic() < deadline
         time.sleep(0.1)
     assert (info["state"], info["address"]) == ("up", address)
+
+
+def test_coordinator_that_a_killed_restart_has_removed_returns_unless_the_pool_shrinks(
+    cluster: dynamo_ray.Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupt_restart_of_c2() -> None:
+        seen = replace(rolling_restart.observe(cluster.name), lasting=frozenset())
+        with monkeypatch.context() as patch, pytest.raises(SystemExit):
+            patch.setattr(rolling_restart, "FORGET_S", 0)
+            patch.setattr(fleet, "recreate", lambda *_: sys.exit())
+            rolling_restart.restart(seen, seen.member("c2"), "")
+        assert fleet.member_names(cluster.name, fleet.COORDINATOR) == ["c1"]
+
+    interrupt_restart_of_c2()
+    assert cluster.upgrade().turns == ("c2",)
+    assert fleet.member_names(cluster.name, fleet.COORDINATOR) == ["c1", "c2"]
+    interrupt_restart_of_c2()
+    cluster.scale_coordinators(1)
+    assert cluster.upgrade(dry_run=True).turns == ()
+    cluster.scale_coordinators(2)
 
 
 def test_version_query_waits_for_slow_member(

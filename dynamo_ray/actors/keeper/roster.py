@@ -4,6 +4,7 @@
     CLUSTER/ROLE/MEMBER/ENTRY/ACTOR   a `Life`: how that actor was started
     CLUSTER/start-JOB                 while a `start` in that job of Ray is creating the members
     CLUSTER/adding-MEMBER             an `Addition`, until its `node add` has ended by itself
+    CLUSTER/restarting-MEMBER         while a rolling restart replaces a coordinator's entry
     CLUSTER/head                      the id of the head that last counted the packages' users
 
 ENTRY is random, and new whenever the member gets new arguments. A keeper adds no entry when it
@@ -198,6 +199,20 @@ def interrupted_additions(cluster: str) -> list[Addition]:
     rows = filter(None, map(_get, _keys(f"{cluster}/adding-")))
     found = (Addition(*row[: len(Addition._fields)]) for row in rows)
     return [one for one in found if not one.job or _has_ended(one.job)]
+
+
+def note_restart(cluster: str, coordinator: str) -> None:
+    _put(f"{cluster}/restarting-{coordinator}", True)
+
+
+def forget_restart(cluster: str, coordinator: str) -> None:
+    ray_internals.kv_del(f"{cluster}/restarting-{coordinator}", NAMESPACE)
+
+
+def restarting(cluster: str) -> set[str]:
+    """Return the coordinators that belong to the pool, although they may have no entry."""
+    prefix = f"{cluster}/restarting-"
+    return {key.removeprefix(prefix) for key in _keys(prefix)}
 
 
 def _has_ended(job: str) -> bool:
