@@ -31,8 +31,14 @@ def changes():
     dynamo_ray.delete_cluster("carts")
     return value
 """
+# Ray's proxy sometimes crashes the server that it forks for a client (ray-project/ray#63202).
 CLIENT = """
-ray.init("ray://192.0.2.1:10001", runtime_env={"working_dir": "."})
+for tries_left in reversed(range(5)):
+    try:
+        ray.init("ray://192.0.2.1:10001", runtime_env={"working_dir": "."})
+        break
+    except ConnectionAbortedError:
+        assert tries_left
 print(changes())
 """
 REPLICA = """
