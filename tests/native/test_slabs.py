@@ -7,6 +7,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -81,6 +82,33 @@ def test_moved_timers_stay_scheduled(monkeypatch) -> None:
     assert list(map(ours.ttl_start, places)) == list(map(twin.ttl_start, places))
     for now_ms in range(0, 60_000, 5000):
         assert ours.pop_due(now_ms, 9999) == twin.pop_due(now_ms, 9999)
+
+
+def test_new_gaps_are_closed_without_a_pause_and_lasting_ones_are_left_alone(monkeypatch) -> None:
+    monkeypatch.setattr(reclaiming, "_slack", lambda used: 8 * SLAB)
+    table, unlisted = (LIBRARY.Table({b"%d" % n: bytes(4000) for n in range(6000)}) for _ in "ab")
+    holders = Mock(return_value=[table])
+    defragmenter = Defragmenter(LIBRARY, holders)
+
+    def thin_out(table: Any, numbers: range) -> None:
+        for number in numbers:
+            if number % 12:
+                del table[b"%d" % number]
+
+    def ticks() -> int:
+        """Run ticks at one instant, and return the bytes in gaps."""
+        for _ in range(20):
+            defragmenter.on_tick(0.0)
+        return LIBRARY.slab_usage()[1]
+
+    before = ticks()
+    for start in range(0, 6000, 2000):
+        thin_out(table, range(start, start + 2000))
+        assert not defragmenter.is_idle
+        assert ticks() < before + 8 * SLAB
+    thin_out(unlisted, range(6000))
+    holders.reset_mock()
+    assert ticks() > 100 * SLAB and holders.call_count == 1 and defragmenter.is_idle
 
 
 def test_slice_ends_when_its_budget_is_spent() -> None:

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 SLACK_BYTES, SLACK_DIVISOR = 2 * MIB, 32
 COST_PER_TICK, COST_PER_CALL = 300_000, 50  # in the units of slabs.h
 RELEASED_PER_TICK = 8 * MIB
-PASS_PAUSE_S = 5.0
+PASS_PAUSE_S = 5.0  # unless new gaps appear, which writers can make at hundreds of MB per second
 # A trim cannot be sliced. So it runs early, while it has little to do, and then pauses for this
 # multiple of its CPU time.
 TRIM_PAUSE_FACTOR = 100
@@ -55,19 +55,24 @@ class Defragmenter:
         self._library, self._holders = library, holders
         self._pass: Iterator[bool] | None = None
         self._next_pass_s = 0.0
+        self._left = 0  # the fewest bytes in gaps since the last pass ended
 
     @property
     def is_idle(self) -> bool:
-        return self._pass is None and self._library.slab_usage()[2] <= SLACK_BYTES
+        used, scattered, empty = self._library.slab_usage()
+        has_new_gaps = scattered - self._left > _slack(used)
+        return self._pass is None and empty <= SLACK_BYTES and not has_new_gaps
 
     def on_tick(self, now_s: float) -> None:
         used, scattered, empty = self._library.slab_usage()
         if empty > SLACK_BYTES:
             self._library.release_slabs(min(RELEASED_PER_TICK, empty - SLACK_BYTES))
-        if self._pass is None and scattered > _slack(used) and now_s >= self._next_pass_s:
+        self._left = min(self._left, scattered) if now_s < self._next_pass_s else 0
+        if self._pass is None and scattered - self._left > _slack(used):
             self._pass = self._slices()
         if self._pass is not None and not next(self._pass, False):
             self._pass, self._next_pass_s = None, now_s + PASS_PAUSE_S
+            self._left = self._library.slab_usage()[1]
 
     def _slices(self) -> Iterator[bool]:
         # A table that is compacted between two slices may have keys skipped, until the next pass.
