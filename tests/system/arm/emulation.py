@@ -14,8 +14,8 @@ EMULATOR, COMPILER = "qemu-aarch64", "aarch64-linux-gnu-gcc"
 PROGRAMS = EMULATOR, COMPILER, "apt-get", "dpkg-deb"
 DEBS = "python3", "libpython3-dev", "libstdc++6"
 WHEELS = (
-    "cloudpickle greenlet hypothesis msgpack numpy pyarrow pytest pytest-timeout PyYAML typer"
-    " uvloop"
+    "cloudpickle greenlet hypothesis msgpack numpy pyarrow pytest pytest-timeout PyYAML ray"
+    " typer uvloop"
 )
 PLATFORMS = "manylinux_2_28_aarch64", "manylinux2014_aarch64"
 # As in dynamo_ray/native/build.py, which cannot compile for another processor.
@@ -34,7 +34,7 @@ def run(*command: str | Path, cwd: Path = ROOT) -> str:
 def arm_python(folder: Path) -> Path:
     """Return a program that acts as Python on Arm. `folder` keeps it; nothing is installed."""
     python, system, site = folder / "python", folder / "system", folder / "site"
-    pins = (ROOT / "constraints.txt").read_text()
+    pins = (ROOT / "constraints.txt").read_text() + WHEELS
     if (stamp := folder / "constraints.txt").exists() and stamp.read_text() == pins:
         return python
     shutil.rmtree(folder, ignore_errors=True)
