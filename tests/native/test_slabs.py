@@ -86,6 +86,7 @@ def test_moved_timers_stay_scheduled(monkeypatch) -> None:
 
 def test_new_gaps_are_closed_without_a_pause_and_lasting_ones_are_left_alone(monkeypatch) -> None:
     monkeypatch.setattr(reclaiming, "_slack", lambda used: 8 * SLAB)
+    monkeypatch.setattr(reclaiming, "COST_PER_TICK", 2000)
     table, unlisted = (LIBRARY.Table({b"%d" % n: bytes(4000) for n in range(6000)}) for _ in "ab")
     holders = Mock(return_value=[table])
     defragmenter = Defragmenter(LIBRARY, holders)
@@ -97,14 +98,16 @@ def test_new_gaps_are_closed_without_a_pause_and_lasting_ones_are_left_alone(mon
 
     def ticks() -> int:
         """Run ticks at one instant, and return the bytes in gaps."""
-        for _ in range(20):
+        for _ in range(200):
             defragmenter.on_tick(0.0)
         return LIBRARY.slab_usage()[1]
 
     before = ticks()
     for start in range(0, 6000, 2000):
-        thin_out(table, range(start, start + 2000))
+        thin_out(table, range(start, start + 1000))
         assert not defragmenter.is_idle
+        defragmenter.on_tick(0.0)
+        thin_out(table, range(start + 1000, start + 2000))  # between two slices
         assert ticks() < before + 8 * SLAB
     thin_out(unlisted, range(6000))
     holders.reset_mock()

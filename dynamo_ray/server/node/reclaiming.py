@@ -55,7 +55,7 @@ class Defragmenter:
         self._library, self._holders = library, holders
         self._pass: Iterator[bool] | None = None
         self._next_pass_s = 0.0
-        self._left = 0  # the fewest bytes in gaps since the last pass ended
+        self._left = 0  # the bytes in gaps that the latest pass has found, and not closed
 
     @property
     def is_idle(self) -> bool:
@@ -67,12 +67,15 @@ class Defragmenter:
         used, scattered, empty = self._library.slab_usage()
         if empty > SLACK_BYTES:
             self._library.release_slabs(min(RELEASED_PER_TICK, empty - SLACK_BYTES))
-        self._left = min(self._left, scattered) if now_s < self._next_pass_s else 0
+        is_rested = self._pass is None and now_s >= self._next_pass_s
+        self._left = 0 if is_rested else min(self._left, scattered)
         if self._pass is None and scattered - self._left > _slack(used):
-            self._pass = self._slices()
-        if self._pass is not None and not next(self._pass, False):
-            self._pass, self._next_pass_s = None, now_s + PASS_PAUSE_S
-            self._left = self._library.slab_usage()[1]
+            self._pass, self._left = self._slices(), scattered
+        if self._pass is not None:
+            if not next(self._pass, False):
+                self._pass, self._next_pass_s = None, now_s + PASS_PAUSE_S
+            closed = scattered - self._library.slab_usage()[1]
+            self._left = max(0, self._left - closed)
 
     def _slices(self) -> Iterator[bool]:
         # A table that is compacted between two slices may have keys skipped, until the next pass.
