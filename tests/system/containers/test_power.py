@@ -58,19 +58,20 @@ def test_power_loss_takes_only_what_the_level_allows(
         container.dr(f"dump {DISK}/dump.ndjson --prefix early:")
         container.path(f"{DISK}/unsynced").write_text("text")
         assert writer.poll() is None, progress.read_text()
-        # XFS can report success for the fdatasync that the cut interrupts. After a real cut, no
-        # process would hear of that.
         before = acknowledged()
         container.cut_power()
         after = acknowledged()
         time.sleep(1)
     assert acknowledged() <= after + 1, "a disk without power took a write"
+    # XFS can report success for the fdatasync that the cut interrupts. After a real cut, no
+    # process would hear of that.
+    count = max(before, acknowledged() - (kind == "xfs"))
     with container:
         unsynced = container.path(f"{DISK}/unsynced")
         assert not unsynced.exists() or unsynced.read_text() != "text", "the cut lost nothing"
         assert container.path(f"{DISK}/dump.ndjson").read_text().count('"early:') == EARLY
         container.dr(START)
-        counts = {"early": EARLY, "late": before, "exact": before}
+        counts = {"early": EARLY, "late": count, "exact": count}
         lost = json.loads(container.run("python", "-c", COUNT_LOST, json.dumps(counts)))
     print(f"lost {lost} of {counts}")
     assert lost["early"] == lost["exact"] == 0
