@@ -210,7 +210,7 @@ def forget_restart(cluster: str, coordinator: str) -> None:
 
 
 def restarting(cluster: str) -> set[str]:
-    """Return the coordinators that belong to the pool, although they may have no entry."""
+    """Return the coordinators whose entry a rolling restart has begun to replace."""
     prefix = f"{cluster}/restarting-"
     return {key.removeprefix(prefix) for key in _keys(prefix)}
 

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 SLACK_BYTES, SLACK_DIVISOR = 2 * MIB, 32
 COST_PER_TICK, COST_PER_CALL = 300_000, 50  # in the units of slabs.h
 RELEASED_PER_TICK = 8 * MIB
-PASS_PAUSE_S = 5.0  # unless new gaps appear, which writers can make at hundreds of MB per second
+PASS_PAUSE_S = 5.0  # before the gaps that a pass could not close are tried again
 # A trim cannot be sliced. So it runs early, while it has little to do, and then pauses for this
 # multiple of its CPU time.
 TRIM_PAUSE_FACTOR = 100
@@ -67,8 +67,8 @@ class Defragmenter:
         used, scattered, empty = self._library.slab_usage()
         if empty > SLACK_BYTES:
             self._library.release_slabs(min(RELEASED_PER_TICK, empty - SLACK_BYTES))
-        is_rested = self._pass is None and now_s >= self._next_pass_s
-        self._left = 0 if is_rested else min(self._left, scattered)
+        is_pause_over = self._pass is None and now_s >= self._next_pass_s
+        self._left = 0 if is_pause_over else min(self._left, scattered)
         if self._pass is None and scattered - self._left > _slack(used):
             self._pass, self._left = self._slices(), scattered
         if self._pass is not None:
