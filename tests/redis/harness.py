@@ -56,9 +56,12 @@ class RedisClient:
         return [await self.read() for _ in range(int(rest))] if kind == "*" else int(rest)
 
 
-def free_port() -> int:
-    with socket.create_server((HOST, 0)) as probe:
-        return probe.getsockname()[1]
+def free_port(*others: int) -> int:
+    """Return a free port that is none of `others`, which a simulated network may be using."""
+    while True:
+        with socket.create_server((HOST, 0)) as probe:
+            if (port := probe.getsockname()[1]) not in others:
+                return port
 
 
 class RedisCluster(Loopback):
@@ -72,7 +75,7 @@ class RedisCluster(Loopback):
     async def start_coordinator(self, name: str) -> Any:
         server = await super().start_coordinator(name)
         if name not in self.ports:
-            self.ports[name] = free_port()
+            self.ports[name] = free_port(*self.ports.values())
         server.add_ons.redis.serve(self.ports[name])
         await until(lambda: server.status()["redis"]["listening"])
         return server

@@ -114,7 +114,7 @@ def test_the_port_can_be_switched_off_and_moved(tmp_path, run):
                 await client("PING")
             with pytest.raises(ConnectionRefusedError):
                 await cluster.redis()
-            cluster.ports["c1"] = free_port()
+            cluster.ports["c1"] = free_port(*cluster.ports.values())
             coordinator.add_ons.redis.serve(cluster.ports["c1"])
             await until(lambda: status(cluster, "c1")["listening"])
             assert await (await cluster.redis())("GET k") == b"v"
