@@ -22,7 +22,7 @@ from collections.abc import (
     Iterator,
     Sequence,
 )
-from contextlib import AsyncExitStack, asynccontextmanager, closing
+from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager
 from dataclasses import replace
 from functools import partial
 from itertools import accumulate, compress, groupby, repeat
@@ -153,6 +153,8 @@ async def restore(
         session = reader = None
         if undoes or backup.exact_files:
             session, reader = await stack.enter_async_context(_as_client(cluster, backup))
+        if not dry_run:
+            stack.enter_context(_writing())
         done = await restorer.run(reader if undoes and database is None else None, only_missing)
         done.keys += len(source.omitted)
         done.ordinary.without_value += len(source.omitted)
@@ -182,6 +184,17 @@ async def restore(
             # Earlier releases did not record --no-exact.
             done.lacking = ". Also, ".join(filter(None, [done.lacking, NO_EXACT_KEYS]))
         return done
+
+
+@contextmanager
+def _writing() -> Iterator[None]:
+    """Correct the error of one request, which says that nothing was applied, for the restore."""
+    try:
+        yield
+    except UnavailableError as error:
+        kept = "the keys restored so far are kept"
+        error.args = (str(error).replace("nothing was applied", kept),)
+        raise
 
 
 async def _check(

@@ -6,8 +6,8 @@
 - When disk space is low, it accepts client and hinted writes only if they are deletes, and Paxos
   writes only if they add no data. Low means less than the *reserve* that snapshots need.
 
-Replication of keys that the node owns continues for longer: up to 1.25 × the memory limit, or
-until half of the disk reserve is used.
+Replication of keys that the node owns continues for longer, as do restores: up to 1.25 × the memory
+limit, or until half of the disk reserve is used.
 
 Reads are never refused here. See the rule bounded-resources in docs/internals/invariants.md.
 """
@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from dynamo_ray.core.messages.effects import Effect, Reply, ReplyTo
-from dynamo_ray.core.messages.exact import READS, Operate
+from dynamo_ray.core.messages.exact import READS, Kind, Operate
 from dynamo_ray.core.messages.messages import (
     COLUMNS,
     NO_SPACE_CODES,
@@ -125,8 +125,9 @@ class WriteAdmission:
     def exact_refusal(self, message: NodeRequest) -> Refused | None:
         memory, disk = self.memory, self.disk
         is_low = memory.is_critical or disk.is_critical
-        if isinstance(message, Operate):
-            is_low = memory.is_full or disk.is_low
+        # A restore's own buffers count as used, and must not stop a backup that fits.
+        if not is_low and isinstance(message, Operate) and (memory.is_full or disk.is_low):
+            is_low = set(message.kinds) != {Kind.RESTORE}
         return self._refusal() if is_low else None
 
     def on_not_delivered(self, node: bytes, reply: PeerResult, now_ms: int) -> None:

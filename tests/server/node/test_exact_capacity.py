@@ -17,6 +17,7 @@ from dynamo_ray.core.node.memory import estimate_memory
 from dynamo_ray.core.node.write_admission import READ_ONLY, WriteAdmission
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import BatchError, ClusterFullError, UnavailableError
+from tests.admin.backups import back_up, restored
 from tests.server.node.full_nodes import ONE, little_memory, status_of
 from tests.server.node.test_exact_expiry import new_keys
 from tests.support.loopback import Loopback, run, until
@@ -102,6 +103,30 @@ def test_burst_of_large_linearizable_puts_is_refused_at_the_memory_limit(tmp_pat
             with pytest.raises(ClusterFullError):
                 for key, value in new_keys(4, bytes(100_000)).items():
                     await exact.put(key, value)
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("kind", ["ordinary", "exact"])
+def test_restore_goes_on_until_a_quarter_beyond_the_memory_limit(tmp_path: Path, kind) -> None:
+    async def scenario() -> None:
+        saved, backups = [new_keys(count, bytes(10_000)) for count in (30, 150)], []
+        async with Loopback(tmp_path / "a", 3, 1, Settings(partitions=8)) as cluster:
+            client = await cluster.connect()
+            for items in saved:
+                await (client.exact if kind == "exact" else client).put_many(items)
+                backups.append(await back_up(cluster, tmp_path / f"backup of {len(items)}"))
+        async with small_cluster(tmp_path / "b") as cluster:
+            client = await cluster.connect()
+            with pytest.raises(ClusterFullError):
+                for number in range(300):
+                    await client.exact.put(f"own:{number}", bytes(10_000))
+            await restored(cluster, backups[0])
+            for key, value in saved[0].items():
+                found = await (client.exact if kind == "exact" else client).get(key)
+                assert found.value == value
+            with pytest.raises(UnavailableError, match="the keys restored so far are kept"):
+                await restored(cluster, backups[1])
 
     run(scenario())
 
