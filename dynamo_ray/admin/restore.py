@@ -12,6 +12,7 @@ A restore of missing keys does the same, but only for keys in which it has read 
 from __future__ import annotations
 
 import asyncio
+import re
 from bisect import bisect_left
 from collections.abc import (
     AsyncIterator,
@@ -192,8 +193,8 @@ def _writing() -> Iterator[None]:
     try:
         yield
     except UnavailableError as error:
-        kept = "the keys restored so far are kept"
-        error.args = (str(error).replace("nothing was applied", kept),)
+        kept = "the keys restored so far are kept; to restore the rest,"
+        error.args = (re.sub("nothing was applied[:,]", kept, str(error)),)
         raise
 
 

@@ -6,8 +6,8 @@
 - When disk space is low, it accepts client and hinted writes only if they are deletes, and Paxos
   writes only if they add no data. Low means less than the *reserve* that snapshots need.
 
-Replication of keys that the node owns continues for longer, as do restores: up to 1.25 × the memory
-limit, or until half of the disk reserve is used.
+Replication of keys that the node owns continues for longer, as do merging restores: up to
+1.25 × the memory limit, or until half of the disk reserve is used.
 
 Reads are never refused here. See the rule bounded-resources in docs/internals/invariants.md.
 """

@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dynamo_ray.core.messages.effects import Persist, SendReply
+from dynamo_ray.core.messages.exact import Kind, Operate
 from dynamo_ray.core.messages.messages import (
     Code,
     Fetch,
@@ -166,6 +167,16 @@ def test_node_low_on_disk_space_accepts_replication_but_refuses_new_puts_and_hin
     assert at.admission.shortage == "" and isinstance(
         settled(at, ask(at, mint(b"x", b"v"))), Minted
     )
+
+
+def test_restore_of_exact_keys_may_take_half_of_the_disk_reserve() -> None:
+    def is_admitted(free: int, *kinds: Kind) -> bool:
+        rows = [(b"k", OWNED, kind, b"v", 1, 0, b"") for kind in kinds]
+        admission = holding(space=DiskSpace(free, 1000, 100, 0, 0)).admission
+        return admission.exact_refusal(Operate(*map(list, zip(*rows, strict=True)))) is None
+
+    assert is_admitted(80, Kind.RESTORE) and not is_admitted(40, Kind.RESTORE)
+    assert not is_admitted(80, Kind.PUT) and not is_admitted(80, Kind.RESTORE, Kind.PUT)
 
 
 def test_put_is_refused_as_overloaded_until_a_snapshot_frees_disk_space() -> None:
