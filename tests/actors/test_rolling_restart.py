@@ -59,6 +59,22 @@ def test_coordinator_that_a_killed_restart_has_removed_returns_unless_the_pool_s
     cluster.scale_coordinators(2)
 
 
+@pytest.mark.slow
+def test_only_coordinator_returns_and_its_substitute_ends_after_a_killed_restart(
+    cluster: dynamo_ray.Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster.scale_coordinators(1)
+    rolling_restart.start_substitute(rolling_restart.observe(cluster.name), "")
+    seen = replace(rolling_restart.observe(cluster.name), lasting=frozenset())
+    with monkeypatch.context() as patch, pytest.raises(SystemExit):
+        patch.setattr(fleet, "recreate", lambda *_: sys.exit())
+        rolling_restart.restart(seen, seen.member("c1"), "")
+    assert fleet.member_names(cluster.name, fleet.COORDINATOR) == ["c0"]
+    assert cluster.upgrade().turns == ("c1",)
+    assert fleet.member_names(cluster.name, fleet.COORDINATOR) == ["c1"]
+    cluster.scale_coordinators(2)
+
+
 def test_version_query_waits_for_slow_member(
     cluster: dynamo_ray.Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
