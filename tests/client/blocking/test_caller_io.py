@@ -9,6 +9,7 @@ import signal
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from types import SimpleNamespace
 
 import pytest
@@ -80,12 +81,18 @@ class Setup:
         return self.cluster.nodes[name].node.replica.maps[partition_of(key, 256)].get(key)
 
 
-@pytest.fixture
-def setup(tmp_path):
-    with Threaded(tmp_path, nodes=4, coordinators=0) as threaded:
+@contextmanager
+def opened(folder):
+    with Threaded(folder, nodes=4, coordinators=0) as threaded:
         made = Setup(threaded)
         with made.client:
             yield made
+
+
+@pytest.fixture
+def setup(tmp_path):
+    with opened(tmp_path) as made:
+        yield made
 
 
 def test_most_blocking_calls_bypass_the_event_loop_and_all_appear_in_request_counts(
@@ -188,10 +195,16 @@ def test_blocking_calls_get_correct_results_while_the_event_loop_wakes_at_random
     assert setup.server.coordinator._limit.in_progress == 0
 
 
-def test_thread_gets_its_reply_while_the_thread_that_reads_waits_for_other_nodes(
-    setup, monkeypatch
-):
-    """The loop's wait is made endless, so that it cannot take over."""
+def test_thread_gets_its_reply_while_the_thread_that_reads_waits_for_other_nodes(tmp_path):
+    for attempt in range(5):  # one proves nothing if some other event has woken the loop
+        with opened(tmp_path / str(attempt)) as setup, pytest.MonkeyPatch.context() as patch:
+            if get_beside_a_stuck_thread(setup, patch):
+                return
+    pytest.fail("the loop took the socket back in every attempt")
+
+
+def get_beside_a_stuck_thread(setup, monkeypatch):
+    """Check the reply while the loop waits endlessly. Return whether the loop stayed out."""
     client, hung = setup.client.with_options(r=1), setup.owners(b"stuck")
     other = next(b"%d" % n for n in range(100) if {*setup.owners(b"%d" % n)} - {*hung})
     waits, waits_endlessly = setup.inner.background.loop._waits, threading.Event()
@@ -217,7 +230,8 @@ def test_thread_gets_its_reply_while_the_thread_that_reads_waits_for_other_nodes
             stuck = pool.submit(client.get, b"stuck")
             wait(lambda: setup.requests.sender.waiting)
             assert pool.submit(client.get, other).result(10).value == b"value"
-            assert not stuck.done() and setup.requests.sender.has_socket
+            assert not stuck.done()
+            return setup.requests.sender.has_socket
         finally:
             for name in hung:
                 setup.in_cluster(setup.cluster.wake, name)
