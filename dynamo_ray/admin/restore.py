@@ -189,7 +189,7 @@ async def restore(
 
 @contextmanager
 def _writing() -> Iterator[None]:
-    """Correct the error of one request, which says that nothing was applied, for the restore."""
+    """Reword a request's "nothing was applied", because earlier requests have restored keys."""
     try:
         yield
     except UnavailableError as error:

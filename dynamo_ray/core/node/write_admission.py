@@ -125,7 +125,7 @@ class WriteAdmission:
     def exact_refusal(self, message: NodeRequest) -> Refused | None:
         memory, disk = self.memory, self.disk
         is_low = memory.is_critical or disk.is_critical
-        # A restore's own buffers count as used, and must not stop a backup that fits.
+        # A restore's buffers count as used memory, so it needs more room than its keys take.
         if not is_low and isinstance(message, Operate) and (memory.is_full or disk.is_low):
             is_low = set(message.kinds) != {Kind.RESTORE}
         return self._refusal() if is_low else None
