@@ -1,5 +1,7 @@
 """Deletion of a stopped cluster: its data, its secrets, and this machine's record of it.
 
+No other module deletes a node's directory (rule deliberate-deletion).
+
 The nodes' directories are locked first, so the data of a running cluster is never deleted.
 CLUSTER.json is deleted last, so that an interrupted deletion can be resumed. That file lists the
 machines that still have data, because the membership list is deleted along with the nodes' data.
@@ -23,7 +25,7 @@ from typing import Any
 from dynamo_ray import actors
 from dynamo_ray.actors.disk_names import delete_name
 from dynamo_ray.actors.ray_cluster import ray_selection
-from dynamo_ray.cluster import directory
+from dynamo_ray.cluster import directory, set_aside
 from dynamo_ray.cluster.directory import StoredCluster, cluster_of, node_folders, read_stored
 from dynamo_ray.cluster.finding import on_disks
 from dynamo_ray.cluster.finding.choice import choose
@@ -107,7 +109,9 @@ def delete_cluster(
                 )
         remove_profile(name, ray_goes_on=True)  # after a reboot, Ray's folder and token are left
         note_deleted(name, stopped.folder)
-        directory.delete_record(stopped.folder)
+        _delete_set_aside(stopped.folder)
+        for path in directory.record_files(stopped.folder):
+            path.unlink(missing_ok=True)
         _delete_traces(name, stopped.folder)
 
 
@@ -278,10 +282,16 @@ def delete_nodes(folder: Path, cluster_id: bytes, names: Collection[str] = ()) -
                     f"{error.filename or node} cannot be deleted ({error.strerror or error}); check"
                     " its permissions and the disk, then delete the cluster again"
                 ) from error
+    _delete_set_aside(folder)
     delete_copy(folder, cluster_id)
     with suppress(OSError):  # CLUSTER.json is still there on the machine that started it
         remove_if_empty(folder)
     return node_folders(folder)
+
+
+def _delete_set_aside(folder: Path) -> None:
+    for place in set_aside.folders_in(folder):
+        shutil.rmtree(place, ignore_errors=True)
 
 
 def _delete_node(node: Path, disk: RealDisk) -> None:

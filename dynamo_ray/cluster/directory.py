@@ -7,7 +7,8 @@ that may have another release installed (tests/system/upgrade/test_entry_points.
 from __future__ import annotations
 
 import json
-import shutil
+import logging
+import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
@@ -19,6 +20,7 @@ from typing import Any
 from dynamo_ray import actors
 from dynamo_ray.actors import copy_updates
 from dynamo_ray.actors.disk_names import NAME_FILE, delete_name, name_in
+from dynamo_ray.cluster import set_aside
 from dynamo_ray.cluster.starting.start_arguments import plain_following, plain_port, plain_range
 from dynamo_ray.core.following.setting import Following
 from dynamo_ray.core.membership.cluster_config import (
@@ -59,6 +61,7 @@ SPREADING_KEYS = ("first_machine", "spreading")
 KEPT_FILE = f".{CONFIG_FILE}.kept"
 KEPT_KEYS = ("spread", "follow_machines", *SIZE_KEYS, *SPREADING_KEYS)
 UNDO_S = 3.0
+_log = logging.getLogger("dynamo_ray.start")
 
 
 @dataclass(frozen=True, slots=True)
@@ -334,27 +337,44 @@ def do_here(machine: str, function: Callable[..., Any], *args: Any) -> Any:
 
 
 def undo(created: StoredCluster, do_on: Callable[..., Any] = do_here) -> None:
-    """Remove the files of a new cluster that failed to start, so that it can be created again.
+    """Set aside the files of a new cluster that failed to start, so that it can be created again.
 
     Does nothing if a node is running or has accepted a write, or if its directory belongs to
     another cluster. `do_on` runs a function remotely.
     """
-    if not (created.is_new and _remove_unused_nodes(created, do_on)):
+    if not created.is_new or (places := _set_aside_unused(created, do_on)) is None:
         return
-    delete_record(created.folder)
+    if record := record_files(created.folder):
+        _withdraw(record, places)
     for machine in created.machines if created.spread else ():
         do_on(machine, delete_name, created.folder.absolute())
 
 
-def founded_anew(stored: StoredCluster, do_on: Callable[..., Any] = do_here) -> StoredCluster:
-    """Return a cluster as new if its first start was interrupted, and remove what that has left.
+def _withdraw(record: Sequence[Path], places: Sequence[Path]) -> None:
+    """Take back the files that describe a new cluster, whose nodes were moved to `places`."""
+    if places:
+        here = set_aside.folders_in(record[0].parent.absolute())
+        into = set_aside.move(record, next((one for one in places if one in here), None))
+        _log.warning("the cluster was not created, and its %s is now in %s", CONFIG_FILE, into)
+    else:  # this call has written them, and no node has used them
+        for path in record:
+            path.unlink(missing_ok=True)
 
-    Its nodes would otherwise take their empty directories for lost data.
+
+def founded_anew(stored: StoredCluster, do_on: Callable[..., Any] = do_here) -> StoredCluster:
+    """Return a cluster as new if its first start was interrupted, and set aside what that has left.
+
+    Its nodes would otherwise take their empty directories for lost data. A cluster that has data or
+    has been in use is returned unchanged.
     """
     if stored.is_new or not stored.founding:
         return stored
-    # An earlier release may have used the cluster since, and ignored the mark.
-    return replace(stored, is_new=_remove_unused_nodes(stored, do_on))
+    # The mark alone proves nothing: earlier releases have left it on clusters that were in use.
+    view = stored.placement(stored.machines or [""], do_on).view
+    has_new_nodes = view.nodes().keys() - {one.node for one in stored.config.members}
+    if view.coordinators() or has_new_nodes or view.slots or view.removals:
+        return stored
+    return replace(stored, is_new=_set_aside_unused(stored, do_on) is not None)
 
 
 def note_founded(started: StoredCluster) -> StoredCluster:
@@ -364,32 +384,51 @@ def note_founded(started: StoredCluster) -> StoredCluster:
     return replace(started, founding=False)
 
 
-def _remove_unused_nodes(cluster: StoredCluster, do_on: Callable[..., Any]) -> bool:
-    """Remove the first nodes' directories, and return True, if none `are_kept`."""
+def note_in_use(folders: Iterable[Path], cluster_id: bytes) -> None:
+    """Clear the mark of an unfinished first start from a running cluster that gets coordinators."""
+    # If this fails, the next start still sees the coordinators in the nodes' views.
+    save_anywhere(folders, keep_machines, cluster_id, {"founding": False})
+
+
+def _set_aside_unused(cluster: StoredCluster, do_on: Callable[..., Any]) -> list[Path] | None:
+    """Set the first nodes' directories aside, and return where to; or None if any `are_kept`."""
     folders: dict[str, list[Path]] = {}
     for member in cluster.config.members:
-        folders.setdefault(member.machine, []).append(cluster.folder / member.name)
+        folders.setdefault(member.machine, []).append(cluster.folder.absolute() / member.name)
     if any(cluster.ask(do_on, machine, are_kept, nodes) for machine, nodes in folders.items()):
-        return False
+        return None
+    places = []
     for machine, nodes in folders.items():
-        do_on(machine, remove, nodes)
-    return True
+        if place := do_on(machine, set_nodes_aside, nodes):
+            places.append(place)
+            _log.warning(
+                "what an unfinished first start has left is set aside in %s%s; no key was found"
+                " there, so you can delete that folder",
+                place,
+                f" on machine {machine}" if machine else "",
+            )
+    return places
 
 
-def delete_record(folder: Path) -> None:
+def record_files(folder: Path) -> list[Path]:
+    """Return the files in `folder` that describe its cluster, with CLUSTER.json last."""
     # An interrupted `write_private` leaves a temporary file, which may hold the secret.
     names = copies.COPY_FILE, KEPT_FILE, stop_marks.FILE, CONFIG_FILE
-    for path in [left for name in names for left in folder.glob(f".{name}.{'[a-z0-9_]' * 8}")]:
-        path.unlink(missing_ok=True)
-    for name in names:
-        (folder / name).unlink(missing_ok=True)
+    left = [path for name in names for path in folder.glob(f".{name}.{'[a-z0-9_]' * 8}")]
+    return [*left, *filter(os.path.lexists, (folder / name for name in names))]
 
 
 def are_kept(nodes: Sequence[Path], cluster_id: bytes = b"") -> bool:
+    """Return whether any of these directories is another cluster's, is in use, or has data.
+
+    The cluster's other nodes beside them count too, because they may have taken over all data.
+    """
     own = data_id(cluster_id)
     if cluster_id and any(cluster_of(n) != own for n in nodes if (n / IDENTITY).exists()):
         return True
-    return _are_in_use(nodes) or any(map(has_records, nodes))
+    beside = (n for n in node_folders(nodes[0].parent) if not cluster_id or cluster_of(n) == own)
+    every = sorted({*nodes, *beside})
+    return _are_in_use(every) or any(map(has_records, every))
 
 
 def is_running(folder: Path) -> bool:
@@ -408,13 +447,26 @@ def _are_in_use(nodes: Sequence[Path]) -> bool:
     return in_use
 
 
-def remove(nodes: Sequence[Path]) -> None:
-    for node in nodes:
-        shutil.rmtree(node, ignore_errors=True)
-    if not node_folders(nodes[0].parent):
-        copies.delete_copy(nodes[0].parent)
+def set_nodes_aside(nodes: Sequence[Path]) -> Path | None:
+    """Move unused nodes' directories into a new folder beside them. Return that, if any has files.
+
+    This machine's copy of CLUSTER.json goes with the last node.
+    """
+    folder = nodes[0].parent
+    # A link or a mount point is the user's choice of a disk. A node can start from what is there.
+    movable = [one for one in nodes if not (one.is_symlink() or os.path.ismount(one))]
+    for node in movable:
+        with suppress(OSError):  # it is not empty
+            node.rmdir()
+    copy = [folder / copies.COPY_FILE] if {*node_folders(folder)} <= {*movable} else []
+    if paths := [one for one in (*movable, *copy) if one.exists()]:
+        return set_aside.move(paths)
     with suppress(OSError):  # not empty, for example because of CLUSTER.json
-        remove_if_empty(nodes[0].parent)
+        remove_if_empty(folder)
+    return None
+
+
+remove = set_nodes_aside  # the name by which earlier releases call it
 
 
 def _exists(path: Path) -> bool:
@@ -433,7 +485,7 @@ def holds_other_files(folder: Path) -> bool:
         # Ignore temporary files from a concurrent attempt to write CLUSTER.json.
         names = {file.name for file in folder.iterdir() if not is_leftover(file.name)}
         names -= {NAME_FILE, "lost+found"}  # a new ext4 volume has that folder
-        is_empty = all(name.startswith(f".{CONFIG_FILE}.") for name in names)
+        is_empty = all(name.startswith((f".{CONFIG_FILE}.", set_aside.PREFIX)) for name in names)
     except OSError as error:
         raise DataDirectoryError(
             f"the data directory {folder} cannot be read ({error.strerror}); {advice_for(error)}"

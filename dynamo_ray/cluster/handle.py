@@ -18,7 +18,7 @@ from dynamo_ray.admin.status import Status
 from dynamo_ray.client.arguments import Key, bool_of, key_bytes, seconds_of
 from dynamo_ray.client.blocking.client import Client
 from dynamo_ray.client.options import ClientOptions, T, TypedCodec
-from dynamo_ray.cluster import rotating
+from dynamo_ray.cluster import directory, rotating
 from dynamo_ray.cluster.add_ons import ClusterAddOns
 from dynamo_ray.cluster.arguments import plain_list, plain_text
 from dynamo_ray.cluster.connecting import ConnectArguments, connect_found, run_in_thread
@@ -35,7 +35,7 @@ from dynamo_ray.cluster.node_changes import NodeChanges
 from dynamo_ray.cluster.starting.start_arguments import check_no_host, coordinator_pool
 from dynamo_ray.codecs import CodecName
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
-from dynamo_ray.core.membership.pool import AUTO, Scaling
+from dynamo_ray.core.membership.pool import AUTO, Scaling, serving
 from dynamo_ray.errors import BadRequestError, ClusterNotFoundError, DynamoError
 from dynamo_ray.profiles import files
 from dynamo_ray.profiles.other_machines import is_out_of_reach, other_machine
@@ -225,6 +225,9 @@ class Cluster(NodeChanges, ClusterAddOns):
         if dry_run:
             return plan
         check_no_host(host, place.has_machines)
+        if not serving(place.view):  # its first start may have been interrupted
+            folders = directory.folders_of(self.name, actors.fleet.survey(self.name)[1])
+            directory.note_in_use(folders, place.config.cluster_id)
         pool_setting.set_automatic(place.config.cluster_id, place.has_machines and not names)
         self.addresses = actors.pool.scale(place, plan, host or place.host).addresses
         files.save_addresses(self.name, self.config.cluster_id, self.addresses)

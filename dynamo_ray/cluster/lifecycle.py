@@ -276,6 +276,7 @@ def _start_members(plan: Plan, owns_ray: bool) -> Cluster:
     if leaves_ports and not arguments.redis_port:
         stored = originals.without_redis_port(stored)
     machines = [one for one in machines if one.name in stored.machines or not one.is_new]
+    before = stored  # a failure takes back only a cluster that this call has created
     if {*stored.machines} <= {*names}:  # the nodes of an absent machine may have data
         stored = directory.founded_anew(stored, actors.placement.do_on)
     stop_marks.remove(folder)
@@ -303,7 +304,7 @@ def _start_members(plan: Plan, owns_ray: bool) -> Cluster:
         cluster = attach(name)
         adjust(plan_running(request, lambda: cluster))
     except BaseException as error:
-        uninterrupted(launch.undo, stored)
+        uninterrupted(launch.undo, before)
         temp_dir = isinstance(error, Exception) and profile.ray.get("temp_dir")
         if temp_dir and (logs := failed_starts.keep_logs(temp_dir)):
             _log.warning("the logs of Ray and of the members are kept in %s", logs)

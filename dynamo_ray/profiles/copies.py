@@ -121,10 +121,10 @@ def editing(folder: Path, default: Content) -> Iterator[Copy]:
         os.close(descriptor)
 
 
-def delete_copy(folder: Path, cluster_id: bytes = b"") -> None:
-    """Delete a data directory's copy, unless `cluster_id` shows that it is another cluster's."""
+def delete_copy(folder: Path, cluster_id: bytes) -> None:
+    """Delete a data directory's copy, unless it is another cluster's."""
     copy = read_copy(folder)
-    if copy is None or cluster_id.hex() in ("", copy.content["cluster_id"]):
+    if copy is None or cluster_id.hex() == copy.content["cluster_id"]:
         with suppress(FileNotFoundError, NotADirectoryError):
             (folder / COPY_FILE).unlink()
 

@@ -10,8 +10,11 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from dynamo_ray.core.exact.metadata import META_KEY
 from dynamo_ray.storage import identity as identities
+from dynamo_ray.storage import quarantine
 from dynamo_ray.storage.checksummed import read_checksummed, write_checksummed
+from dynamo_ray.storage.codec import decode_payload
 from dynamo_ray.storage.disk import LOCK as LOCK
 from dynamo_ray.storage.disk import Disk, RealDisk
 from dynamo_ray.storage.errors import (
@@ -24,9 +27,19 @@ from dynamo_ray.storage.errors import (
     StorageError,
     UnsafePathError,
 )
-from dynamo_ray.storage.frames import FRAME_BYTES, LOG_FORMAT, SEGMENT_BYTES, newer_format
+from dynamo_ray.storage.frames import (
+    CLOSED,
+    LOG_FORMAT,
+    SEGMENT_BYTES,
+    Frame,
+    Gap,
+    StoreId,
+    newer_format,
+    scan,
+)
 from dynamo_ray.storage.identity import Identity
 from dynamo_ray.storage.log import LogEnd, list_segments, segment_path
+from dynamo_ray.storage.markers import FOLDER as EXACT
 from dynamo_ray.storage.markers import REACHED, mark_voted
 from dynamo_ray.storage.snapshot import FORMAT as SNAPSHOT_FORMAT
 from dynamo_ray.storage.snapshot import MANIFEST, directory, list_snapshots
@@ -63,12 +76,43 @@ def check_ownership(folder: Path, cluster_id: bytes, node_id: bytes, partitions:
 
 
 def has_records(folder: Path) -> bool:
+    """Return whether a node's directory has a key or hint, a snapshot or a quarantined file.
+
+    Exact keys count too, and so does whatever cannot be read.
+    """
+    try:
+        return any(_store_has_records(one) for one in (folder, folder / EXACT))
+    except (StorageError, OSError):
+        return True
+
+
+def _store_has_records(folder: Path) -> bool:
     if not folder.is_dir():
+        return folder.is_symlink() or folder.exists()  # such as a link to an unmounted disk
+    with closing(RealDisk(folder, create=False)) as disk:
+        return bool(list_snapshots(disk) or quarantine.names_in(disk)) or _log_has_records(disk)
+
+
+def _log_has_records(disk: Disk) -> bool:
+    numbers, identity = list_segments(disk), identities.load(disk)
+    if identity is None:
+        return bool(numbers)
+    seed = StoreId(identity.cluster_id, identity.node_id).seed
+    return any(
+        _may_hold_keys(piece, identity.partitions)
+        for number in numbers
+        for piece in scan(disk.read(segment_path(number)), seed, number)
+    )
+
+
+def _may_hold_keys(piece: Frame | Gap, partitions: int) -> bool:
+    if isinstance(piece, Gap):
+        return True
+    if piece.kind == CLOSED:
         return False
-    empty = SEGMENT_BYTES + FRAME_BYTES
-    with closing(RealDisk(folder)) as disk:
-        longer = any(disk.size(segment_path(number)) > empty for number in list_segments(disk))
-        return longer or bool(list_snapshots(disk))
+    # A new node logs the metadata of its partitions before it has any exact key.
+    columns = decode_payload(piece.payload, partitions)
+    return columns is None or any(key != META_KEY for key in columns.keys)
 
 
 def is_in_use(folder: Path) -> bool:

@@ -386,7 +386,7 @@ def test_failed_cluster_creation_deletes_no_files_while_any_node_directory_is_in
     assert all(disk.exists() for disk in disks.values()) and (folder / CONFIG_FILE).exists()
     keeper.close()
     undo(founded, do_on)
-    assert not any(disk.exists() for disk in disks.values())
+    assert not any([*disk.glob("n?")] for disk in disks.values())
     assert not (folder / CONFIG_FILE).exists()
 
 
