@@ -25,11 +25,14 @@ from dynamo_ray.crdt.logic.compaction import compact
 from dynamo_ray.crdt.logic.header import header, is_reservation, is_shared
 from dynamo_ray.crdt.logic.names import block_of, reserved_dot
 from dynamo_ray.crdt.logic.value import Kind, Part, Value, having_seen, merge
+from dynamo_ray.crdt.unconfirmed import HasTimeout, UnconfirmedError, UnconfirmedPuts
 from dynamo_ray.errors import (
     BadRequestError,
     ClusterFullError,
+    DynamoError,
     OverloadedError,
     ReadOnlyTokenError,
+    TooManySiblingsError,
     ValueTooLargeError,
     WrongTypeError,
 )
@@ -42,7 +45,7 @@ NO_RECORD = (
 )
 
 
-class Writer(Protocol):
+class Writer(HasTimeout, Protocol):
     """The AsyncClient methods that a delete needs."""
 
     async def get(self, key: bytes, *, timeout_s: float | None = None) -> Found: ...
@@ -67,9 +70,24 @@ class Deletion:
         self._client, self._key, self._kind, self._budget = client, key, kind, budget
         self._degraded = degraded
         self._reserved: list[Dot] = []
+        self._unconfirmed = UnconfirmedPuts(client, budget)
 
     async def run(self, found: Found, only_if_empty: bool = False) -> bool:
         """Delete the key, given a read of it. Return False if `only_if_empty` prevented that."""
+        try:
+            return await self._attempt(found, only_if_empty)
+        except UnconfirmedError as error:
+            timeout = error.timeout
+        # A later read covers the siblings that have left no room.
+        with suppress(DynamoError):  # rule known-outcomes
+            for _ in range(TRIES):
+                with suppress(UnconfirmedError, TooManySiblingsError):
+                    return await self._attempt(await self._get(), only_if_empty)
+                if self._budget.is_exhausted:
+                    break
+        raise timeout
+
+    async def _attempt(self, found: Found, only_if_empty: bool) -> bool:
         try:
             if (shown := await self._with_earlier_deletes(found)) is None:
                 return True
@@ -83,7 +101,7 @@ class Deletion:
         except (BadRequestError, ClusterFullError, ValueTooLargeError) as error:
             # A delete must stay possible, because it is the way to make room.
             text = NO_RECORD.format(key=self._key, error=error)
-            warnings.warn(text, RuntimeWarning, stacklevel=2)
+            warnings.warn(text, RuntimeWarning, stacklevel=3)
         await self._write(found, None, 0)
         return True
 
@@ -95,9 +113,12 @@ class Deletion:
                     return None
                 raise OverloadedError(1, "too many clients are deleting this shared value at once")
             await self._reserve()
-            with self._budget.step() as left_s:
-                found = self._degraded.note(await self._client.get(self._key, timeout_s=left_s))
+            found = await self._get()
         return found
+
+    async def _get(self) -> Found:
+        with self._budget.step() as left_s:
+            return self._degraded.note(await self._client.get(self._key, timeout_s=left_s))
 
     def _is_overtaken(self, state: version.State) -> bool:
         # A delete writes its tombstone only once the emptied value is acknowledged. The check of a
@@ -106,7 +127,7 @@ class Deletion:
         return has_tombstone and any(map(state.clock.covers, self._reserved))
 
     async def _reserve(self) -> None:
-        with self._budget.step() as left_s:
+        with self._unconfirmed.watch(), self._budget.step() as left_s:
             written = await self._client.put(
                 self._key, header(self._kind), CONCURRENT, ttl_s=RESERVED_S, timeout_s=left_s
             )
@@ -123,7 +144,8 @@ class Deletion:
 
     async def _write(self, found: Found, value: bytes | None, ttl_ms: int) -> None:
         row = (*put_row(self._key, value, found.context, None)[:-1], ttl_ms)
-        self._degraded.note(await self._client._write_with_retries(row, self._budget))
+        with self._unconfirmed.watch():
+            self._degraded.note(await self._client._write_with_retries(row, self._budget))
 
 
 def is_deleted(found: Found) -> bool:

@@ -16,6 +16,8 @@ A removal that finds its item absent also compacts, because the compaction that 
 have fewer than W copies. An empty sibling then confirms a large value, so that this happens once.
 
 A retried put may be stored twice. That is harmless, because both copies hold the same entry ids.
+For the same reason, a change whose put is unconfirmed (unconfirmed.py) can be written again, as
+part of a compaction.
 """
 
 from __future__ import annotations
@@ -51,6 +53,7 @@ from dynamo_ray.crdt.logic.entries import Edit, finds_all, names_to_remove, show
 from dynamo_ray.crdt.logic.header import compaction_notice, header, is_shared
 from dynamo_ray.crdt.logic.names import BLOCK, block_of, reserved_dot
 from dynamo_ray.crdt.logic.value import Entry, Kind, Value, addition, having_seen, merge, removal
+from dynamo_ray.crdt.unconfirmed import UnconfirmedError, UnconfirmedPuts
 from dynamo_ray.errors import (
     BadRequestError,
     DynamoError,
@@ -94,8 +97,6 @@ class RawClient(Client, Writer, Protocol):
 
     @property
     def _changes(self) -> Changes: ...
-    @property
-    def timeout_s(self) -> float: ...
     async def _write_back(
         self, key: bytes, value: bytes, found: Found, budget: TimeBudget, ttl_s: Seconds, /
     ) -> Written: ...
@@ -156,6 +157,7 @@ class _Change:
         self._edit = edit
         self._budget = budget
         self._reader = RewriteReader(self._client, self._key, budget)
+        self._unconfirmed = UnconfirmedPuts(self._client, budget)
         self._reserved: Dot | None = None
         self._context = CONCURRENT  # covers this change's reservation and compaction notices
         self._notices: list[Dot] = []
@@ -219,6 +221,9 @@ class _Change:
         for _ in range(TRIES):
             try:
                 context = await self._put(header(self._kind), CONCURRENT)
+            except UnconfirmedError:  # the key is probably full, which a read will show
+                limits = self._client.session.settings.limits
+                raise TooManySiblingsError(limits.sibling_bytes, limits.siblings) from None
             except OperationTimeoutError as error:  # a reservation alone changes nothing
                 raise OperationTimeoutError(error.required, error.received, False) from None
             if (dot := reserved_dot(_clock_of(context))) is not None:
@@ -248,7 +253,7 @@ class _Change:
             except (UnavailableError, OverloadedError, TooLargeError):
                 pass
         try:
-            await self._put(encode(self._own_part()), self._context)
+            await self._put_change(self._own_part())
         except DynamoError as error:
             raise unknown or error from None  # rule known-outcomes
 
@@ -390,7 +395,7 @@ class _Change:
                 if must_compact:
                     raise
         if change.parts:
-            await self._put(encode(change), self._context)
+            await self._put_change(change)
         return removed
 
     def _can_renew_together(self, found: Found) -> bool:
@@ -416,7 +421,8 @@ class _Change:
         change, removed, relies = self._own_part(), [], self._relies_on_compaction(found)
         if self._edit.removes is not None:
             _, change, removed = self._plan(found)
-        context = await self._put(encode(change), self._context)
+        if (context := await self._put_change(change)) is None:
+            return removed
         try:
             dot = reserved_dot(_clock_of(context), _clock_of(self._context))
             if (last := await self._await_renewal(first, dot, relies)) is not None:
@@ -453,7 +459,7 @@ class _Change:
                 if not (relies and self._relies_on_compaction(found)):
                     return None
             context = self._context
-            with suppress(TooManySiblingsError):
+            with suppress(TooManySiblingsError, UnconfirmedError):
                 found, may_compact = await self._announce_compaction(found)
                 if may_compact:
                     break
@@ -563,25 +569,54 @@ class _Change:
         # The monotonic clock stands still while a machine is suspended.
         return max(runtime.monotonic() - began, (runtime.wall_ms() - began_ms) / 1000)
 
+    async def _put_change(self, change: Value) -> bytes | None:
+        """Store a delta, and return its context; or None if it took a compaction to store it."""
+        try:
+            return await self._put(encode(change), self._context)
+        except UnconfirmedError as error:
+            await self._write_again(change, error.timeout)
+        return None
+
+    async def _write_again(self, value: Value, timeout: OperationTimeoutError) -> Dot | None:
+        """Compact the key together with `value`, whose put is unconfirmed, or raise `timeout`."""
+        # Planning the edit anew would be wrong: the read may show what that put has changed.
+        with suppress(DynamoError):  # rule known-outcomes
+            await self._take_lock()
+            for tries in range(TRIES):
+                with suppress(UnconfirmedError, TooManySiblingsError, _OldReadError):
+                    found = await self._get()
+                    compacted = compact(self._kind, state_of(found), decode)
+                    return await self._put_compaction(found, _changed(compacted, value))
+                if self._budget.is_exhausted:
+                    break
+                await self._sleep(Backoff(PAUSE_S, MAX_PAUSE_S, runtime.rng()).nth_s(tries))
+        raise timeout
+
     async def _put(self, payload: bytes, context: bytes) -> bytes:
         if self._expiring is not None:
-            with _explaining_size():
+            with _explaining_size(), self._unconfirmed.watch():
                 row = put_row(self._key, payload, context, None)
                 written = await self._client._write_expiring(row, self._expiring, self._budget)
             return self._degraded.note(written).context
-        with _explaining_size(), self._budget.step() as left_s:
+        with _explaining_size(), self._unconfirmed.watch(), self._budget.step() as left_s:
             written = await self._client.put(
                 self._key, payload, context, ttl_s=self._ttl_s, timeout_s=left_s
             )
         return self._degraded.note(written).context
 
     async def _replace(self, found: Found, whole: Value) -> Dot | None:
+        try:
+            return await self._put_compaction(found, whole)
+        except UnconfirmedError as error:
+            return await self._write_again(whole, error.timeout)
+
+    async def _put_compaction(self, found: Found, whole: Value) -> Dot | None:
         client, payload = self._client, encode(whole)
         # Removals since the read may be forgotten by now (rule lasting-removals).
         if self._age_s(found) > policy.FRESH_S and not self._was_held_up:
             self._was_held_up = True  # only once, or a slow client could never compact
             raise _OldReadError(0, 0, False, OLD_READ)
-        with _explaining_size():
+        with _explaining_size(), self._unconfirmed.watch():
             written = await client._write_back(self._key, payload, found, self._budget, self._ttl_s)
         self._degraded.note(written)
         if self._age_s(found) > policy.REMEMBERED_S:

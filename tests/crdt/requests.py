@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from functools import wraps
+from inspect import Parameter, Signature, signature
 
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.core.settings import settings_from
@@ -20,10 +21,12 @@ def on_cluster(**limits):
                 await test(cluster, await cluster.connect(), **fixtures)
 
         @wraps(test, assigned=("__name__", "__doc__"))
-        def wrapper(tmp_path, monkeypatch):
-            wants = "monkeypatch" in test.__code__.co_varnames
-            run(scenario(tmp_path, **({"monkeypatch": monkeypatch} if wants else {})))
+        def wrapper(tmp_path, **fixtures):
+            run(scenario(tmp_path, **fixtures))
 
+        _, _, *others = signature(test).parameters.values()
+        folder = Parameter("tmp_path", Parameter.POSITIONAL_OR_KEYWORD)
+        wrapper.__signature__ = Signature([folder, *others])
         del wrapper.__wrapped__
         return wrapper
 

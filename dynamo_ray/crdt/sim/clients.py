@@ -105,8 +105,12 @@ class RecordingClient(AsyncClient):
             is_compaction = call.read is not None and write.context == call.read.token
             # A compaction before the reservation only makes room for it.
             has_change = self._is_reserved or not lasting_additions(self._batch)
+            repeats = _unsettled(call.puts) if is_compaction else None
+            put = Put(write, call.read, is_compaction, has_change, self._batch, repeats)
             for one in self._batch:
-                one.puts.append(Put(write, call.read, is_compaction, has_change, self._batch))
+                one.puts.append(put)
+                if repeats is not None:  # a removal undoes only what its first read has found
+                    one.read = repeats.read
         return write
 
 
@@ -119,6 +123,13 @@ class RecordingQueue(ChangeQueue):
         clients = [cast(RecordingClient, change.target.client) for change in changes]
         clients[0].begin(sorted((client._call for client in clients), key=lambda call: call.number))
         return await super()._write(changes, edit, timeout_s)
+
+
+def _unsettled(puts: Sequence[Put]) -> Put | None:
+    """Return the put with an unknown outcome that a call has yet to write again, if any."""
+    if not puts or puts[-1].write.outcome == OK:
+        return None
+    return puts[-1].repeats or (puts[-1] if puts[-1].write.outcome == UNKNOWN else None)
 
 
 def _is_reservation(write: Write) -> bool:

@@ -34,7 +34,8 @@ class Put(NamedTuple):
     """A simulated put that changes a shared set, dict or flag, or merges its siblings.
 
     `read` is the get on which the put is based, if any. `batch` lists, oldest first, the method
-    calls (such as `add`) whose changes the client sent together in this one put.
+    calls (such as `add`) whose changes the client sent together in this one put. `repeats` is
+    an earlier put with an unknown outcome, whose contents this compaction includes.
     """
 
     write: Write
@@ -42,6 +43,7 @@ class Put(NamedTuple):
     is_compaction: bool
     has_change: bool
     batch: tuple[SharedCall, ...]
+    repeats: Put | None = None
 
 
 @dataclass(slots=True, eq=False)
@@ -144,7 +146,10 @@ class Model:
         puts = {put.write.number: put for call in calls for put in call.puts}
         for _, put in sorted(puts.items()):
             parts = [self.read_by(put.read)] if put.is_compaction else []
-            parts += [self.change_of(call, put) for call in put.batch if put.has_change]
+            if put.repeats is not None:
+                parts.append(self._of_write[put.repeats.write.number])
+            elif put.has_change:
+                parts += [self.change_of(call, put) for call in put.batch]
             self._of_write[put.write.number] = joined(parts)
 
     def acknowledged_by(self, at_us: int) -> Events:
