@@ -8,8 +8,11 @@ import pytest
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.effects import Reply
 from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.core.messages.ranges import Range
 from dynamo_ray.core.node.ranges import RangeQueries
 from dynamo_ray.core.settings import Settings
+from tests.core.node.nodes import answers, ask, node
+from tests.core.replica.replicas import mint
 from tests.support.loopback import Loopback, run
 
 NODES, PARTITIONS = ("n1", "n2", "n3"), 2
@@ -31,7 +34,7 @@ def holding(cluster, name):
 
 
 def disturb_skipping(monkeypatch, ways):
-    """Make each node treat those requests as `ways` then says for its id. Return them as a list."""
+    """Make each node treat those requests as `ways` then says for its replica. Return them."""
     answer, asked = RangeQueries._answer, []
 
     def disturbed(queries, to, message, now_ms):
@@ -63,7 +66,7 @@ def test_key_is_listed_whichever_nodes_fail_while_dead_keys_are_skipped(
             await client.put(LIVE, b"again")
             for name in {*NODES} - {*holders}:  # as if W were N + 1 - R
                 holding(cluster, name)[LIVE] = deleted
-            ways, replicas = {}, [node.node.replica for node in cluster.nodes.values()]
+            ways, replicas = {}, [one.node.replica for one in cluster.nodes.values()]
             asked = disturb_skipping(monkeypatch, ways)
             for chosen in product(WAYS, repeat=3):
                 ways.update(zip(replicas, chosen, strict=True))
@@ -85,3 +88,11 @@ def test_keys_right_after_dead_ones_are_listed(tmp_path, between):
             assert [key async for key in client.keys("order:", limit=2)] == [LAST]
 
     run(scenario())
+
+
+def test_key_is_skipped_only_once_its_delete_is_in_the_log():
+    at = node()
+    (record,) = ask(at, mint(LIVE, None))
+    assert ask(at, Range(b"order:", b"", 9, dead_at_ms=1)) == []
+    _, page = answers(at.on_appended(record.position))
+    assert page.last and not page.keys

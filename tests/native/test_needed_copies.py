@@ -1,4 +1,4 @@
-"""Tests that a stand-in keeps a quarter of its room for the copies that W needs, in Python and C."""
+"""Tests that a stand-in keeps a quarter of its room for the copies that W needs."""
 
 from dataclasses import replace
 
