@@ -35,9 +35,10 @@ COMMITS = {
     "0.7.0": "b1938593",
     "0.8.0": "20d7e95d",
     "0.9.0": "7cc9c4f9",
+    "0.10.0": "2176f017",
 }
 # The last release. Every CI run upgrades a cluster from it, and a release is compared with it.
-BASELINE = COMMITS["0.9.0"]
+BASELINE = COMMITS["0.10.0"]
 COMMAND = "import sys; from dynamo_ray_cli.main import run; sys.exit(run())"
 COMMAND_S = 200.0  # allows for a busy machine
 # Earlier releases run the plain `ray start`, which contacts other machines. Python runs this code

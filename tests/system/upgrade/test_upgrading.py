@@ -83,7 +83,7 @@ def test_a_cluster_of_the_first_release_is_upgraded_while_it_serves(installed: I
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(sys.platform != "linux" or not module(), reason="needs Linux and the C library")
 @pytest.mark.parametrize(
-    "commit", [BASELINE, pytest.param(COMMITS["0.8.0"], marks=pytest.mark.slow)]
+    "commit", [BASELINE, pytest.param(COMMITS["0.9.0"], marks=pytest.mark.slow)]
 )
 def test_upgrade_from_the_baseline_under_load_loses_and_revives_nothing(
     tmp_path: Path, commit: str
