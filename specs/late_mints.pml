@@ -7,8 +7,8 @@
  * The protocol:
  *  1. Each attempt carries the end of its window, as an absolute time. The client may make another
  *     attempt at any time, because the last has lapsed or to abandon it.
- *  2. The coordinator gives each mint an expiry, no later than that end. It may abandon a mint for
- *     another at any time, but sends none after the end.
+ *  2. The coordinator gives each mint an expiry, no later than that end or the attempt's deadline.
+ *     It may abandon a mint for another at any time.
  *  3. A node refuses an expired mint.
  *  4. The coordinator holds a success until each of its mints is answered or has expired. It says
  *     "not applied" only if all were refused. It may say "unknown" at any time, and does not hold
