@@ -446,7 +446,8 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         timeout_s, mint_by = min(timeout_s, drop_s, operation.end - self._now), inf
         if _lacks_context(message):
             assert isinstance(operation.results, PutRequest)
-            mint_by = min(self._now + timeout_s, operation.request.mint_by)
+            # After the deadline, a time-out of 0 would still let a near node begin the mint.
+            mint_by = min(self._now + timeout_s, operation.request.mint_by, operation.deadline)
             operation.results.open_mints.on_sent(call, operation.rows, mint_by, drop_s)
         self._out.append(ToNode(sent.node, call, message, timeout_s, sent.part.epoch, mint_by))
 

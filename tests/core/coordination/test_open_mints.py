@@ -143,3 +143,41 @@ def test_next_attempt_avoids_the_node_that_was_late_for_the_whole_window():
     assert failures(out) == [(Code.UNKNOWN, LAPSED)]
     (mint,) = ask(at, put_until(900), now)
     assert isinstance(mint.message, Mint) and mint.node == OWNERS[1]
+
+
+@pytest.mark.parametrize("mint_by_ms", [0, 1000, 1001])
+def test_mint_that_is_sent_after_the_deadline_has_expired_already(mint_by_ms):
+    at = coordinator()
+    (first,) = ask(at, put_until(mint_by_ms))  # with a time-out of 1 s
+    out = at.on_failure(first.call, True, 1.5, WALL)
+    assert all(one.mint_by <= 1.0 for one in out if isinstance(one, ToNode)) and out
+
+
+@pytest.mark.parametrize(
+    "first_ends, code",
+    [
+        (lambda at, mint: [], Code.UNKNOWN),
+        (lambda at, mint: at.on_failure(mint.call, True, 0.02, WALL), Code.UNKNOWN),
+        (lambda at, mint: reply(at, mint, EXPIRED, 0.02), Code.EXPIRED),
+    ],
+    ids=["owes its reply", "may have minted", "has dropped it"],
+)
+def test_lapsed_put_is_unapplied_only_if_no_node_can_have_minted_it(first_ends, code):
+    at = coordinator()
+    (first,) = ask(at, put_until(30))
+    (second,) = at.on_suspected(*[frozenset({first.node})] * 2, 0.001, WALL)
+    assert not to_client(first_ends(at, first))
+    out = reply(at, second, EXPIRED, 0.031)
+    assert failures(out) == [(code, LAPSED)]
+
+
+@pytest.mark.parametrize("has_dropped, code", [(False, Code.UNKNOWN), (True, Code.EXPIRED)])
+def test_hedged_put_that_lapses_is_unknown_while_its_first_node_owes_a_reply(has_dropped, code):
+    at = coordinator()
+    (first,) = ask(at, put_until(500))
+    while not (out := at.on_wake(now := at.wakes_at(), WALL, never_heard)):
+        pass
+    (hedge,) = out
+    if has_dropped:
+        assert not reply(at, first, EXPIRED, now)
+    assert failures(reply(at, hedge, EXPIRED, 0.501)) == [(code, LAPSED)]
