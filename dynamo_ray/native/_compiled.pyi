@@ -246,6 +246,8 @@ class Coordinator:
     waiting: int
     deletes: int
     recent_ms: int
+    remember_ms: int
+    unmarked_quorum: int
     time_offset_s: float
     exact_quorum: int
     has_timer: int

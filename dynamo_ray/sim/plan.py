@@ -21,10 +21,14 @@ from dynamo_ray.sim.virtual.network import DEFAULT_LINKS, LinkQuality
 from dynamo_ray.sim.virtual.times import MILLISECOND
 from dynamo_ray.sim.virtual.world import World
 
-CURRENT = LATEST + 1
-"""This release's number. It is above the last one's feature level, which it may share."""
-LAST_RELEASE, RELEASE_BEFORE_LAST = Level.DRAINED, Level.DIGESTS
-OLDER_RELEASES = Level.FIRST, Level.DELTAS, Level.EXACT, Level.BULK_ROUNDS, Level.BLOCKS
+RELEASE_0_10 = Level.DRAINED + 1
+CURRENT = max(LATEST, RELEASE_0_10) + 1
+"""This release's number. A release that adds no feature level still takes the next number."""
+LAST_RELEASE, RELEASE_BEFORE_LAST = RELEASE_0_10, Level.DRAINED
+OLDER_RELEASES = (
+    *(Level.FIRST, Level.DELTAS, Level.EXACT),
+    *(Level.BULK_ROUNDS, Level.BLOCKS, Level.DIGESTS),
+)
 # "crowded", "stall" and "sides" are not listed, because `draw_plan` enables them separately.
 FAULTS = (
     *("crash", "coordinator", "stop", "pause", "busy"),
@@ -282,7 +286,7 @@ def draw_mixed_plan(world: World) -> Plan:
     return plan
 
 
-def draw_release(rng: Random, older: Sequence[Level] = OLDER_RELEASES) -> Level:
+def draw_release(rng: Random, older: Sequence[int] = OLDER_RELEASES) -> int:
     """Return the release from which a run upgrades: mostly one of the last two, as users do."""
     (releases,) = rng.choices(([RELEASE_BEFORE_LAST], older, [LAST_RELEASE]), (1, 1, 2))
     return rng.choice(releases)

@@ -25,6 +25,7 @@ from dynamo_ray.core.messages.messages import BUSY, Code, Failure, Fetch, Fetche
 from dynamo_ray.core.messages.unions import DataRequest
 from dynamo_ray.core.versions.digests import is_digest
 from dynamo_ray.core.versions.merge import merge
+from dynamo_ray.core.versions.taking_effect import read_quorum_without_marks
 
 States = Sequence[bytes | None]
 
@@ -273,7 +274,8 @@ class Get:
             failures = tuple(Failure(i, *why) for i in failed)
             for i in failed:
                 states[i] = None
-        return [Done(GetOutcome(states, degraded, failures))]
+        is_minority = len(self._counted) < read_quorum_without_marks(len(self._route.owners))
+        return [Done(GetOutcome(states, degraded, failures, _differing(columns), is_minority))]
 
     def _failure(self, in_time: bool) -> tuple[Code, int, int, str]:
         """Return (error code, R, replies counted, error text) for a get without a read quorum."""
@@ -310,6 +312,13 @@ class Get:
             [self._fetch.partitions[i] for i in behind],
             [merged[i] or b"" for i in behind],
         )
+
+
+def _differing(columns: list[States]) -> Sequence[int]:
+    """Return the rows in which the nodes' replies are not all equal."""
+    if all(column == columns[0] for column in columns):
+        return ()
+    return [i for i, row in enumerate(zip(*columns, strict=True)) if row.count(row[0]) < len(row)]
 
 
 def merge_columns(columns: list[States]) -> list[bytes | None]:

@@ -4,22 +4,41 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import compress
 from typing import cast
 
 from dynamo_ray.core.messages.effects import PutOutcome
 from dynamo_ray.core.messages.messages import ALWAYS_REFUSED, Code, Failure, Merge, Mint, Minted
-from dynamo_ray.core.versions.clock import Dot
+from dynamo_ray.core.versions.clock import Dot, before, join
 from dynamo_ray.core.versions.dates import age_ms
-from dynamo_ray.core.versions.duplicate_puts import mark_of, with_mark
+from dynamo_ray.core.versions.duplicate_puts import (
+    Seen,
+    has_mark_like,
+    mark_of,
+    may_have_lost_marks,
+    replaced_mark,
+    replaced_puts,
+    with_mark,
+)
 from dynamo_ray.core.versions.expiry import TTL_MAX_MS
 from dynamo_ray.core.versions.merge import merge, merge_all
-from dynamo_ray.core.versions.mint import stored_put_id
-from dynamo_ray.core.versions.survivors import has_survivor, last_dots
-from dynamo_ray.core.versions.version import clock_of, decode, dot_of, siblings
+from dynamo_ray.core.versions.survivors import has_survivor, is_replaced, last_dots
+from dynamo_ray.core.versions.taking_effect import MintTerms, any_had_context
+from dynamo_ray.core.versions.version import (
+    decode,
+    dot_of,
+    encode_clock,
+    had_context,
+    siblings,
+)
 
 READ_ONLY_TEXT = (
     "the nodes refuse writes because their disks are full or failing, or their files are gone;"
     " `dynamo-ray status` says which"
+)
+SPARED_TEXT = (
+    "the write was applied, but an older value may remain beside a write that may have replaced it;"
+    " read the key, and write it with that read's context"
 )
 OVERLOADED_TEXT = "the storage nodes are overloaded"
 # A node's codes for a put that it has minted, now or earlier.
@@ -40,6 +59,8 @@ class MintedKeys:
     _replies: tuple[Minted, ...] = ()  # of all nodes that have minted or recognised the puts
     _reports: tuple[tuple[int, bytes], ...] = ()  # the other nodes' states, by position
     _unfinished: Sequence[int] = ()  # the rows of the puts that have left a survivor
+    _spared: Sequence[int] = ()  # those whose survivors may have replaced them, and so must stay
+    _is_resent = False  # another node may have minted the puts
     _now_ms = 0  # the latest time of the nodes to which a version seemed old
 
     def __init__(self, mint: Mint) -> None:
@@ -56,10 +77,9 @@ class MintedKeys:
         # A put that may be minted twice gets a mark in its vector clock, to identify duplicates.
         states, self._contexts, self._replies = minted.states, minted.clocks, (minted,)
         if may_repeat or self._mint.again:
-            dots = _marks(self._mint)
-            states = [one and with_mark(one, dot) for one, dot in zip(states, dots, strict=True)]
-            clocks = zip(minted.clocks, dots, strict=True)
-            self._contexts = [one and with_mark(one, dot) for one, dot in clocks]
+            self._is_resent, dots = True, _marks(self._mint)
+            states = list(map(_marked, states, dots))
+            self._contexts = list(map(_marked, minted.clocks, dots))
         if minted.codes:
             codes = minted.codes
             self.live = [row for row, code in enumerate(codes) if code == Code.OK]
@@ -95,13 +115,24 @@ class MintedKeys:
         """Whether some put has no context, and `find_survivors` has yet to run."""
         return any(self._merge.overwrites)
 
+    @property
+    def needs_report_quorum(self) -> bool:
+        """Whether a resent put has met a version with a context, which may have replaced it."""
+        if not self._is_resent or not self.awaits_reports:
+            return False
+        states = [
+            *compress(self._merge.states, self._merge.overwrites),
+            *(x for _, x in self._reports),
+        ]
+        return any(any_had_context(decode(state).versions) for state in states)
+
     def on_reports(self, reports: Sequence[tuple[int, bytes]]) -> None:
         self._reports += tuple(reports)
 
     def on_time(self, now_ms: int) -> None:
         self._now_ms = max(self._now_ms, now_ms)
 
-    def find_survivors(self) -> bool:
+    def find_survivors(self, has_report_quorum: bool = True) -> bool:
         """Flag the puts without a context that have left a survivor, given a quorum's reports.
 
         Returns True if the reports of another put show writes that the quorum must store first.
@@ -115,23 +146,54 @@ class MintedKeys:
             reported = {at: [] for at, flag in enumerate(self._merge.overwrites) if flag}
         for position, state in self._reports:
             reported.setdefault(position, []).append(state)
-        unfinished = []
+        unfinished, spared = [], []
         for position, reports in sorted(reported.items()):
             row, merged = self.live[position], merge_all([states[position], *reports])
             is_cut = not all(map(siblings, reports))  # a bare clock may stand for any survivor
-            if is_cut or self._has_survivor(row, merged):
-                unfinished.append(row)
-                contexts[row] = merge(contexts[row] or b"", clock_of(merged))
-            else:
+            if not is_cut and not self._has_survivor(row, merged):
                 states[position] = merged
+            elif self._must_spare(row, states[position], reports, has_report_quorum):
+                spared.append(row)
+            else:
+                unfinished.append(row)
+                contexts[row] = self._second_context(row, contexts[row] or b"", merged)
         has_news = states != list(self._merge.states)
         self._merge = replace(self._merge, states=states, overwrites=())
         self._contexts, self._unfinished = contexts, tuple(unfinished)
+        self._spared = tuple(spared)
         return has_news
 
+    def _must_spare(self, row: int, sent: bytes, reports: list[bytes], has_quorum: bool) -> bool:
+        """Return whether a survivor may be a write that had the put's context (effect-once)."""
+        put_id, whole = _terms(self._mint, row).stored_id, [one for one in reports if siblings(one)]
+        bare = [decode(one).clock for one in reports if not siblings(one)]
+        if any(put_id in replaced_puts(clock) for clock in bare):
+            return True
+        known = decode(merge_all([sent, *whole]))
+        others = [one for one in known.versions if one.put_id != put_id and had_context(one)]
+        if not others or is_replaced(known, put_id):
+            return bool(others)
+        # An owner that has sent only its clock has judged only what it was sent.
+        is_unjudged = bool(bare) and not all(decode(sent).clock.covers(x.dot) for x in others)
+        return self._is_resent and (not has_quorum or is_unjudged or may_have_lost_marks(known))
+
+    def _second_context(self, row: int, context: bytes, merged: bytes) -> bytes:
+        """Return the context of a second put, with the markers that tell its minter what it is."""
+        put_id, state = _terms(self._mint, row).stored_id, decode(merged)
+        seen, mark = (
+            join(decode(context).clock, state.clock),
+            mark_of(self._mint.put_ids[row], put_id, Seen.SECOND),
+        )
+        if is_replaced(state, put_id):  # it needs a new id, or it would be hidden
+            return with_mark(
+                with_mark(encode_clock(seen), mark), replaced_mark(put_id, mark.counter)
+            )
+        # The put's versions stay, so that a write with the context of one hides the second put.
+        own = (version.dot for version in state.versions if version.put_id == put_id)
+        return with_mark(encode_clock(before(seen, own)), mark)
+
     def _has_survivor(self, row: int, merged: bytes) -> bool:
-        mint, dots = self._mint, list[Dot]()
-        put_id = stored_put_id(mint.put_ids[row], mint.values[row], None, mint.ttls_ms[row])
+        put_id, dots = _terms(self._mint, row).stored_id, list[Dot]()
         for reply in self._replies:
             if (state := reply.states[row]) and (dot := dot_of(state, put_id)):
                 dots.append(dot)
@@ -143,7 +205,7 @@ class MintedKeys:
         return self._merge if owner is None else replace(self._merge, hint_for=owner)
 
     def outcome(
-        self, code: Code, w: int, received: int, reason: str, may_repeat: bool
+        self, code: Code, w: int, received: int, reason: str, may_repeat: bool, strict: bool = False
     ) -> PutOutcome:
         """Return the puts' results. `code` is that of the live ones."""
         # A refusal is not final if another node may apply the put (rule known-outcomes).
@@ -153,7 +215,12 @@ class MintedKeys:
         ]
         if code == Code.OK:
             ages_ms = self._ages_ms() if self._now_ms else ()
-            return PutOutcome(self._contexts, tuple(refusals), self._unfinished, ages_ms)
+            contexts, spared = self._contexts, self._spared
+            if strict and spared:
+                refusals += [Failure(row, Code.UNKNOWN, w, received, SPARED_TEXT) for row in spared]
+                contexts = [None if row in spared else one for row, one in enumerate(contexts)]
+                spared = ()
+            return PutOutcome(contexts, tuple(refusals), self._unfinished, ages_ms, spared=spared)
         failures = [Failure(row, code, w, received, reason) for row in self.live]
         failures += refusals
         return PutOutcome([None] * len(self._mint.keys), tuple(sorted(failures)))
@@ -161,10 +228,10 @@ class MintedKeys:
     def _ages_ms(self) -> list[int]:
         mint, ages_ms = self._mint, [0] * len(self._mint.keys)
         for row, state in zip(self.live, self._merge.states, strict=True):
-            value, ttl_ms = mint.values[row], mint.ttls_ms[row]
-            if 0 < ttl_ms <= TTL_MAX_MS:  # an absolute expiry does not depend on the date
-                put_id = stored_put_id(mint.put_ids[row], value, mint.contexts[row], ttl_ms)
-                ages_ms[row] = age_ms(state, put_id, self._now_ms)
+            if (
+                0 < mint.ttls_ms[row] <= TTL_MAX_MS
+            ):  # an absolute expiry does not depend on the date
+                ages_ms[row] = age_ms(state, _terms(mint, row).stored_id, self._now_ms)
         return ages_ms
 
     def _merge_of(self, states: Sequence[bytes | None]) -> Merge:
@@ -188,9 +255,18 @@ def _depends_on_node(code: int) -> bool:
     return code not in APPLIED and code not in ALWAYS_REFUSED
 
 
+def _terms(mint: Mint, row: int) -> MintTerms:
+    return MintTerms.of(mint.put_ids[row], mint.values[row], mint.contexts[row], mint.ttls_ms[row])
+
+
 def _marks(mint: Mint) -> list[Dot]:
-    rows = zip(mint.put_ids, mint.values, mint.contexts, mint.ttls_ms, strict=True)
-    return [mark_of(row[0], stored_put_id(*row), row[2] is not None) for row in rows]
+    terms = (_terms(mint, row) for row in range(len(mint.keys)))
+    pairs = zip(mint.put_ids, terms, strict=True)
+    return [mark_of(put_id, one.stored_id, one.seen) for put_id, one in pairs]
+
+
+def _marked(state: bytes | None, mark: Dot) -> bytes | None:
+    return state and (state if has_mark_like(state, mark) else with_mark(state, mark))
 
 
 def _failure(row: int, code: int, w: int) -> Failure:

@@ -82,6 +82,7 @@ from dynamo_ray.core.messages.messages import (
 )
 from dynamo_ray.core.messages.sizes import adds_many_siblings
 from dynamo_ray.core.messages.unions import DataRequest
+from dynamo_ray.core.versions.taking_effect import report_quorum
 
 NO_MEMORY = "the nodes' memory is full"
 TOO_FEW_REPORTS = (
@@ -508,6 +509,8 @@ class Put:
             # A stand-in that is merely quicker than an owner must not make the put degraded.
             if not self._has_owners(self._acks) and self._has_owners(self._acks | self._pending):
                 return []
+            if self._awaits_report_quorum():
+                return []
             return self._on_quorum(received)
         outstanding = self._pending | self._silent | self._deferred
         if received >= self._w:  # only an owner's doubt prevents the quorum
@@ -530,6 +533,19 @@ class Put:
             nodes.issuperset(self._route.owners) or self._counted(nodes - self._doubted) >= self._w
         )
 
+    def _has_report_quorum(self, nodes: set[bytes]) -> bool:
+        """Return whether one of `nodes` would know if a read without a marker has seen the put."""
+        owners = self._route.owners
+        return len(nodes.intersection(owners) - self._doubted) >= report_quorum(len(owners))
+
+    def _awaits_report_quorum(self) -> bool:
+        has_quorum = self._has_report_quorum
+        can_improve = not has_quorum(self._acks) and has_quorum(self._acks | self._pending)
+        return can_improve and self._results.needs_report_quorum
+
+    def _find_survivors(self) -> bool:
+        return self._results.find_survivors(self._has_report_quorum(self._acks))
+
     def _has_owners(self, nodes: set[bytes]) -> bool:
         """Return whether replies from `nodes` make a strict quorum."""
         return self._is_enough(nodes.intersection(self._route.owners))
@@ -548,7 +564,7 @@ class Put:
         A *report* is a node's state of a key that is put without a context (minted_keys.py).
         """
         self._is_degraded |= not self._has_owners(self._acks)
-        if not self._results.awaits_reports or not self._results.find_survivors():
+        if not self._results.awaits_reports or not self._find_survivors():
             return self._succeed(received)
         self._stores_reports = True
         nodes = sorted(self._acks | self._pending)
@@ -561,7 +577,7 @@ class Put:
             self._reason = TOO_FEW_REPORTS
             return self._end(Code.UNKNOWN, self._counted(self._acks - self._doubted))
         self._is_degraded = True
-        self._results.find_survivors()
+        self._find_survivors()
         return self._succeed(self._counted(self._acks))
 
     def _succeed(self, received: int) -> list[OperationEffect]:
@@ -599,7 +615,9 @@ class Put:
         if self.answered:
             return []
         self.answered = True
-        outcome = self._results.outcome(code, self._w, received, self._reason, may_repeat)
+        outcome = self._results.outcome(
+            code, self._w, received, self._reason, may_repeat, self._strict
+        )
         return [Done(replace(outcome, degraded=True) if self._is_degraded else outcome)]
 
     def check_invariants(self) -> None:

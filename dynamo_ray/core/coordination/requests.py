@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
+from math import inf
 from typing import Any, NamedTuple, cast
 
 from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
@@ -29,8 +30,9 @@ from dynamo_ray.core.messages.messages import (
 )
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.context import ContextKeys
-from dynamo_ray.core.versions.duplicate_puts import visible_state
+from dynamo_ray.core.versions.duplicate_puts import has_marks, visible_state
 from dynamo_ray.core.versions.mint import CONCURRENT
+from dynamo_ray.core.versions.taking_effect import with_read_marks
 from dynamo_ray.core.versions.version import (
     CLOCK_HEAD,
     EMPTY_CLOCK,
@@ -139,6 +141,7 @@ class PutRequest(RowResults):
             tuple(index[at] for at in outcome.unfinished),
             outcome.ages_ms and [outcome.ages_ms[at] for at in final],
             outcome.degraded,
+            tuple(index[at] for at in outcome.spared),
         )
         self.on_outcome(group._replace(rows=[group.rows[at] for at in final]), final_outcome)
         return groups
@@ -166,8 +169,7 @@ class PutRequest(RowResults):
             self._failures += [f._replace(index=rows[f.index]) for f in outcome.failures]
             rows = [row for row, clock in zip(rows, clocks, strict=True) if clock is not None]
             clocks = [clock for clock in clocks if clock is not None]
-        if outcome.degraded:
-            self._degraded += rows
+        self._degraded += rows if outcome.degraded else [group.rows[at] for at in outcome.spared]
         keys, contexts = self._message.keys, self._contexts
         known = cast("Sequence[bytes]", clocks)
         tokens = self._routing.contexts.tokens([keys[row] for row in rows], known)
@@ -227,6 +229,8 @@ class GetRequest(RowResults):
         self._routing = routing
         self._states: list[bytes | None] = [None] * len(message.keys)
         self._degraded: set[int] = set()
+        self._differing: list[int] = []  # rows whose owners sent different states
+        self._of_minority: list[int] = []
         r = message.options.quorum or routing.settings.r
         _check_quorum(self, r, routing.settings.n)
         self.groups = []
@@ -241,6 +245,7 @@ class GetRequest(RowResults):
     def reply(self, wall_ms: int) -> GetDone | Refused:
         if self._failures and (refused := _busy(self._message, self._failures)):
             return refused
+        self._mark_puts(wall_ms)
         # The common case is inlined in both lists, to save a function call per key.
         states = [
             state
@@ -264,6 +269,16 @@ class GetRequest(RowResults):
             degraded = degraded_of([row in rows for row in range(len(states))])
         return GetDone(states, macs, degraded, failures)
 
+    def _mark_puts(self, wall_ms: int) -> None:
+        """Mark the puts that are resent, or that most owners may lack (rule effect-once)."""
+        # Without a limit on their age, every read with R=1 would return a marker.
+        young_ms = wall_ms - int(self._routing.settings.times.remember_s * 1000)
+        marked = [row for row, state in enumerate(self._states) if state and has_marks(state)]
+        for rows, since_ms in (self._differing, 0), (self._of_minority, young_ms), (marked, inf):
+            for row in rows:
+                if state := self._states[row]:
+                    self._states[row] = with_read_marks(state, since_ms)
+
     def on_outcome(self, group: Group, outcome: GetOutcome) -> None:
         self.left.difference_update(group.rows)
         if len(group.rows) == len(self._states):
@@ -273,6 +288,9 @@ class GetRequest(RowResults):
                 self._states[row] = state
         if outcome.degraded:
             self._degraded.update(group.rows)
+        self._differing += [group.rows[at] for at in outcome.differing]
+        if outcome.is_minority:
+            self._of_minority += group.rows
         if outcome.failures:
             self._failures += [f._replace(index=group.rows[f.index]) for f in outcome.failures]
 

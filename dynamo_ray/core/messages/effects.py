@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import field
 from typing import Generic, TypeAlias, TypeVar
 
 from dynamo_ray.core.membership.membership import Slot
@@ -159,6 +160,7 @@ class PutOutcome:
     unfinished: Sequence[int] = ()  # as in PutDone
     ages_ms: Sequence[int] = ()  # likewise
     degraded: bool = False  # the successful puts lack a strict quorum
+    spared: Sequence[int] = ()  # the successful puts that have left what may be an older value
 
 
 @value
@@ -166,6 +168,9 @@ class GetOutcome:
     states: Sequence[bytes | None]
     degraded: bool = False
     failures: Sequence[Failure] = ()
+    # How the states were found: the keys whose replies differed, and whether most owners replied.
+    differing: Sequence[int] = field(default=(), compare=False)
+    is_minority: bool = field(default=False, compare=False)
 
 
 @value

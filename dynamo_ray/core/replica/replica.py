@@ -45,7 +45,12 @@ from dynamo_ray.core.replica.mint_results import (
 )
 from dynamo_ray.core.replica.pruned_entries import PrunedEntries
 from dynamo_ray.core.replica.recent_put_ids import RecentPuts
-from dynamo_ray.core.replica.retried_puts import Corrections, marked, outdated_puts, result_of_retry
+from dynamo_ray.core.replica.retried_puts import (
+    Corrections,
+    marked,
+    outdated_puts,
+    result_of_retry,
+)
 from dynamo_ray.core.replica.survivor_reports import reports_of, rows_to_report
 from dynamo_ray.core.replica.unpersisted import Changes, WriteQueue
 from dynamo_ray.core.settings import Limits, Settings
@@ -53,20 +58,24 @@ from dynamo_ray.core.versions.clock import Dot
 from dynamo_ray.core.versions.dates import has_old_date
 from dynamo_ray.core.versions.digests import with_digests, without_value
 from dynamo_ray.core.versions.duplicate_puts import (
+    Seen,
+    has_hidden_more,
     mark_in,
     mark_of,
     with_outdated_covered,
 )
 from dynamo_ray.core.versions.merge import merge_into, replaced
-from dynamo_ray.core.versions.mint import CONCURRENT, VersionBody, mint, operation_id
+from dynamo_ray.core.versions.mint import CONCURRENT, VersionBody, mint
 from dynamo_ray.core.versions.self_contained import is_droppable, lifetime_of_write
 from dynamo_ray.core.versions.state_editing import RemovedVersion
+from dynamo_ray.core.versions.taking_effect import MintTerms
 from dynamo_ray.core.versions.version import (
     EXPIRY_AT,
     SIMPLE_HEAD,
     WALL_AT,
     Kind,
     MalformedStateError,
+    date_of_write,
     decode_dot,
     dot_of,
     put_ids_of,
@@ -191,7 +200,7 @@ class Replica:
         if message.hint_for and not fits(_size(message.states)):
             return [Reply(to, HINTS_FULL)]
         changes = Changes()
-        to_report = rows_to_report(self.maps, message, self.expired_ms)
+        to_report = rows_to_report(self.maps, message, self.expired_ms, self.puts)
         for row in self.importer.merge(message, changes):  # the rows that the C code leaves
             key = message.keys[row]
             partition = message.partitions[row]
@@ -243,36 +252,51 @@ class Replica:
         context = message.contexts[row]
         put_id = message.put_ids[row]
         ttl_ms = message.ttls_ms[row]
-        kind = Kind.TOMBSTONE if value is None else Kind.VALUE
-        stored_id = operation_id(put_id, kind, value or b"", context, ttl_ms)
         held = self.maps[partition].get(key)
+        try:
+            # Without `overwrites`, no second put would replace what a resend spares.
+            is_resent = message.again and message.overwrites
+            terms = MintTerms.of(put_id, value, context, ttl_ms, held if is_resent else None)
+        except MalformedStateError:
+            return INVALID_CONTEXT
+        stored_id = terms.stored_id
 
         if held is not None and context is not None and lacks_room(held, value, self._limits):
             if key not in self._full or self._full[key].state != held:
                 self._full[key] = FullKey(held)
             if self._full[key].only_adds(stored_id, context) and self.puts.get(stored_id) is None:
                 return TOO_MANY_SIBLINGS
-        if (earlier := self._minted_before(held, stored_id)) is not None:
+        earlier = self._minted_before(held, stored_id)
+        if earlier is not None and not terms.has_more_to_replace(held):
             self.recognised += 1
             return result_of_retry(held, earlier, context)
 
         try:
-            context = context and self._effective_context(key, held, context)
-            lifetime = lifetime_of_write(held, context, value, ttl_ms, now_ms)
+            covered = terms.context and self._effective_context(key, held, terms.context)
+            lifetime = lifetime_of_write(held, covered, value, ttl_ms, now_ms)
             dot = self.dots.next_dot(key, held, lifetime)
-            body = VersionBody(kind, now_ms, lifetime.expiry_ms, stored_id, value or b"")
-            minted = mint(held, dot, context, body)
+            kind = Kind.TOMBSTONE if value is None else Kind.VALUE
+            date_ms = date_of_write(now_ms, terms.has_context)
+            body = VersionBody(kind, date_ms, lifetime.expiry_ms, stored_id, value or b"")
+            minted = mint(held, dot, covered, body)
         except MalformedStateError:
             return INVALID_CONTEXT
         if message.again or message.hint_for:  # another node may mint this put too
-            minted = marked(minted, mark_of(put_id, stored_id, context is not None))
+            minted = marked(minted, mark_of(put_id, stored_id, terms.seen))
         state, delta, removed = minted
-        if has_too_many_siblings(held, state, self._limits):
+        if earlier is not None and held and (outdated := self._already_replaced(held, delta)):
+            state, removed = merge_into(held, delta, outdated)
+            delta = state  # only with its successor is the second put hidden at other nodes
+        if not terms.adds_duplicate and has_too_many_siblings(held, state, self._limits):
             return TOO_MANY_SIBLINGS
 
+        if held is not None and has_hidden_more(state, held, delta):
+            self._corrections.add(key, partition)
         self._store(key, partition, held, state, changes, removed, delta)
-        self.dots.on_minted(key, dot, state, context is not None)
-        return MintedRow(Code.OK, delta, minted.context)
+        self.dots.on_minted(key, dot, state, covered is not None)
+        # The coordinator must learn what a resend has spared, to order the second put.
+        sent = state if terms.seen is Seen.SPARING else delta
+        return MintedRow(Code.OK, sent, terms.context_after(minted))
 
     def _minted_before(self, held: bytes | None, stored_id: bytes) -> Dot | None:
         """Return the dot or the mark by which this node already knows a put, or None."""
@@ -302,9 +326,9 @@ class Replica:
         merged, removed = merge_into(held, state, replaced_here)
         if merged == held:
             return
-        delta = state
-        if replaced_here:
-            delta = merged  # a replay of `state` alone would not know which puts were replaced
+        # A replay of `state` alone would not know which puts were replaced here.
+        delta = merged if replaced_here else state
+        if has_hidden_more(merged, held, state):
             self._corrections.add(key, partition)
         self._store(key, partition, held, merged, changes, removed, delta)
         self.dots.watch(key, held, merged)
@@ -399,6 +423,8 @@ class Replica:
         """Take what the node has read from its disk beside the states."""
         self.puts = puts
         self.doubted = doubted
+        if self.in_doubt:
+            puts.on_gap()
         self.load_hints(hints)
 
     def load_hints(self, hints: dict[bytes, bytes]) -> None:
@@ -475,6 +501,8 @@ class Replica:
             for partition, target in self.transferred_to.items()
             if partition not in self.owned
         }
+        if self.owned - before:
+            self.puts.on_gap()
         self.doubted |= before - self.owned  # former partitions will miss new writes
         self.hints.on_ring(placement.ring, self.node, self.maps)
         self._ring = placement.ring
@@ -493,6 +521,8 @@ class Replica:
         """Age the caches, and send the copies kept for other nodes to those that are reachable."""
         self._full.clear()
         self.hints.on_tick()
+        if self.in_doubt:
+            self.puts.on_gap()
         self.puts.on_tick(now_ms)
         self.pruned.on_tick(now_ms)
         self.key_index.on_tick(now_ms)

@@ -20,8 +20,15 @@ from dynamo_ray.core.messages.messages import Code, Merge
 from dynamo_ray.core.replica.mint_results import UNKNOWN, MintedRow
 from dynamo_ray.core.replica.unpersisted import WriteQueue
 from dynamo_ray.core.versions.clock import Dot
-from dynamo_ray.core.versions.duplicate_puts import normalize_marks, replaced_puts, with_mark
-from dynamo_ray.core.versions.mint import MintResult, retry_context
+from dynamo_ray.core.versions.duplicate_puts import (
+    normalize_marks,
+    replaced_puts,
+    with_mark,
+)
+from dynamo_ray.core.versions.mint import (
+    MintResult,
+    retry_context,
+)
 from dynamo_ray.core.versions.version import clock_of, decode
 
 MAX_CORRECTIONS = 1_000  # anti-entropy repairs the keys beyond this limit

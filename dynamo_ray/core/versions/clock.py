@@ -41,6 +41,12 @@ def writer_id(node: bytes, incarnation: bytes, key_epoch: int) -> bytes:
     return node + incarnation + key_epoch.to_bytes(KEY_EPOCH_BYTES, "big")
 
 
+def is_later(dot: Dot, than: Dot) -> bool:
+    """Return whether one run of a node has minted both dots, and `dot` after `than`."""
+    # Within one incarnation of a node, key epochs and counters only rise.
+    return dot > than and than.writer.startswith(dot.writer[:-KEY_EPOCH_BYTES])
+
+
 def writer_text(writer: bytes) -> str:
     node = writer[:NODE_BYTES].hex()
     incarnation = writer[NODE_BYTES : NODE_BYTES + INCARNATION_BYTES]
@@ -83,6 +89,15 @@ def clock(vector: dict[bytes, int], beyond: Iterable[Dot] = ()) -> Clock:
         elif dot.counter > counter:
             after_gap.append(dot)
     return Clock(compact, frozenset(after_gap))
+
+
+def before(whole: Clock, dots: Iterable[Dot]) -> Clock:
+    """Return a clock without `dots`, and without the later dots of their writers."""
+    vector, beyond = dict(whole.vector), whole.beyond
+    for writer, counter in dots:
+        vector[writer] = min(vector.get(writer, 0), counter - 1)
+        beyond = frozenset(x for x in beyond if x.writer != writer or x.counter < counter)
+    return clock(vector, beyond)
 
 
 def join(a: Clock, b: Clock) -> Clock:

@@ -7,7 +7,8 @@ rule one-event in docs/internals/invariants.md.
 
 # There are three kinds of mark:
 #
-#     seen        The put may have been minted more than once. It also says if it has a context.
+#     seen        The put may have been minted more than once. It also says if the put has a
+#                 context, and what has become of one that has none (`Seen`).
 #     replaced    One of the put's versions was overwritten, so reads hide the others.
 #     shown       Cancels "replaced", where puts may each have overwritten a version of another.
 #
@@ -17,9 +18,10 @@ rule one-event in docs/internals/invariants.md.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from enum import IntEnum
 from functools import reduce
 
-from dynamo_ray.core.versions.clock import NODE_BYTES, WRITER_BYTES, Clock, Dot
+from dynamo_ray.core.versions.clock import NODE_BYTES, WRITER_BYTES, Clock, Dot, is_later
 from dynamo_ray.core.versions.version import (
     WRITER_AT,
     Kind,
@@ -30,6 +32,7 @@ from dynamo_ray.core.versions.version import (
     decode_clock,
     encode,
     encode_clock,
+    had_context,
     hide_expired,
     hide_puts,
     put_ids_of,
@@ -37,8 +40,8 @@ from dynamo_ray.core.versions.version import (
 
 # A mark is encoded as an entry of the version vector, so that older releases preserve it:
 #
-#     writer id     8 zero bytes · stored put id (16) · 6 bytes of 0 (seen), 1 (seen, with a
-#                   context), 255 (replaced) or 254 (shown)
+#     writer id     8 zero bytes · stored put id (16) · 6 bytes of a `Seen`, of 255 (replaced) or of
+#                   254 (shown)
 #     counter       the timestamp of the put id or of the version in ms, or 1 if it is unknown
 #
 # A mark is never used as the dot of a version. If it were, and a replaced put were minted again,
@@ -49,15 +52,28 @@ TIME_BYTES = 6
 # removes no marks while a node is down, and none from a shared value in use.
 MAX_IDLE_MARKS = 64
 _PUT_ID = slice(NODE_BYTES, NODE_BYTES + 16)
-_SEEN = bytes(WRITER_BYTES - _PUT_ID.stop)
-_SEEN_WITH_CONTEXT = b"\x01" * len(_SEEN)
-_REPLACED = b"\xff" * len(_SEEN)
-_SHOWN = b"\xfe" * len(_SEEN)
+_ENDING_BYTES = WRITER_BYTES - _PUT_ID.stop
+_REPLACED = b"\xff" * _ENDING_BYTES
+_SHOWN = b"\xfe" * _ENDING_BYTES
 # Older clients send put ids without a timestamp. A time outside this range is treated as very old.
 _TIMES = range(1_600_000_000_000, 4_000_000_000_000)
 
 
-def mark_of(put_id: bytes, stored_id: bytes, has_context: bool = False) -> Dot:
+class Seen(IntEnum):
+    """What a "seen" mark says of its put. Earlier releases treat the later kinds as the first."""
+
+    WITHOUT_CONTEXT = 0
+    WITH_CONTEXT = 1
+    SPARING = 2  # it has no context, but its versions that are dated as if it had replaced nothing
+    SECOND = 3  # it has no context, and has a second put
+    READ = 4  # it has no context, and a read has shown it; once stored, a write had that context
+
+    @property
+    def ending(self) -> bytes:
+        return bytes([self]) * _ENDING_BYTES
+
+
+def mark_of(put_id: bytes, stored_id: bytes, kind: int = Seen.WITHOUT_CONTEXT) -> Dot:
     """Return a marker that says that a retry may have stored a put twice.
 
     The marker has the form of a vector clock entry, so that it can be kept in the key's clock:
@@ -65,8 +81,15 @@ def mark_of(put_id: bytes, stored_id: bytes, has_context: bool = False) -> Dot:
     - In place of a counter, it holds the timestamp from `put_id`, the id that the client sent.
     """
     time_ms = int.from_bytes(put_id[:TIME_BYTES], "big")
-    kind = _SEEN_WITH_CONTEXT if has_context else _SEEN
-    return Dot(MARK + stored_id + kind, time_ms if time_ms in _TIMES else 1)
+    return Dot(MARK + stored_id + Seen(kind).ending, time_ms if time_ms in _TIMES else 1)
+
+
+def read_mark(version: Version) -> Dot:
+    return Dot(MARK + version.put_id + Seen.READ.ending, max(1, version.wall_ms))
+
+
+def replaced_mark(stored_id: bytes, time_ms: int) -> Dot:
+    return Dot(MARK + stored_id + _REPLACED, max(1, time_ms))
 
 
 def is_mark(writer: bytes) -> bool:
@@ -79,6 +102,10 @@ def marked_puts(clock: Clock) -> set[bytes]:
 
 def marks_of(puts: Collection[bytes], clock: Clock) -> set[bytes]:
     return {writer for writer in clock.vector if is_mark(writer) and writer[_PUT_ID] in puts}
+
+
+def without_marks(clock: Clock) -> Clock:
+    return Clock({one: n for one, n in clock.vector.items() if not is_mark(one)}, clock.beyond)
 
 
 def has_marks(state: bytes) -> bool:
@@ -94,8 +121,24 @@ def mark_in(state: bytes, stored_id: bytes) -> Dot | None:
     return Dot(found[0], vector[found[0]]) if found else None
 
 
+def has_mark_like(state: bytes, mark: Dot) -> bool:
+    """Return whether `state` has any marker of the put that `mark` is for."""
+    return mark_in(state, mark.writer[_PUT_ID]) is not None
+
+
 def replaced_puts(clock: Clock) -> set[bytes]:
     return _puts_with(_REPLACED, clock)
+
+
+def puts_seen(kind: Seen, clock: Clock) -> set[bytes]:
+    return _puts_with(kind.ending, clock)
+
+
+def may_have_lost_marks(state: State) -> bool:
+    """Return whether a state has so many markers that older ones may have been dropped."""
+    held = {version.put_id for version in state.versions}
+    idle = [one for one in state.clock.vector if is_mark(one) and one[_PUT_ID] not in held]
+    return len(idle) >= MAX_IDLE_MARKS
 
 
 def shown_puts(clock: Clock) -> set[bytes]:
@@ -120,6 +163,16 @@ def with_replaced(state: bytes, puts: Collection[bytes]) -> bytes:
     return encode(State(Clock(vector, before.clock.beyond), before.versions))
 
 
+def with_replaced_shown(state: bytes, puts: Collection[bytes]) -> bytes:
+    """Return `state` with markers that call `puts` replaced, but hide no further version."""
+    if not puts:
+        return state
+    new = set(puts).intersection(put_ids_of(state)) - replaced_puts(decode(clock_of(state)).clock)
+    marked = decode(with_replaced(state, new))
+    vector = {**marked.clock.vector, **_shown_marks(new, marked.clock)}
+    return encode(State(Clock(vector, marked.clock.beyond), marked.versions))
+
+
 def hidden_puts(state: State) -> set[bytes]:
     """Return the ids of the puts whose versions in `state` are outdated duplicates.
 
@@ -133,6 +186,14 @@ def hidden_puts(state: State) -> set[bytes]:
     return set() if held <= replaced else held & replaced - shown_puts(state.clock)
 
 
+def has_hidden_more(merged: bytes, *sides: bytes) -> bool:
+    """Return whether the merge of `sides` has found a put replaced, which none of them says."""
+    if not has_marks(merged) or _REPLACED not in clock_of(merged):
+        return False
+    known, found = set[bytes](), replaced_puts(decode(clock_of(merged)).clock)
+    return not found <= known.union(*(replaced_puts(decode(clock_of(x)).clock) for x in sides))
+
+
 def with_outdated_covered(context: bytes, state: bytes) -> bytes:
     """Return a put's `context`, extended by the hidden duplicates of puts that it has seen.
 
@@ -142,7 +203,7 @@ def with_outdated_covered(context: bytes, state: bytes) -> bytes:
     if not has_marks(state) or not has_marks(context):
         return context
     held, seen = decode(state), decode_clock(context)
-    outdated = hidden_puts(held) & _puts_with(_SEEN_WITH_CONTEXT, seen)
+    outdated = hidden_puts(held) & puts_seen(Seen.WITH_CONTEXT, seen)
     dots = [version.dot for version in held.versions if version.put_id in outdated]
     return encode_clock(reduce(Clock.with_dot, dots, seen)) if dots else context
 
@@ -150,17 +211,46 @@ def with_outdated_covered(context: bytes, state: bytes) -> bytes:
 def with_doubtful_shown(merged: bytes, sides: Iterable[bytes]) -> bytes:
     """Return `merged`, the merge of the two `sides`, with no put hidden that may still be live."""
     # In each side, every put that is not visible has a successor that is. If all visible puts of
-    # one side stay visible, then whatever the other side loses has a successor among them.
-    # Otherwise puts may have replaced each other in a circle. Only a put without a context can
-    # close one, because its versions may each replace something else.
+    # one side have such a successor in the merge, so has whatever the other side loses. Otherwise
+    # puts may have replaced each other in a circle. Only a put without a context can close one,
+    # because its versions may each replace something else.
     if _REPLACED not in clock_of(merged):
         return merged
     state = decode(merged)
-    doubtful = hidden_puts(state) - _puts_with(_SEEN_WITH_CONTEXT, state.clock)
-    if not doubtful or any(_visible_puts(decode(one)) <= _visible_puts(state) for one in sides):
+    hidden = hidden_puts(state) - puts_seen(Seen.WITH_CONTEXT, state.clock)
+    sparing = puts_seen(Seen.SPARING, state.clock)
+    doubtful = [
+        version
+        for version in state.versions
+        if version.put_id in hidden and not (version.put_id in sparing and had_context(version))
+    ]
+    puts = {version.put_id for version in doubtful}
+    if not puts or (len(puts) == 1 and puts <= _sparing_their_successors(state.clock)):
         return merged
-    vector = {**state.clock.vector, **_shown_marks(doubtful, state.clock)}
-    return encode(State(Clock(vector, state.clock.beyond), state.versions))
+    if any(_has_successors(decode(side), state, doubtful) for side in sides):
+        return merged
+    shown = _shown_marks(puts, state.clock)
+    return encode(State(Clock({**state.clock.vector, **shown}, state.clock.beyond), state.versions))
+
+
+def _sparing_their_successors(clock: Clock) -> set[bytes]:
+    """Return the replaced puts that cannot close a circle alone (rule effect-once)."""
+    # A second put spares whatever has replaced a version that its coordinator knew of.
+    resent = puts_seen(Seen.WITHOUT_CONTEXT, clock) | puts_seen(Seen.SPARING, clock)
+    return puts_seen(Seen.READ, clock) | (puts_seen(Seen.SECOND, clock) - resent)
+
+
+def _has_successors(side: State, merged: State, hidden: Iterable[Version]) -> bool:
+    """Return whether each visible put of `side` stays, or is replaced by no `hidden` version."""
+    kept = {version.dot for version in merged.versions}
+    # A version that the side has seen has replaced nothing that is still there.
+    new = [version.dot for version in hidden if not side.clock.covers(version.dot)]
+    replaced = {
+        version.put_id
+        for version in side.versions
+        if version.dot not in kept and all(is_later(version.dot, dot) for dot in new)
+    }
+    return _visible_puts(side) <= _visible_puts(merged) | replaced
 
 
 def _visible_puts(state: State) -> set[bytes]:

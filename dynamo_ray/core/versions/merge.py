@@ -1,7 +1,7 @@
 """The merge of two copies of a key (Dynamo §4.4, syntactic reconciliation).
 
 A version survives if both copies hold it, or if one holds it and the other's clock has not seen it.
-The merged clock covers both clocks. Wall times play no part. See the rule one-merge in
+The merged clock covers both clocks. No version wins by its wall time. See the rule one-merge in
 docs/internals/invariants.md.
 
 A retried put may be applied at two nodes, which gives it two versions. If one of them has been

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from dynamo_ray.core.versions.clock import KEY_EPOCH_BYTES, Clock, Dot
-from dynamo_ray.core.versions.duplicate_puts import hidden_puts, is_mark
-from dynamo_ray.core.versions.version import COUNTER_AT, clock_of, decode, is_simple
+from dynamo_ray.core.versions.clock import Clock, Dot, is_later
+from dynamo_ray.core.versions.duplicate_puts import hidden_puts, is_mark, replaced_puts
+from dynamo_ray.core.versions.version import COUNTER_AT, State, clock_of, decode, is_simple
 
 
 def has_seen_more(held: bytes, put: bytes) -> bool:
@@ -35,10 +35,16 @@ def has_survivor(state: bytes, put_id: bytes, dots: Collection[Dot]) -> bool:
     """Return whether `state` has a version that may be older than the put with these `dots`."""
     whole = decode(state)
     others = [version.dot for version in whole.versions if version.put_id != put_id]
-    is_replaced = len(others) == len(whole.versions) or put_id in hidden_puts(whole)
-    if is_replaced and len(others) == 1:
+    is_gone = len(others) == len(whole.versions) or put_id in hidden_puts(whole)
+    if is_gone and len(others) == 1:
         return False  # that version has replaced the put
     return not all(_is_later(dot, dots) for dot in others)
+
+
+def is_replaced(state: State, put_id: bytes) -> bool:
+    """Return whether some write has replaced a version of a put that `state` has seen."""
+    is_held = any(version.put_id == put_id for version in state.versions)
+    return not is_held or put_id in replaced_puts(state.clock)
 
 
 def last_dots(clock: Clock) -> Iterator[Dot]:
@@ -48,6 +54,4 @@ def last_dots(clock: Clock) -> Iterator[Dot]:
 
 
 def _is_later(dot: Dot, than: Collection[Dot]) -> bool:
-    # Within one incarnation of a node, key epochs and counters only rise.
-    incarnation = dot.writer[:-KEY_EPOCH_BYTES]
-    return any(other.writer.startswith(incarnation) and dot > other for other in than)
+    return any(is_later(dot, other) for other in than)

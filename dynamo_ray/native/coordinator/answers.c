@@ -138,7 +138,9 @@ static bool deliver(Coordinator *coord, Pending *req) {
 
 bool answer(Coordinator *coord, Pending *req) {
     if (--req->open) return true;
-    if ((req->kind == CLIENT_GET && hide_expired(coord, req) != 1) || !deliver(coord, req)) {
+    bool is_ready =
+        req->kind != CLIENT_GET || (hide_expired(coord, req) == 1 && mark_puts(coord, req) == 1);
+    if (!is_ready || !deliver(coord, req)) {
         req->open++;
         return false;
     }

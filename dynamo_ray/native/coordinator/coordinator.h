@@ -56,6 +56,7 @@ typedef struct Pending Pending;
 typedef struct {
     Slice state;
     bool has_stale_copy; /* some reply differs from `state` */
+    bool was_differing;  /* that was so before the quorum */
 } MergedKey;
 
 /* One row of an ExactDone. */
@@ -232,6 +233,8 @@ typedef struct {
     double overdue_after_s;        /* see Lateness.overdue_s, for ordinary keys */
     char allows_exact_writes;      /* all nodes understand every kind of exact write */
     double time_offset_s;          /* see `cluster_time_ms` */
+    uint32_t unmarked_quorum;      /* see core/versions/taking_effect.py */
+    long long remember_ms;         /* `times.remember_s` */
     long long recent_ms;           /* see RECENT_MS in delayed_repair.py */
     char allows_absolute_ttl;      /* all members understand an absolute expiry time */
     char allows_degraded_puts;     /* all connected clients understand PutDone.degraded */
@@ -393,6 +396,7 @@ int on_fetched(Coordinator *coord, Group *group, uint32_t owner, Reader *reader,
 
 /* Replace the rows' states by those that the client may see. */
 int hide_expired(const Coordinator *coord, Pending *req);
+int mark_puts(const Coordinator *coord, Pending *req);
 
 /* Return whether a group that has all its replies must repair a copy without delay. */
 bool needs_repair_now(Coordinator *coord, const Group *group);

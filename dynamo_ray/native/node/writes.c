@@ -144,6 +144,18 @@ static bool has_hidden_version(const State *held) {
     return false;
 }
 
+/* Rule effect-once: return whether a context may have the marker of its own put, whose counter is
+ * the time in the put's id, or 1; see `MintTerms.of`. */
+static bool may_be_second_put(const Row *row, const State *context) {
+    uint64_t time_ms = read_u64(row->put_id.ptr) >> 16;
+    for (size_t i = mark_count(context); i--;) {
+        const uint8_t *mark = writer_at(context, i);
+        bool is_own = counter_of(mark) == time_ms || counter_of(mark) == 1;
+        if (is_own && mark[WRITER_ID_SIZE - 1] == SEEN_SECOND) return true;
+    }
+    return false;
+}
+
 /* Rule put-modes: find the clock of the versions that a put replaces. Returns false if its context
  * is not a valid clock, or if `with_outdated_covered` or `_mint_by_merge` may extend it. */
 static bool find_replaced(const Row *row, const State *held, State *replaced) {
@@ -152,7 +164,8 @@ static bool find_replaced(const Row *row, const State *held, State *replaced) {
             if (version.fields[KIND_IN_VERSION] == TOMBSTONE) return false;
     if (row->context.ptr != NULL)
         return parse_state(replaced, row->context) && replaced->version_count == 0 &&
-               (mark_count(replaced) == 0 || !has_hidden_version(held));
+               (mark_count(replaced) == 0 ||
+                (!has_hidden_version(held) && !may_be_second_put(row, replaced)));
     *replaced = held != NULL ? *held : state_of((Slice){EMPTY_CLOCK, CLOCK_AT});
     return true;
 }
@@ -242,6 +255,9 @@ static int keep_held(const Node *node, const Row *row, Slice hint_for) {
  * without a context; see `has_seen_more`. */
 static bool may_have_seen_more(const State *held, const State *put) {
     Version own = first_version(put);
+    if (mark_count(put)) /* rule effect-once: it may be resent, and replaced here */
+        FOR_EACH_VERSION(version, put)
+            if (has_mark(put, put_id_of(&version))) return true;
     for (size_t i = mark_count(held); i < held->writer_count; i++) {
         const uint8_t *writer = writer_at(held, i);
         size_t index = find_writer(put, writer);

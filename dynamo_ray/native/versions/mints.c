@@ -99,7 +99,7 @@ bool write_delta(Buffer *out, const NewVersion *version, const State *replaced) 
     write_u32(fields, (uint32_t)writer);
     write_u64(fields + COUNTER_IN_VERSION, version->counter);
     fields[KIND_IN_VERSION] = kind_of(put);
-    write_u64(fields + WALL_IN_VERSION, version->wall_ms);
+    write_u64(fields + WALL_IN_VERSION, date_of_write(version->wall_ms, put->context.ptr != NULL));
     write_u64(fields + EXPIRY_IN_VERSION, version->expiry_ms);
     memcpy(fields + PUT_ID_IN_VERSION, version->stored_id, PUT_ID_SIZE);
     write_u32(fields + LENGTH_IN_VERSION, (uint32_t)put->value.size);

@@ -68,6 +68,15 @@ bool has_replaced_mark(const State *state, const uint8_t *put_id) {
     return mark != NULL && memcmp(mark + SUFFIX_IN_MARK, REPLACED, sizeof REPLACED) == 0;
 }
 
+bool has_seen_mark(const State *state, const uint8_t *put_id, uint8_t kind) {
+    for (size_t i = mark_count(state); i--;) {
+        const uint8_t *mark = writer_at(state, i);
+        if (mark[SUFFIX_IN_MARK] == kind && memcmp(mark + NODE_ID_SIZE, put_id, PUT_ID_SIZE) == 0)
+            return true;
+    }
+    return false;
+}
+
 bool has_version_of(const State *state, const uint8_t *put_id) {
     FOR_EACH_VERSION(version, state)
         if (is_of_put(&version, put_id)) return true;

@@ -58,6 +58,9 @@ size_t mark_count(const State *state);
 bool has_mark(const State *state, const uint8_t *put_id);
 bool has_replaced_mark(const State *state, const uint8_t *put_id);
 
+/* Return whether the clock has a put's mark of this kind, which is one of the SEEN_ values. */
+bool has_seen_mark(const State *state, const uint8_t *put_id, uint8_t kind);
+
 /* ---- the versions */
 
 static inline Version version_at(const State *state, const uint8_t *fields, const uint8_t *payload,
@@ -89,6 +92,15 @@ static inline uint64_t dot_counter(const Version *version) {
 
 static inline const uint8_t *put_id_of(const Version *version) {
     return version->fields + PUT_ID_IN_VERSION;
+}
+
+/* See `date_of_write` in core/versions/version.py. */
+static inline uint64_t date_of_write(uint64_t wall_ms, bool has_context) {
+    return has_context ? wall_ms | 1 : wall_ms & ~(uint64_t)1;
+}
+
+static inline bool had_context(const Version *version) {
+    return read_u64(version->fields + WALL_IN_VERSION) & 1;
 }
 
 static inline bool is_of_put(const Version *version, const uint8_t *put_id) {

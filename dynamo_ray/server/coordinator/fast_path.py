@@ -44,6 +44,7 @@ from dynamo_ray.core.messages.messages import (
     Refused,
 )
 from dynamo_ray.core.messages.options import RequestOptions
+from dynamo_ray.core.versions.taking_effect import read_quorum_without_marks
 from dynamo_ray.native import compiled_coordinator
 from dynamo_ray.process import runtime
 from dynamo_ray.server.coordinator.activity_driver import Sample, SlowRequest
@@ -493,6 +494,8 @@ class CoordinatorFastPath:
             tuple(routing.ring.route_keys_of(range(routing.ring.partitions))), routes
         )
         has_exact = server.exact_requests.has_quorum_reads
+        compiled.unmarked_quorum = read_quorum_without_marks(routing.settings.n)
+        compiled.remember_ms = int(routing.settings.times.remember_s * 1000)
         compiled.exact_quorum = routing.settings.n // 2 + 1 if has_exact else 0
         compiled.min_timeout_to_wait_s = MIN_TICKS_TO_WAIT * routing.settings.times.tick_s
         compiled.allows_absolute_ttl = server.allows_absolute_ttl

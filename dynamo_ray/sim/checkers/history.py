@@ -8,9 +8,10 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from dynamo_ray.core.versions.clock import Clock, Dot
-from dynamo_ray.core.versions.mint import CONCURRENT
+from dynamo_ray.core.versions.duplicate_puts import marked_puts
+from dynamo_ray.core.versions.mint import CONCURRENT, stored_put_id
 from dynamo_ray.core.versions.self_contained import last_expiry_ms
-from dynamo_ray.core.versions.version import Kind, State, Version, is_expired, purged
+from dynamo_ray.core.versions.version import Kind, State, Version, had_context, is_expired, purged
 from dynamo_ray.core.versions.version import decode as _decode
 from dynamo_ray.sim.outside.calls import FAILED as FAILED
 from dynamo_ray.sim.outside.calls import OK as OK
@@ -207,20 +208,24 @@ class History:
             return None
         seen = decode(before) if before is not None else State()
         old = {version.dot for version in seen.versions}
-        new = [v.dot for v in decode(after).versions if v.dot not in old]
+        new = [v for v in decode(after).versions if v.dot not in old]
         write = self.by_put_id.get((key, put_id))
         if write is None:
             self.violation("mint", at, f"{node} minted a put of {key!r} that no client sent")
             return None
-        if write.context is None and context is not None:
-            write = self._second_put(write, context)
         if len(new) != 1:
             self.violation("mint", at, f"{node} minted {len(new)} dots for {key!r}, expected 1")
             return None
-        minted = MintEvent(new[0], write.number, key, node, at, context, before, after)
+        is_second = write.context is None and context is not None
+        is_marked = new[0].put_id in marked_puts(decode(after).clock)
+        if context is None and is_marked and had_context(new[0]):  # a resend that spares all
+            context = CONCURRENT
+        elif is_second and new[0].put_id != stored_put_id(put_id, write.value, None, write.ttl_ms):
+            write, is_second = self._second_put(write, context or b""), False
+        minted = MintEvent(new[0].dot, write.number, key, node, at, context, before, after)
         self.mints.append(minted)
         self.by_dot.setdefault((key, minted.dot), write.number)
-        if write.number in self.known_at.get((node, key), ()):
+        if write.number in self.known_at.get((node, key), ()) and not is_second:
             self.violation(
                 "retry", at, f"{node} minted write {write.number} again after logging it"
             )
@@ -229,7 +234,10 @@ class History:
         return minted
 
     def _second_put(self, first: Write, context: bytes) -> Write:
-        """Return the record of the put with `context` by which a client finishes `first`."""
+        """Return the record of the put with `context` by which a client finishes `first`.
+
+        That is a write of its own if it has a new id, as it does once `first` is replaced.
+        """
         if (first.number, context) not in self.second_puts:
             number = -1 - len(self.second_puts)
             second = replace(first, number=number, outcome=OPEN, token=None, first=first.number)

@@ -3,8 +3,8 @@
 The checkers know exactly which versions each put replaced:
 
 - A put with a context replaces the versions that its client had read.
-- A put without a context replaces the versions held by the node that first applied it. If its
-  client then makes a second put, that is a write of its own, with a context.
+- A put without a context replaces the versions held by the node that applies it, or nothing if it
+  is resent. Its second put is a further version, or a write of its own, with a context.
 - A put that the client flags as concurrent replaces nothing, and only adds a sibling. Such a
   delete may replace other deletes.
 
@@ -144,7 +144,10 @@ class Oracle:
             )
             oracle.partial = oracle.partial or direct != oracle.closure(direct)
         else:
-            seen = oracle.covered(decode(minted.context).clock)
+            clock = decode(minted.context).clock
+            seen = oracle.covered(clock)
+            # The marker of a second put does not replace that put's own versions.
+            seen -= {dot for dot in oracle.by_write[minted.write] if not clock.covers(dot)}
             oracle.partial = oracle.partial or seen != oracle.closure(seen)
             direct = frozenset(seen)
         oracle.direct[minted.dot] = direct

@@ -5,11 +5,14 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, get_args
 
 from dynamo_ray.core.client.coordinators import Coordinators
+from dynamo_ray.core.coordination.minted_keys import MintedKeys
 from dynamo_ray.core.coordination.node_conditions import NodeConditions
 from dynamo_ray.core.coordination.put import Put
+from dynamo_ray.core.coordination.requests import GetRequest
 from dynamo_ray.core.membership.levels import LATEST, REVISIONS, Level
 from dynamo_ray.core.membership.membership import MemberRecord
 from dynamo_ray.core.membership.missed_copies import MissedCopies
@@ -37,6 +40,9 @@ from dynamo_ray.core.node.log_wait import LogWait
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.replica.hints import Hints
 from dynamo_ray.core.replica.replica import Replica
+from dynamo_ray.core.versions import taking_effect
+from dynamo_ray.core.versions.merge import merge
+from dynamo_ray.core.versions.version import clock_of
 from dynamo_ray.server.coordinator.server import CoordinatorServer
 from dynamo_ray.server.feature_levels import FeatureNegotiation
 from dynamo_ray.server.member import Member, reply_to
@@ -47,7 +53,7 @@ from dynamo_ray.server.node.requests import BLOCK_KINDS
 from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.server.view_replies import ViewReplies
 from dynamo_ray.sim.network import message_of
-from dynamo_ray.sim.plan import CURRENT
+from dynamo_ray.sim.plan import CURRENT, RELEASE_0_10
 from dynamo_ray.sim.virtual.patching import Patches
 from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage.disk import Disk
@@ -91,10 +97,10 @@ def refusal(level: int, kind: int, fields: Sequence[Any]) -> Refused | None:
         message = message_of(kind, fields)
         if message is not None and level < level_of(message.kinds):
             return Refused(Code.BAD_REQUEST, "this release does not know one of the operations")
-    if level < CURRENT and kind == ClientPut.KIND:
+    if level < RELEASE_0_10 and kind == ClientPut.KIND:
         if (message := message_of(kind, fields)) is not None and message.options.mint_by_ms:
             return UNKNOWN_OPTION
-    if level < CURRENT and kind in (Range.KIND, ClientRange.KIND):
+    if level < RELEASE_0_10 and kind in (Range.KIND, ClientRange.KIND):
         message = message_of(kind, fields)
         if any(getattr(message, name, None) for name in ("with_sizes", "dead_at_ms")):
             return UNKNOWN_FIELD
@@ -125,7 +131,8 @@ def restrict(patches: Patches, get_level: Callable[[], int]) -> None:
 
     `get_level` returns the feature level of the simulated process that is currently running.
     """
-    _restrict_to_0_9(patches, lambda: get_level() < CURRENT)
+    _restrict_to_0_10(patches, lambda: get_level() < CURRENT)
+    _restrict_to_0_9(patches, lambda: get_level() < RELEASE_0_10)
     _restrict_to_0_8(patches, lambda: get_level() < Level.DRAINED)
 
     @patches.wrap(Member, "handle")
@@ -203,8 +210,25 @@ def restrict(patches: Patches, get_level: Callable[[], int]) -> None:
         return original(data_dir if has_one else f"{data_dir}/{NO_FOLDER}", *args)
 
 
+def _instead(
+    patches: Patches, is_old: Callable[[], bool], where: Any, name: str, old: Callable[..., Any]
+) -> None:
+    patches.wrap(where, name)(lambda new, *args: (old if is_old() else new)(*args))
+
+
+def _restrict_to_0_10(patches: Patches, is_old: Callable[[], bool]) -> None:
+    """Take away what this release has added in Python, while `is_old()`."""
+    instead = partial(_instead, patches, is_old)
+    # Reads mark no put, a resend replaces all that its node holds, and a second put is a new one.
+    instead(GetRequest, "_mark_puts", lambda *_: None)
+    instead(MintedKeys, "_must_spare", lambda *_: False)
+    instead(MintedKeys, "_second_context", lambda _, __, own, seen: merge(own, clock_of(seen)))
+    instead(taking_effect, "any_had_context", lambda _: False)
+    instead(taking_effect, "_first_put_id", lambda *_: None)
+
+
 def _restrict_to_0_9(patches: Patches, is_old: Callable[[], bool]) -> None:
-    """Take away what this release has added, while `is_old()`."""
+    """Take away what release 0.10 has added, while `is_old()`."""
 
     @patches.wrap(Coordinators, "window_s")
     def window_s(original: Any, *args: Any) -> Any:
@@ -220,9 +244,7 @@ def _restrict_to_0_9(patches: Patches, is_old: Callable[[], bool]) -> None:
 def _restrict_to_0_8(patches: Patches, is_old: Callable[[], bool]) -> None:
     """Take away what release 0.9 has added, while `is_old()`."""
 
-    def instead(where: type, name: str, old: Callable[..., Any]) -> None:
-        patches.wrap(where, name)(lambda new, *args: (old if is_old() else new)(*args))
-
+    instead = partial(_instead, patches, is_old)
     # Nodes report no condition, wait for a stuck log, and give any copy all the room for hints.
     instead(Node, "condition", lambda _: 0)
     instead(LogWait, "on_tick", lambda *_: None)

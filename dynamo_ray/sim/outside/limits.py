@@ -13,6 +13,7 @@ from dynamo_ray.sim.outside.calls import FOREVER, OK, SECOND, BackedUp, Call, Ch
 
 HEDGE_US = 10_000  # guide.md: a call "is also sent to another after ... at least 10 ms"
 MISDATED = "the value may expire early"
+SPARED = "may remain beside a write that may have replaced it"
 EVERY_MEMBER = "every member"
 
 
@@ -107,11 +108,31 @@ class Limits:
             return True
         return not self.nodes.intersection(*({x.member, x.peer} for x in self._faults_during(call)))
 
+    def may_spare(self, call: Call, of_key: Sequence[Call]) -> bool:
+        """Return whether a write without a context may be unable to tell which values are older.
+
+        That takes a value with a context, and a fault. Either "another write replaces it before it
+        has returned", or "it is resent just after an owner has copied the key".
+        """
+        if not isinstance(call, Put) or call.context is not None:
+            return False
+        others = [one for one in of_key if one is not call and one.began <= call.ended]
+        if not any(isinstance(one, Put) and one.context is not None for one in others):
+            return False
+        has_copied = any(one.began <= call.ended for one in chain(self.losses, self.changes))
+        has_failed = any(0 < one.began <= call.ended for one in self.faults)
+        is_overtaken = len(others) > 1 and any(call.began <= self.last_effect(x) for x in others)
+        return (has_copied and self.may_be_resent(call)) or (
+            (has_copied or has_failed) and is_overtaken
+        )
+
     def may_refuse(self, write: Put | Change, of_key: Sequence[Call]) -> bool:
         """Return whether a write may fail although enough nodes answer, given its key's writes.
 
         With wrong clocks, "puts that a freeze shortens raise an error". guide.md limits siblings.
         """
+        if write.strict and SPARED in write.error:
+            return self.may_spare(write, of_key)
         if write.error.startswith("TooManySiblingsError"):
             others = sum(one is not write and one.began <= write.ended for one in of_key)
             return 2 * self.n * others >= self.siblings  # each owner may mint a put and its second
@@ -129,11 +150,19 @@ class Limits:
         """Return whether a write without a context may be minted after its call has returned.
 
         After a success, that takes a machine that "freezes together with its monotonic clock", or
-        "a release before 0.10".
+        "a release before 0.11".
         """
         if put.outcome != OK or put.began <= self.upgraded_at or put.client in self.old_clients:
             return True
         return any(one.overlaps(put) for one in self.freezes)
+
+    def takes_effect_once(self, put: Put) -> bool:
+        """Return whether no attempt of a write may undo the write that has replaced another.
+
+        That can happen "while a node or a coordinator runs a release before 0.11". A client may
+        have a coordinator of its own.
+        """
+        return put.began > self.upgraded_at and not self.old_clients
 
     def last_effect(self, write: Call) -> int:
         """Return the last time at which a node may apply a write, or a delayed attempt of it."""

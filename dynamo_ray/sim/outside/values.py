@@ -24,11 +24,34 @@ class KeyCalls:
         self.named = {put: self._named_by(put) for put in self.puts if put.context is not None}
         """For each write with a context, the writes that its caller had seen or made."""
         self._late = {put: self._hit_late_by(put) for put in self.puts if put.context is None}
+        self._spared = {put: self._successors(put) for put in self._late}
 
     def _named_by(self, put: Put) -> set[Put]:
         sources = self._sources.get(put.context, ())
-        seen = (self.shown(one) if isinstance(one, Get) else [one] for one in sources)
+        seen = (self._seen_by(one) if isinstance(one, Get) else [one] for one in sources)
         return set[Put]().union(*seen) - {put}
+
+    def _seen_by(self, get: Get) -> list[Put]:
+        """Return the puts that a read shows, or the only delete that can have emptied the key."""
+        if get.values:
+            return self.shown(get)
+        begun = [put for put in self.puts if put.began <= get.ended]
+        ends = [put for put in begun if put.value is None or put.ttl_us]
+        if len(ends) != 1 or ends[0].value is not None:
+            return []
+        had_value = any(put.value is not None and self.limits.must_see(get, put) for put in begun)
+        return ends if had_value else []
+
+    def _successors(self, put: Put) -> set[Put]:
+        """Return the writes that `put` must spare: those whose contexts lead back to it.
+
+        limits.md: "A write takes effect once."
+        """
+        found = {put}
+        for one in self.puts if self.limits.takes_effect_once(put) else ():
+            if one.began < self.last_effect[put] and not found.isdisjoint(self.named.get(one, ())):
+                found.add(one)
+        return found - {put}
 
     def _hit_late_by(self, put: Put) -> list[Put]:
         """Return the writes that `put`, which has no context, may replace after it has returned.
@@ -66,7 +89,7 @@ class KeyCalls:
         begun = [put for put in self.puts if put.began <= get.ended]
         latest = get.ended + self.limits.tolerance_us
         ends = [p for p in begun if p.value is None or 0 < p.ttl_us <= latest - p.began]
-        todo, found, overwritten = [*self.shown(get), *ends], set[Put](), 0
+        todo, found = [*self.shown(get), *ends], set[Put]()
         while todo:
             if (put := todo.pop()) in found:
                 continue
@@ -74,24 +97,28 @@ class KeyCalls:
             if put.context is not None:
                 todo += self.named[put]
                 continue
-            todo += (one for one in self._late[put] if one.began <= get.ended)
-            while overwritten < len(begun) and begun[overwritten].began < put.ended:
-                todo.append(begun[overwritten])
-                overwritten += 1
+            late = (one for one in self._late[put] if one.began <= get.ended)
+            hit = {*late, *(one for one in begun if one.began < put.ended)} - self._spared[put]
+            begun = [one for one in begun if one not in hit]  # so that each is visited once
+            todo += hit
         return found
 
     def may_return(self, put: Put, get: Get) -> bool:
         """Return whether a read may show a value although it was replaced.
 
         rare-limits.md: "After a resent put, a replaced or deleted value can be a sibling again",
-        until "the cluster has settled, unless the put had no context and overlapped another write".
+        until "the cluster has settled". It can stay if "two writes without a context overlap".
         """
         if not self.limits.may_be_resent(put):
             return False
         if not get.is_final:
             return True
         return put.context is None and any(
-            one is not put and one.began < put.ended and put.began < one.ended for one in self.puts
+            one is not put
+            and (one.context is None or not self.limits.takes_effect_once(put))
+            and one.began < put.ended
+            and put.began < one.ended
+            for one in self.puts
         )
 
 
@@ -124,14 +151,18 @@ def contexts_replace(key: KeyCalls) -> Iterator[str]:
     """guide.md: a put with `found.context` replaces "exactly the versions that this get returned",
     and one with `written.context` "that put's value". They never come back.
 
-    rare-limits.md: the value of a put without a context stays "if that read was made before the put
-    returned or with R + W ≤ N".
+    A put without a context may be made twice. A read that need not see both versions replaces the
+    other one only once the cluster has settled.
     """
     for get in key.gets:
         shown = key.shown(get)
         for old in (one for one in shown if not key.may_return(one, get)):
             for put, named in key.named.items():
-                is_due = old in named and (old.context is not None or key.follows(put, old))
+                is_due = old in named and (
+                    old.context is not None
+                    or key.follows(put, old)
+                    or (get.is_final and key.limits.takes_effect_once(old))
+                )
                 if is_due and (put in shown or key.limits.must_see(get, put)):
                     yield f"{get} shows {old}, although {put} had its context"
                     break

@@ -87,7 +87,7 @@ def test_put_that_left_a_survivor_gets_a_context_that_covers_it(merged):
     put, _ = minted()
     found = outcome(put.on_merged(B, merged, MERGE))
     assert found.unfinished == (0,)
-    assert all(map(decode(found.contexts[0]).clock.covers, (OWN, dot("b", 1))))
+    assert all(map(decode(found.contexts[0]).clock.covers, (dot("a", 1), dot("b", 1))))
 
 
 def test_resent_put_finds_a_survivor_at_its_own_minter():

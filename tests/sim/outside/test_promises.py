@@ -105,6 +105,13 @@ HIT_SIBLING = delete(1, took=0.02), put(2, "b", CONCURRENT), last_get()
 HIT_DEGRADED = delete(0.5, took=0.1), put(1, "a", strict=False, degraded=True), last_get()
 WANTS_ALL = dict(r=3, strict=False, outcome=FAILED)
 
+READ_EARLY = get(1.002, "a", returned=b"a")
+MADE_TWICE = put(1, "a", took=0.009), READ_EARLY, delete(1.004, b"a")
+UNDONE = SLOW_A, READ_EARLY, put(1.004, "b", b"a", returned=b"b"), last_get("a")
+DEGRADED_A = put(1, "a", took=0.02, strict=False, degraded=True)
+OVERTAKEN = DEGRADED_A, READ_EARLY, put(1.004, "b", b"a"), put(1.005, "c", b"a")
+NODES = dict(nodes=frozenset({"n1"}))
+
 RIGHT = {
     "a delete hits a degraded put after a freeze": (*HIT_DEGRADED, FROZEN),
     "a delete hits a sibling after a freeze": (*HIT_SIBLING, FROZEN),
@@ -135,9 +142,18 @@ RIGHT = {
     "a delete that timed out is not applied": (A, delete(2, outcome=UNKNOWN), last_get("a")),
     "a delete that timed out hits a put": (delete(1, outcome=UNKNOWN), put(2, "b"), get(3)),
     "a put is made twice around a delete": (
-        *(put(1, "a", took=0.009), get(1.002, "a", returned=b"a"), delete(1.004, b"a")),
+        *MADE_TWICE,
+        get(2, "a"),
+        last_get(),
+    ),
+    "a resend undoes an update in an upgrade": (*UNDONE, faulty("c1", upgraded_at=us(1.5))),
+    "a resend replaces an overlapping put": (
+        SLOW_A,
+        get(1.002, "a"),
+        put(1.004, "b"),
         last_get("a"),
     ),
+    "a put that two writes overtook is degraded": (*OVERTAKEN, faulty("n1", at=0.5, **NODES)),
     "a resent put is a sibling for a while": (SLOW_A, put(2, "b"), get(3, "ab"), last_get("b")),
     "sloppy quorums miss each other": (put(1, "a", strict=False), delete(2), last_get("a")),
     "a sloppy delete misses a value": (A, delete(2, strict=False), last_get("a")),
@@ -208,6 +224,12 @@ WRONG = {
         "a quick delete hits a sibling": (delete(0.9), put(1, "a", CONCURRENT), get(2)),
         "a resent delete hits a later put": (delete(0.5, took=0.1), A, get(2)),
         "a resent put hits its successor": (SLOW_A, READ_A, put(2.5, "b", b"saw a"), get(3, "a")),
+        "a resend undoes the update of its value": (*UNDONE[:-1], get(3, "a")),
+        "a resend undoes a chain of updates": (*UNDONE[:-1], put(1.006, "c", b"b"), get(3, "a")),
+        "a resent delete undoes the put that saw it": (
+            *(put(0, "a"), delete(1, took=0.02), get(1.002, returned=b"none")),
+            *(put(1.004, "b", b"none"), last_get()),
+        ),
         "a delete acts after its time-out": (delete(1, outcome=UNKNOWN), put(4, "a"), get(5)),
         "a value and its successor vanish": (A, put(2, "b", outcome=UNKNOWN), get(3)),
         "a sibling is dropped": (A, put(2, "b", CONCURRENT), get(3, "b")),
@@ -221,6 +243,8 @@ WRONG = {
     "contexts_replace": {
         "a value that was read stays": (A, READ_A, delete(3, b"saw a"), get(4, "a")),
         "a value is beside its successor": (A, READ_A, put(3, "b", b"saw a"), get(4, "ab", r=1)),
+        "a put is made twice around a delete": (*MADE_TWICE, last_get("a")),
+        "a resent put returns": (*UNDONE[:-1], last_get("ab")),
         "a put's own value stays": (put(1, "a", returned=b"a"), put(2, "b", b"a"), get(3, "ab")),
     },
     "puts_overwrite": {
