@@ -1,0 +1,363 @@
+"""Runs a scenario on a simulated cluster in every order that differs by a few steps from the usual.
+
+Links have a constant delay, so without a fault there is one order. Each message about the
+scenario's keys is a point at which the search may take a step, just as the message leaves:
+
+    stall   its link passes nothing on, in that direction
+    hang    a member is suspended
+    kill    a member is killed, and what it had sent but not delivered is lost
+    end     an earlier fault ends: the link resumes, the member wakes or starts again
+
+Any of them may hit the first caller's messages. The other callers' requests to nodes only stall,
+which decides what each node sees; their own resends are tried where their program comes first.
+
+The *bound* is the number of such steps in one case. Two more choices are free: the mint at which
+the other callers begin, and the order in which the remaining faults end once all calls have
+returned. Timers need no step. They fire while a fault delays a message, and an `end` at each later
+message puts that message between any two of their effects.
+
+The process forks at each choice, so a case repeats nothing, and the members' memory of latencies
+is the same in all. The checkers in sim/outside/ judge each case by what its callers saw.
+"""
+
+import asyncio
+import gc
+import os
+import traceback
+import warnings
+from collections import Counter
+from dataclasses import replace
+from functools import partial
+from math import inf
+from tempfile import TemporaryFile
+from typing import NamedTuple
+from unittest.mock import patch
+
+from dynamo_ray.core.messages.messages import (
+    ClientGet,
+    ClientPut,
+    Fetch,
+    Fetched,
+    GetDone,
+    Merge,
+    Merged,
+    Mint,
+    Minted,
+    PutDone,
+    Refused,
+)
+from dynamo_ray.sim.checkers.history import UNRECORDED
+from dynamo_ray.sim.ladder import draw_ladder
+from dynamo_ray.sim.outside.promises import judge
+from dynamo_ray.sim.plan import Plan, with_shipped_settings
+from dynamo_ray.sim.run import Run
+from dynamo_ray.sim.virtual import network
+from dynamo_ray.sim.workloads.clients import Worker
+from tests.sim.order_scenarios import AT_ONCE, NEVER, Caller, Shared
+
+LINKS = network.LinkQuality(delay_us=100, tail_us=0, kept_by_cut=1.0, split_share=0.0)
+DRAIN_S = 0.003  # for the messages that a fault has held, and for what they cause
+CALL_S_MAX = SETTLE_S_MAX = 60.0
+TO_NODES = {one.KIND for one in (Mint, Merge, Fetch)}
+REQUESTS = {ClientPut.KIND, ClientGet.KIND, *TO_NODES}
+REPLIES = {one.KIND for one in (PutDone, GetDone, Minted, Merged, Fetched, Refused)}
+# Whom a message's fault may hit besides its link: 0 is its sender, and 1 its receiver.
+HANGS = {Mint.KIND: (0, 1)}
+KILLS = {Mint.KIND: (0, 1), Minted.KIND: (0, 1), Merge.KIND: (0,)}
+
+
+class Setup(NamedTuple):
+    """The cluster of a search. With `is_embedded`, each caller coordinates its own requests."""
+
+    nodes: int = 3
+    is_native: bool = True
+    is_embedded: bool = False
+
+    def __str__(self):
+        coordination = "client" if self.is_embedded else "pool"
+        return f"{self.nodes}-nodes-{'c' if self.is_native else 'python'}-{coordination}"
+
+    def plan(self):
+        plan = Plan(coordinators=3, keys=0, clients=0, link_quality=LINKS, append_us=0, sync_us=0)
+        plan = replace(plan, native=self.is_native, inline_serving=self.is_native)
+        return replace(with_shipped_settings(plan), nodes=self.nodes)
+
+
+class Findings(NamedTuple):
+    """The number of cases, and a description of each that has broken a promise."""
+
+    cases: int
+    failures: list[str]
+
+
+def search(scenario, setup, bound, most_failures=3, only=None):
+    """Try all cases up to `bound`, or the one whose steps are `only`, and return the findings."""
+    with (
+        TemporaryFile("a+") as results,
+        TemporaryFile("a+") as failures,
+        patch.multiple(network, RESUME_S=0.0, BYTES_PER_S=inf),
+        warnings.catch_warnings(action="ignore", category=DeprecationWarning),  # of fork
+        Run(1, setup.plan(), ()) as run,
+    ):
+        case = Case(run, scenario, setup, Choices(bound, failures, most_failures, only))
+        case.prepare()
+        gc.collect()
+        if not (child := os.fork()):
+            case.run_and_exit(results)
+        os.waitpid(child, 0)
+        results.seek(0)
+        outcomes = Counter(results.read())
+        failures.seek(0)
+        found = failures.read().split("\0")[:-1]
+        assert outcomes["("] == outcomes[")"] > 0, "the process of a case has died"
+        return Findings(outcomes[")"], found)
+
+
+class Choices:
+    """The steps of this process's case. `take` forks a process for each other possibility."""
+
+    def __init__(self, bound, failures, most_failures, only):
+        self.left, self.steps, self.points = bound, [], 0
+        self._failures, self._most_failures, self._only = failures, most_failures, only
+        self.on_fork = lambda: None
+
+    def take(self, options, costs=1):
+        """Take one of `options`, which maps names to actions, or none. Return whether one was."""
+        self.points += 1
+        for name, action in options.items() if costs <= self.left else ():
+            step = f"{self.points}: {name}"
+            if step in self._only if self._only is not None else self._is_child():
+                self.left -= costs
+                self.steps.append(step)
+                action()
+                return True
+        return False
+
+    def _is_child(self):
+        written = os.pread(self._failures.fileno(), 1 << 24, 0) if self._has_failures() else b""
+        if written.count(b"\0") >= self._most_failures:
+            return False
+        loop = asyncio._get_running_loop()
+        if child := os.fork():
+            os.waitpid(child, 0)
+        else:
+            asyncio._set_running_loop(loop)  # which a fork makes asyncio forget
+            self.on_fork()
+        return not child
+
+    def _has_failures(self):
+        return os.fstat(self._failures.fileno()).st_size > 0
+
+    def fail(self, text):
+        os.write(self._failures.fileno(), f"steps {self.steps}\n{text}\0".encode())
+
+
+class Case:
+    """One order of a scenario.
+
+    faults    the faults in progress, each with the function that ends it
+    waiting   the callers that have not begun, each with its program
+    asked     the requests about the keys, by connection and call, so that their replies count too
+    first_callers  the first caller, and the coordinators that it has asked
+    moment    the time and the sender of the last message
+    due       what faults will do once the sender of the present message has ended its callback
+    """
+
+    def __init__(self, run, scenario, setup, choices):
+        self.scenario, self.setup, self.choices = scenario, setup, choices
+        self.run, self.world, self.cluster = run, run.world, run.cluster
+        self.faults, self.waiting, self.asked, self.due = {}, [], set(), []
+        self.tasks, self.notes = [], []
+
+    def prepare(self):
+        self.run.begin()
+        self.shared = Shared(self.cluster, self.scenario.keys)
+        self.callers = [self._connect(number) for number in range(3)]
+        for caller in self.callers * 8:  # the members learn how long answers usually take
+            self._call(caller, caller.client.put(UNRECORDED + b"other", b"v"))
+            self.world.run(0.07)
+        self.first_callers, self.moment = {self.callers[0].name}, None
+        self.scenario.prepare(self.callers, self._call)
+        self._settle()
+        self.world.run(1)
+
+    def _connect(self, number):
+        worker = Worker(self.cluster, f"app{number + 1}")
+        worker.is_embedded = self.setup.is_embedded
+        self.world.call(worker.process, worker.connect())
+        self.world.run(0.1)
+        if not worker.is_embedded:
+            names = [self.cluster.coordinators[number - turn].name for turn in range(3)]
+            _prefer(worker.client.session.channels, names)
+        return Caller(worker, self.shared)
+
+    def _call(self, caller, work):
+        return self.world.call(caller.process, work, CALL_S_MAX)
+
+    def run_and_exit(self, results):
+        try:
+            gc.disable()  # a collection would copy all the memory that the processes share
+            self.choices.on_fork = partial(os.write, results.fileno(), b"(")
+            self.choices.on_fork()
+            try:
+                wrong = self._work_and_judge()
+            except BaseException:
+                wrong = [traceback.format_exc()]
+            if wrong:
+                self.choices.fail("\n".join([*wrong, self._diagram()]))
+            os.write(results.fileno(), b")")
+        finally:
+            os._exit(0)
+
+    def _work_and_judge(self):
+        self.cluster.trace, self.cluster.on_message = [], self._on_message
+        first, *self.waiting = zip(self.callers, self.scenario.programs, strict=False)
+        self._begin([first])
+        self._await_calls()
+        self._begin(self.waiting)
+        self._await_calls()
+        self._end_faults()
+        self.cluster.on_message = None
+        self._read_finally()
+        self.cluster.periods.look()
+        verdicts = judge(self.shared.recorded.calls, self.cluster.limits)
+        for rule in self.scenario.excused:
+            del verdicts[rule]
+        wrong = [f"{rule}: {text}" for rule, texts in verdicts.items() for text in texts]
+        return wrong + self.world.problems
+
+    def _begin(self, programs):
+        for caller, program in programs:
+            self.tasks.append(self.world.start(caller.process, program(caller)))
+        self.waiting = [one for one in self.waiting if one not in programs]
+
+    def _await_calls(self):
+        assert self.world.run(CALL_S_MAX, lambda: all(task.done() for task in self.tasks))
+        for task in self.tasks:
+            task.result()
+
+    # ---- choices
+
+    def _on_message(self, sender, receiver, frame):
+        if not self._is_about_keys(sender, receiver, frame):
+            return
+        if frame.kind == Minted.KIND and self.waiting and self.scenario.overlap != NEVER:
+            if self.scenario.overlap == AT_ONCE or self.choices.take(
+                {"begin": lambda: None}, costs=0
+            ):
+                self.world.next(self._begin, self.waiting)
+                self.waiting = []
+        what, ends = type(frame.message).__name__, (sender, receiver)
+        if frame.kind == ClientPut.KIND and sender in self.first_callers:
+            self.first_callers.add(receiver)
+        is_first = not self.first_callers.isdisjoint(ends)
+        options = {}
+        if ends not in self.cluster.network.cut_links and (is_first or frame.kind in TO_NODES):
+            options[f"stall {what} from {sender} to {receiver}"] = partial(self._stall, *ends)
+        # All other steps happen after the sender's callback, whichever of its messages they follow.
+        if self.moment != (self.world.now, sender):
+            self.moment = self.world.now, sender
+            options |= {f"end {name}": partial(self._end, name) for name in self.faults}
+            for kind, table in ((self._hang, HANGS), (self._kill, KILLS)) if is_first else ():
+                for name in self._running([ends[at] for at in table.get(frame.kind, ())]):
+                    options[f"{kind.__name__[1:]} {name} at {what}"] = partial(kind, name)
+            options |= self._kills() if frame.kind == ClientPut.KIND else {}
+        self.choices.take(options)
+
+    def _is_about_keys(self, sender, receiver, frame):
+        if frame.kind in REPLIES:
+            return (receiver, sender, frame.call) in self.asked
+        if frame.kind not in REQUESTS or self.shared.keys[0] not in frame.message.keys:
+            return False
+        self.asked.add((sender, receiver, frame.call))
+        return True
+
+    def _running(self, names):
+        members = self.cluster.members
+        return [name for name in names if name in members and members[name].is_serving]
+
+    def _kills(self):
+        """Return the steps that kill the first owner, or a member that a fault concerns."""
+        members, first = self.cluster.members, self.cluster.owners(self.shared.keys[0])[0]
+        names = {name for fault in self.faults for name in (first, *fault.split())} & members.keys()
+        return {f"kill {one}": partial(self._kill, one) for one in sorted(names) if members[one].up}
+
+    def _end_faults(self):
+        self.world.run(DRAIN_S)
+        while self.faults:
+            if self.choices.take(self._kills()):
+                self.world.run(DRAIN_S)
+            oldest, *others = self.faults or [None]
+            ends = {f"end {name}": partial(self._end, name) for name in others}
+            if oldest and not self.choices.take(ends, costs=0):
+                self._end(oldest)
+            self.world.run(DRAIN_S)
+
+    # ---- faults
+
+    def _stall(self, sender, receiver):
+        cut, heal = self.cluster.network.cut, self.cluster.network.heal
+        self._inject(f"stall {sender} {receiver}", partial(heal, sender, receiver))
+        cut(sender, receiver)  # at once, to hold this very message
+        self.cluster.periods.look()
+
+    def _hang(self, name):
+        process = self.cluster.members[name].process
+        self._inject(f"hang {name}", process.resume, process.pause)
+
+    def _kill(self, name):
+        host = self.cluster.members[name]
+
+        def kill():
+            self.cluster.network.reset(name)
+            host.stop()
+
+        self.faults.pop(f"hang {name}", None)
+        self._inject(f"kill {name}", host.start_again, kill)
+
+    def _inject(self, name, end, *actions):
+        self.cluster.periods.look()
+        self.faults[name] = end
+        self.notes.append((self.cluster.now_us, name))
+        self._after_callback(*actions)
+
+    def _end(self, name):
+        self.notes.append((self.cluster.now_us, f"end {name}"))
+        self._after_callback(self.faults.pop(name))
+
+    def _after_callback(self, *actions):
+        self.due += [*actions, self.cluster.periods.look]
+        self.world.next(self._run_due)
+
+    def _run_due(self):
+        while self.due:
+            self.due.pop(0)()
+
+    # ---- the end
+
+    def _settle(self):
+        cluster = self.cluster
+        assert cluster.run(SETTLE_S_MAX, lambda: cluster.is_quiet() and cluster.is_connected())
+
+    def _read_finally(self):
+        reader = self.callers[-1]
+        self._settle()
+        if not self._are_copies_equal():
+            for _ in range(2):  # a read repairs the copies, within three ticks
+                self._call(reader, reader.get(r=3))
+                self.cluster.run(3 * self.cluster.plan.tick_s, self._are_copies_equal)
+                self._settle()
+        self._call(reader, reader.get(r=3, is_final=True))
+
+    def _are_copies_equal(self):
+        return all(len({*self.shared.copies(key).values()}) == 1 for key in self.shared.keys)
+
+    def _diagram(self):
+        names = [*(one.name for one in self.callers), *sorted(self.cluster.members)]
+        return draw_ladder(self.cluster.trace, names, self.shared.keys[0], self.notes)
+
+
+def _prefer(channels, names):
+    """Fix a client's choice among equal coordinators, so that no two callers begin at the same."""
+    order = [channels._open[name] for name in names]
+    channels.coordinators._by_load = lambda some, _: sorted(some, key=order.index)

@@ -1,0 +1,77 @@
+"""Tries every order of a few steps in short programs on one key (order_search.py)."""
+
+from unittest.mock import patch
+
+import pytest
+
+from dynamo_ray.core.coordination.minted_keys import MintedKeys
+from dynamo_ray.core.coordination.requests import GetRequest
+from dynamo_ray.core.versions import duplicate_puts
+from tests.sim.order_scenarios import AT_ONCE, SCENARIOS
+from tests.sim.order_search import Setup, search
+
+pytestmark = pytest.mark.extended
+
+IN_C, IN_PYTHON = Setup(), Setup(nodes=4, is_native=False)
+IN_CLIENTS = Setup(nodes=4, is_embedded=True)
+SETUPS = IN_C, IN_PYTHON, IN_CLIENTS
+# The programs that also get two steps in the other setups.
+CENTRAL = "put, replace", "stale owner, replace"
+CHAINS = "hidden duplicate, two chains"
+
+
+def check(name, setup, bound, **changes):
+    found = search(SCENARIOS[name]._replace(**changes), setup, bound)
+    print(f"\n{name} ({setup}): {found.cases} cases of up to {bound} steps")
+    assert not found.failures, found.failures[0]
+    assert found.cases > 20**bound / 2, "the search has found too few points"
+
+
+@pytest.mark.parametrize("setup", SETUPS, ids=str)
+@pytest.mark.parametrize("name", SCENARIOS)
+def test_no_order_of_one_step_breaks_a_promise(name, setup):
+    check(name, setup, 1)
+
+
+@pytest.mark.parametrize("name", CENTRAL)
+def test_no_order_of_two_steps_undoes_a_write_that_begins_with_the_first_mint(name):
+    check(name, IN_C, 2, overlap=AT_ONCE)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "name, setup",
+    [*((name, IN_C) for name in SCENARIOS), *((x, y) for x in CENTRAL for y in SETUPS[1:])],
+    ids=str,
+)
+def test_no_order_of_two_steps_breaks_a_promise(name, setup):
+    check(name, setup, 2)
+
+
+@pytest.mark.slow
+def test_no_order_of_three_steps_mints_a_put_after_it_has_returned():
+    check("short time-out, add", IN_C, 3)
+
+
+@pytest.mark.slow
+def test_no_order_of_three_steps_undoes_a_write_that_begins_with_the_first_mint():
+    check("put, replace", IN_C, 3, overlap=AT_ONCE)
+
+
+def is_safe_without_loss(side, merged, _):
+    return duplicate_puts._visible_puts(side) <= duplicate_puts._visible_puts(merged)
+
+
+@pytest.mark.parametrize(
+    "where, name, broken, scenario, rule",
+    [
+        (GetRequest, "_mark_puts", lambda *_: None, "put, replace", "values_kept"),
+        (MintedKeys, "_must_spare", lambda *_: False, "put, replace twice", "values_kept"),
+        (duplicate_puts, "_has_successors", is_safe_without_loss, CHAINS, "contexts_replace"),
+    ],
+    ids=["reads mark nothing", "second puts spare nothing", "any loss shows a duplicate"],
+)
+def test_search_finds_the_loss_if_a_rule_is_broken(where, name, broken, scenario, rule):
+    with patch.object(where, name, broken):
+        found = search(SCENARIOS[scenario]._replace(overlap=AT_ONCE), Setup(3, False), 2, 1)
+    assert rule in found.failures[0]
