@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
+from itertools import islice
 from typing import NamedTuple
 
 from dynamo_ray.core.node.disk_history import ANY_PARTITION
@@ -16,7 +18,6 @@ from dynamo_ray.storage import quarantine
 from dynamo_ray.storage.codec import Columns, decode_payload, drop_rows
 from dynamo_ray.storage.damage import NODE, NOTHING, PARTITIONS, Damage, Validator
 from dynamo_ray.storage.disk import Disk, size_or_zero
-from dynamo_ray.storage.dry_run import DryRunDisk
 from dynamo_ray.storage.errors import MissingFileError, StorageError
 from dynamo_ray.storage.frames import (
     CLOSED,
@@ -30,7 +31,7 @@ from dynamo_ray.storage.frames import (
 from dynamo_ray.storage.loader import OnReplaced, StateLoader
 from dynamo_ray.storage.log import SEGMENT_BYTES_MAX, LogEnd, Segment, list_segments, segment_path
 from dynamo_ray.storage.markers import REACHED
-from dynamo_ray.storage.passes import Passes, Room
+from dynamo_ray.storage.passes import Passes
 from dynamo_ray.storage.recovered import Recovery
 from dynamo_ray.storage.snapshot import (
     MANIFEST,
@@ -87,28 +88,33 @@ class Replay:
     crash or a failed write explains gets only a note. All else is damage, and has a cost: NOTHING,
     some PARTITIONS, or the whole NODE may lack writes. The replay goes on after damage.
 
-    If the `room` gets short, some partitions are left to further replays (passes.py).
+    This is one pass, which may leave some partitions to further `passes`. replays.py runs them.
+    Until `change_files`, it only adds copies to the quarantine, so that all see the same files.
     """
 
     def __init__(
         self,
         disk: Disk,
+        passes: Passes | None,
+        on_progress: ProgressCallback | None,
+        *,
         owner: StoreId,
         partitions: int,
-        *,
         log_end: LogEnd | None,
         is_same_boot: bool,
-        on_replaced: OnReplaced | None = None,
-        validator: Validator | None = None,
-        on_progress: ProgressCallback | None = None,
-        room: Room | None = None,
+        on_replaced: OnReplaced | None,
+        validator: Validator | None,
     ) -> None:
-        self._on_replaced = on_replaced
-        self._passes = None if room is None else Passes(room)
+        self._passes = passes
         self._unchecked_bytes = 0
         self._lengths: dict[int, int] = {}  # of the segments, before the replay
-        self._loader = StateLoader(partitions, on_replaced)
-        self.found = Recovery(self._loader.maps, self._loader.hints)
+        self.loader = StateLoader(partitions, on_replaced)
+        self.found = Recovery(self.loader.maps, self.loader.hints)
+        self.outcomes: dict[str, object] = {}
+        """What came of each file, in the order of reading. All passes must find the same."""
+        self.left_out: set[str] = set()  # the snapshot's files of skipped partitions
+        self.unreadable: set[str] = set()  # segments, of which a part may have been applied
+        self._file_changes: list[Callable[[], None]] = []
         self.segments: list[Segment] = []  # the readable segments
         self.segment = 0  # the highest segment number, on disk or in the snapshot
         self.covered = 0  # the position up to which the snapshot holds the log's records
@@ -127,69 +133,30 @@ class Replay:
         self._last_seen = 0  # the highest position seen in the log, even if the snapshot covers it
 
     def run(self) -> None:
-        self._run_pass()
-        loader = self._loader
-        while self._passes is not None and (waiting := self._passes.end_pass(loader)):
-            later = self._pass_for(waiting)
-            later._run_pass()
-            self._adopt(later, waiting)
-            loader = later._loader
-        self.found.quarantined = frozenset(self._quarantined)
-        self.found.ends_unclear = self.ends_unclear
-
-    def _pass_for(self, partitions: list[int]) -> Replay:
-        """Return a replay of only these partitions, which changes no file."""
-        found, report = self.found, self._on_progress
-
-        def on_progress(records: int, size: int, in_all: int) -> None:
-            if report is not None:
-                report(found.records, found.bytes + size, found.bytes + in_all)
-
-        later = Replay(
-            DryRunDisk(self._disk),
-            self._owner,
-            len(found.maps),
-            # Not `self.segment`, which may be one whose creation was interrupted.
-            log_end=self._log_end and LogEnd(self._log_end.segment, found.position),
-            is_same_boot=self._is_same_boot,
-            on_replaced=self._on_replaced,
-            validator=self._validator,
-            on_progress=on_progress,
-        )
-        later._passes = self._passes
-        later._loader.skip({*range(len(found.maps))} - {*partitions})
-        return later
-
-    def _adopt(self, later: Replay, partitions: list[int]) -> None:
-        """Take the data of a later pass, and any damage that only it has met."""
-        found = self.found
-        found.bytes += later.found.bytes
-        for partition in partitions:
-            found.maps[partition] = later.found.maps[partition]
-        known = {(one.path, one.start, one.end, one.cost) for one in found.damages}
-        for one in later.found.damages:
-            if (one.path, one.start, one.end, one.cost) not in known:
-                self._damage(one.path, Span(one.start, one.end), one.what, one.cost, one.partitions)
-        for partition, position in later.found.intact.items():
-            found.intact[partition] = min(position, found.intact.get(partition, position))
-
-    def _run_pass(self) -> None:
         numbers = list_segments(self._disk)
         self._lengths = {number: self._length(number) for number in numbers}
         self._total_bytes = sum(self._lengths.values())
         self._load_snapshot()
         self._read_log(numbers)
         self._check_end(self._log_end)
-        self._loader.flush()
+        self.loader.flush()
+        self.found.quarantined = frozenset(self._quarantined)
+        self.found.ends_unclear = self.ends_unclear
+
+    def change_files(self) -> None:
+        """Move the unusable files to the quarantine, and cut off a torn end of the log."""
+        for change in self._file_changes:
+            with suppress(StorageError):
+                change()
 
     def _on_step(self, size: int) -> None:
         """Note that `size` more bytes were replayed, and keep the memory within its bounds."""
         self._unchecked_bytes += size
         if self._unchecked_bytes >= STEP_BYTES:
             self._unchecked_bytes = 0
-            self._loader.flush()
+            self.loader.flush()
             if self._passes is not None:
-                self._passes.make_room(self._loader)
+                self._passes.make_room(self.loader)
 
     def _check_end(self, log_end: LogEnd | None) -> None:
         """Report damage if the log ends earlier than the node had recorded."""
@@ -209,6 +176,8 @@ class Replay:
         """Load the newest snapshot that has a valid manifest, if there is any."""
         numbers = list_snapshots(self._disk)
         for number in reversed(numbers):
+            manifest = f"{directory(number)}/{MANIFEST}"
+            self.outcomes[manifest] = False
             try:
                 partitions = len(self.found.maps)
                 snapshot = read_manifest(self._disk, self._owner, partitions, number)
@@ -217,19 +186,22 @@ class Replay:
                 continue
             except StorageError as error:
                 text = f"snapshot {number} is damaged and was not used ({error})"
-                self._damage(f"{directory(number)}/{MANIFEST}", WHOLE_FILE, text, NOTHING)
-                quarantine.move_snapshot(self._disk, number)
+                self._damage(manifest, WHOLE_FILE, text, NOTHING)
+                self._file_changes.append(partial(quarantine.move_snapshot, self._disk, number))
                 continue
+            self.outcomes[manifest] = True
             self.covered = snapshot.position
             self.found.position = snapshot.position
             self.segment = snapshot.segment
             self.found.generation = snapshot
-            wanted = [one for one in snapshot.files if not self._loader.is_skipped(one)]
+            wanted = [one for one in snapshot.files if not self.loader.is_skipped(one)]
+            self.left_out = {file_path(number, one) for one in snapshot.files.keys() - wanted}
             self._total_bytes += sum(snapshot.files[partition].size for partition in wanted)
             for partition in wanted:
                 if not self._stream_partition(snapshot, partition):
                     self._load_partition(snapshot, partition)
                     self._on_step(snapshot.files[partition].size)
+                self.outcomes[file_path(number, partition)] = partition not in self._quarantined
             return
 
     def _stream_partition(self, snapshot: SnapshotInfo, partition: int) -> bool:
@@ -239,8 +211,8 @@ class Replay:
             return False
         if (streamed := stream_map(self._disk, path, partition, entry, self._on_step)) is None:
             return False
-        self._loader.maps[partition], hints = streamed
-        self._loader.hints.update(hints)
+        self.loader.maps[partition], hints = streamed
+        self.loader.hints.update(hints)
         self.found.records += entry.records
         self._report_progress(entry.size)
         return True
@@ -252,14 +224,14 @@ class Replay:
             content = read_verified_file(self._disk, path, entry)
             if self._validator is None:
                 whole = parse_map(content, partition, entry.records, path)
-                if whole is not None and self._loader.load_map(partition, whole):
+                if whole is not None and self.loader.load_map(partition, whole):
                     self.found.records += len(whole)
                     return
             columns = parse_columns(content, path, partition, entry)
         except StorageError as error:
             text = f"partition {partition} is quarantined: {error}"
             self._damage(path, WHOLE_FILE, text, PARTITIONS, [partition])
-            quarantine.move(self._disk, path)
+            self._file_changes.append(partial(quarantine.move, self._disk, path))
             return
         finally:
             self._report_progress(entry.size)
@@ -268,18 +240,21 @@ class Replay:
             with suppress(StorageError):
                 quarantine.copy(self._disk, path, self._disk.read(path))
         self.found.records += len(valid.keys)
-        if not self._loader.load_columns(partition, valid):
-            self._loader.apply(valid)
+        if not self.loader.load_columns(partition, valid):
+            self.loader.apply(valid)
 
     def _read_log(self, numbers: list[int]) -> None:
         firsts = [self._first_position(number) for number in numbers]
         last = self._last_with_frames(numbers, firsts)
+        found = self.found
         for at, (number, first) in enumerate(zip(numbers, firsts, strict=True)):
-            stop = firsts[at + 1] if at + 1 < len(firsts) else None
+            # A segment without a header sets no bound, just as when it has left for the quarantine.
+            stop = next(filter(None, islice(firsts, at + 1, None)), None)
             if number <= last:
                 self._read_segment(number, first, stop, number == last)
             else:
                 self._skip_empty(number)
+            self.outcomes[segment_path(number)] = found.frames, found.position, found.intact.copy()
         self.segment = max([self.segment, *numbers])
 
     def _first_position(self, number: int) -> int | None:
@@ -334,7 +309,6 @@ class Replay:
             self._unreadable_segment(number)
             return
         self.segments.append(Segment(number, self.found.position + 1 if first is None else first))
-        self.size += len(content)
         if first is not None:
             self._expect(first, number)
         read = self._read_frames(content, window, number, first, stop, is_last)
@@ -342,6 +316,7 @@ class Replay:
             self.segments.pop()
             self._unreadable_segment(number)
             return
+        self.size += len(content)
         self._last_seen = max(self._last_seen, read.last_position)
         if first is None:
             is_leftover = not read.frames and _reaches(self._last_seen, stop)
@@ -399,9 +374,11 @@ class Replay:
         self._note(f"the creation of log segment {number} was interrupted; it held no records")
 
     def _unreadable_segment(self, number: int) -> None:
-        text = f"log segment {number} cannot be read"
-        self._damage(segment_path(number), WHOLE_FILE, text, NODE)
-        quarantine.move(self._disk, segment_path(number))  # it could not be synced either
+        path = segment_path(number)
+        self._damage(path, WHOLE_FILE, f"log segment {number} cannot be read", NODE)
+        self.unreadable.add(path)
+        # It could not be synced either.
+        self._file_changes.append(partial(quarantine.move, self._disk, path))
 
     def _skip_gap(self, gap: Gap, content: bytes, number: int, is_leftover: bool) -> None:
         text = f"{_bytes(gap)} of log segment {number} are not a valid frame"
@@ -448,7 +425,7 @@ class Replay:
         if valid is not columns:
             self._quarantine(number, content, frame)
         if is_covered:
-            self._loader.scan_covered(valid)
+            self.loader.scan_covered(valid)
             return
         if valid is not columns:
             self._on_hole(columns.partitions, frame.position)
@@ -457,7 +434,7 @@ class Replay:
             self._damage(path, frame, text, NOTHING)
         found.frames += 1
         found.records += len(valid.keys)
-        self._loader.apply(valid)
+        self.loader.apply(valid)
 
     def _damaged_frame(self, frame: Frame, content: bytes, number: int, is_covered: bool) -> None:
         path = segment_path(number)
@@ -481,7 +458,7 @@ class Replay:
         if self._validator is not None or self._native is None:
             return FramesRead(at, 0, 0)
         found = self.found
-        frames, records, end, position, last = self._loader.replay(
+        frames, records, end, position, last = self.loader.replay(
             self._native.replay,
             content,
             at,
@@ -535,8 +512,7 @@ class Replay:
         # Ambiguous bytes are kept as evidence until the doubted partitions are saved. Leftover
         # bytes are harmless, because the next segment's header says where the log resumes.
         if not self.ends_unclear:
-            with suppress(StorageError):
-                self._disk.truncate(segment_path(number), gap.start)
+            self._file_changes.append(partial(self._disk.truncate, segment_path(number), gap.start))
 
     def _expect(self, position: int, number: int) -> None:
         """Report the frames that are missing before `position`, if any, and skip them."""

@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -49,6 +50,7 @@ from dynamo_ray.storage.ownership import LOCK, OpenOptions, check, init_director
 from dynamo_ray.storage.passes import Room
 from dynamo_ray.storage.recovered import Recovery
 from dynamo_ray.storage.recovery import ProgressCallback, Replay
+from dynamo_ray.storage.replays import replay_all
 from dynamo_ray.storage.snapshot import (
     MANIFEST,
     SnapshotInfo,
@@ -161,18 +163,16 @@ class Store:
         # No append can be lost if the machine has not rebooted, or if the watchdog synced the log.
         is_same_boot = bool(boot_id) and identity.boot_id == boot_id
         is_same_boot = is_same_boot or has_ended(self._disk)
-        replay = Replay(
-            self._disk,
-            self.owner,
-            identity.partitions,
+        new_replay = partial(
+            Replay,
+            owner=self.owner,
+            partitions=identity.partitions,
             log_end=self._log_end(),
             is_same_boot=is_same_boot,
             on_replaced=on_replaced,
             validator=validator,
-            on_progress=on_progress,
-            room=room,
         )
-        replay.run()
+        replay = replay_all(self._disk, new_replay, room, on_progress)
         found = replay.found
         if not found.damages:
             # An unfinished snapshot may occupy the disk space that the next one needs.
