@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.repair import Confirmed
-from dynamo_ray.core.node.disk_history import OPEN_END, Bookmark, DiskHistory
+from dynamo_ray.core.node.disk_history import OPEN_END, Bookmark, DiskHistory, Extent
 
 # A node that only coordinators reach serves after this long, so that a sole survivor is of use.
 ALONE_MS = 10_000
@@ -39,6 +39,15 @@ class Verdict(NamedTuple):
     """The log's records after this position stay: no removed tombstone can cover them."""
     kept: int = 0
     """The number of outdated partitions that stay, because the other owners may lack writes."""
+
+    def leaves_open(self, found: Extent, held: frozenset[int]) -> frozenset[int]:
+        """Return the `held` partitions that stay, although they may lack removed tombstones.
+
+        The recovery that carries out a verdict may have `found` more damage than the one before.
+        """
+        # An old disk's log ends early without any damage, and the verdict has dealt with that.
+        position = found.data if self.is_old and found.data is not None else self.keep_after
+        return found.lacking(position, held - self.set_aside)
 
 
 @dataclass(frozen=True, slots=True)

@@ -48,6 +48,11 @@ class Extent:
         ends = _least(self.data, other.data), _least(self.votes, other.votes)
         return Extent(*ends, {**self.intact, **intact})
 
+    def lacking(self, position: int, partitions: frozenset[int]) -> frozenset[int]:
+        """Return the `partitions` that may lack a record up to `position`."""
+        short = {partition for partition, end in self.intact.items() if end < position}
+        return partitions if ANY_PARTITION in short else partitions & short
+
 
 def _least(one: int | None, other: int | None) -> int | None:
     return None if one is None or other is None else min(one, other)
@@ -89,6 +94,12 @@ class DiskHistory:
         run = self.last_run
         return DiskHistory(self.disk, self.is_new, {run: Extent()}, run, run, position)
 
+    def reopened(self, partitions: frozenset[int]) -> DiskHistory:
+        """Return a checked history in which only `partitions` lack records of the earlier runs."""
+        # They lack position 1, which the others have even if the log has lost its end.
+        lost = Extent(intact=dict.fromkeys(sorted(partitions), 0))
+        return replace(self.checked(1), runs={self.last_run: lost})
+
     def is_behind(self, bookmark: Bookmark) -> bool:
         """Return whether `bookmark` proves that this disk is an earlier copy."""
         if self._has_replaced(bookmark) or bookmark.run < self.doubted_before:
@@ -105,10 +116,8 @@ class DiskHistory:
         run, position = bookmark.run, bookmark.data
         if run < self.checked_before:  # only later damage can matter
             run, position = self.checked_before, min(position, self.checked_at)
-        if (held := self.runs.get(run)) is None:
-            return partitions
-        short = {partition for partition, end in held.intact.items() if end < position}
-        return partitions if ANY_PARTITION in short else partitions & short
+        held = self.runs.get(run)
+        return partitions if held is None else held.lacking(position, partitions)
 
     def _has_replaced(self, bookmark: Bookmark) -> bool:
         # A disk that ran between two runs of this one has replaced it, and not the reverse.

@@ -8,11 +8,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import replace
-from itertools import zip_longest
+from itertools import compress, count, zip_longest
 from typing import Any, cast
 
-from dynamo_ray.core.node.disk_check import Verdict
-from dynamo_ray.core.node.disk_history import OPEN_END
+from dynamo_ray.core.node.disk_check import Bookmarks, Verdict
+from dynamo_ray.core.node.disk_history import OPEN_END, Extent
 from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage import quarantine
 from dynamo_ray.storage.codec import Columns, decode_payload
@@ -22,9 +22,10 @@ from dynamo_ray.storage.loader import StateLoader
 from dynamo_ray.storage.log import list_segments, segment_path
 from dynamo_ray.storage.markers import FOLDER, SEGMENT_NAME, mark_voted
 from dynamo_ray.storage.old_copies.backed_up import load_backed_up, save_backed_up
-from dynamo_ray.storage.old_copies.bookmarks import load_bookmarks, save_bookmarks
+from dynamo_ray.storage.old_copies.bookmarks import extent_of, load_bookmarks, save_bookmarks
 from dynamo_ray.storage.ownership import OpenOptions
 from dynamo_ray.storage.passes import Room
+from dynamo_ray.storage.recovered import Recovery
 from dynamo_ray.storage.repair import first_position_in, take_snapshot
 from dynamo_ray.storage.store import Store
 
@@ -45,15 +46,24 @@ def apply_verdict(
         store.doubt(range(options.partitions) if verdict.is_old else verdict.set_aside)
         if verdict.is_old:
             _doubt_votes(disk, open_exact)
+        left_open = frozenset[int]()
         if verdict.set_aside:
             incarnation, backups = load_backed_up(disk)
             is_complete = incarnation == store.identity.incarnation
-            _set_aside(store, disk, verdict, options.now_ms, random8, room)
+            found = store.recover(room=room)
+            if left_open := _left_open(state, verdict, found):
+                # The next start checks these again. The snapshot will hide their holes.
+                state = replace(state, history=state.history.reopened(left_open))
+                save_bookmarks(disk, state)
+            store.new_incarnation(options.now_ms, random8)
+            _set_aside(store, disk, verdict, found)
             if is_complete:  # or the new incarnation would look like one of an earlier release
                 save_backed_up(disk, store.identity.incarnation, backups)
         save_bookmarks(disk, replace(state, verdict=None))
-        if verdict.set_aside:  # only now, because a repetition would need the log's latest records
-            store.release_log()
+        if verdict.set_aside:
+            # A repetition or another verdict needs the log's latest records.
+            if not left_open:
+                store.release_log()
             store.close()
     return verdict
 
@@ -67,16 +77,18 @@ def _doubt_votes(disk: Disk, open_exact: Callable[[], Disk]) -> None:
                 identities.save(exact, replace(known, doubted=frozenset(range(known.partitions))))
 
 
-def _set_aside(
-    store: Store, disk: Disk, verdict: Verdict, now_ms: int, random8: bytes, room: Room | None
-) -> None:
-    found = store.recover(room=room)
+def _left_open(state: Bookmarks, verdict: Verdict, found: Recovery) -> frozenset[int]:
+    # An interrupted attempt or `data repair` may have saved holes that are hidden by now.
+    extent = state.history.runs.get(state.history.last_run, Extent()).limited_to(extent_of(found))
+    return verdict.leaves_open(extent, frozenset(compress(count(), found.maps)))
+
+
+def _set_aside(store: Store, disk: Disk, verdict: Verdict, found: Recovery) -> None:
     recent = StateLoader(len(found.maps), None)
     for columns in () if verdict.is_old else _records_after(store, disk, verdict.keep_after):
         recent.apply(columns)
     for partition in verdict.set_aside:
         found.maps[partition] = recent.maps[partition]
-    store.new_incarnation(now_ms, random8)
     take_snapshot(store, found)
 
 
