@@ -43,6 +43,11 @@ class Extent:
     intact: Mapping[int, int] = field(default_factory=dict)
     """For a partition or ANY_PARTITION, the last position before its first missing record."""
 
+    @property
+    def is_damaged(self) -> bool:
+        """Whether the log of ordinary keys has lost records, or may have."""
+        return self.data is None or bool(self.intact.keys() - {ANY_PARTITION})
+
     def limited_to(self, other: Extent) -> Extent:
         intact = {p: min(at, self.intact.get(p, at)) for p, at in other.intact.items()}
         ends = _least(self.data, other.data), _least(self.votes, other.votes)
@@ -123,3 +128,13 @@ class DiskHistory:
         # A disk that ran between two runs of this one has replaced it, and not the reverse.
         is_later = min(self.runs, default=0) < bookmark.run < self.last_run
         return self.is_new and bookmark.disk != self.disk and not is_later
+
+
+def history_in_place_of_lost(disk: int, found: Extent, wall_ms: int) -> DiskHistory:
+    """Return the history for a disk whose own is unreadable. It poses as a replacement.
+
+    If its log is damaged too, it poses as current instead, so that its holes count.
+    """
+    if not found.is_damaged:
+        return DiskHistory(disk)
+    return DiskHistory(disk, is_new=False).with_run(wall_ms, 0).checked(OPEN_END)

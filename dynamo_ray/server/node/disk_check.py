@@ -31,6 +31,7 @@ from dynamo_ray.core.node.disk_history import (
     Bookmark,
     DiskHistory,
     decode_bookmark,
+    history_in_place_of_lost,
 )
 from dynamo_ray.core.node.status import is_rebuilt, partitions_of
 from dynamo_ray.process import runtime
@@ -99,14 +100,15 @@ class DiskCheckDriver:
 
     def _recovered(self) -> Bookmarks:
         storage, votes = self._storage, self._registers.log
-        # With a damaged file nothing can be compared, so the disk poses as a replacement.
-        disk = self._random if storage.has_bad_bookmarks else storage.store.identity.created_ms
         found = replace(storage.extent, votes=None)
         if votes is not None and len(votes.store.doubted) < self._member.ring.partitions:
             found = replace(found, votes=votes.store.position)
-        # A disk with data but without the file is from an earlier release, and replaces no other.
-        is_new = storage.has_bad_bookmarks or not (any(storage.maps) or found.votes)
-        state = storage.bookmarks or Bookmarks(DiskHistory(disk, is_new))
+        if storage.has_bad_bookmarks:
+            state = Bookmarks(history_in_place_of_lost(self._random, found, wall_ms()))
+        else:
+            # A disk with data but no such file is from an earlier release, and replaces no other.
+            disk, is_new = storage.store.identity.created_ms, not (any(storage.maps) or found.votes)
+            state = storage.bookmarks or Bookmarks(DiskHistory(disk, is_new))
         history = state.history.limited_to(found).with_run(wall_ms(), self._random)
         return replace(state, history=history)
 

@@ -13,7 +13,7 @@ from dynamo_ray.core.node.disk_check import Bookmarks, Verdict, latest_of
 from dynamo_ray.core.node.disk_history import ANY_PARTITION, DiskHistory, Extent, decode_bookmark
 from dynamo_ray.storage.checksummed import read_checksummed, write_checksummed
 from dynamo_ray.storage.disk import Disk
-from dynamo_ray.storage.errors import StorageError
+from dynamo_ray.storage.errors import DamagedFileError, StorageError
 from dynamo_ray.storage.recovered import Recovery
 
 PATH = "BOOKMARKS"
@@ -70,5 +70,11 @@ def extent_of(found: Recovery) -> Extent:
 
 def record_damage(disk: Disk, found: Recovery) -> None:
     """Save which records are missing, before a repair removes the traces of their loss."""
+    extent = extent_of(found)
     if (state := load_bookmarks(disk)) is not None:
-        save_bookmarks(disk, replace(state, history=state.history.limited_to(extent_of(found))))
+        save_bookmarks(disk, replace(state, history=state.history.limited_to(extent)))
+    elif extent.is_damaged and disk.exists(PATH):
+        raise DamagedFileError(
+            f"{disk.name}/{PATH} is damaged as well as the log, so a repair could bring deleted"
+            " keys back; start the node instead, which repairs its files with the other nodes"
+        )
