@@ -369,7 +369,9 @@ class NodeHost(Host):
         elif kind == "wipe":
             disk.wipe()
         else:
-            action = disk.flip if kind == "flip" else disk.fail_reads
+            is_in_parts = self.cluster.plan.keys_per_pass is not None
+            fail = disk.fail_sector if is_in_parts else disk.fail_reads
+            action = disk.flip if kind == "flip" else fail
             for _ in range(rng.randint(1, 3)):
                 action(where)
 

@@ -54,6 +54,7 @@ STALE_RING_SHARE = 0.25  # of the seeds without episodes
 HINT_SHARE = 0.2  # of the seeds with other settings than the shipped ones
 READER_SHARE = 0.25  # of the seeds without episodes, which allow no further slow link
 CLOCK_SHARE = 0.25
+PASS_SHARE = 0.5  # of the seeds with `real_storage`
 STALL_SHARE = SIDES_SHARE = 0.2
 EPISODE_SHARE = 0.7  # of the seeds with the shipped settings
 EPISODES = "machine", "machine", "stall", "sides", "missed writes"
@@ -171,6 +172,11 @@ class Plan:
     """If True, an upgrade restarts up to half of the members together, however few they are."""
     undelivered_hints: bool = False
     """If True, stand-ins keep old values while backups and removals run (faults/hints.py)."""
+    keys_per_pass: int | None = None
+    """If set, a recovery reads files in small parts, and has room for so many keys in a pass.
+
+    The fault "unreadable" then hits one sector instead of a whole file.
+    """
 
     @property
     def machines(self) -> dict[str, str]:
@@ -459,6 +465,9 @@ def _with_any_settings(world: World) -> Plan:
     if sessions.random() < SESSION_SHARE:
         plan = replace(plan, sessions=16, slow_return=sessions.random() < 0.5)
     plan = replace(plan, digest_above=world.stream("digests").choice((1, 150, *[DIGEST_ABOVE] * 3)))
+    passes = world.stream("passes")
+    if plan.real_storage and passes.random() < PASS_SHARE:
+        plan = replace(plan, keys_per_pass=passes.choice((0, 2, 1000)))
     plan = _with_rare_faults(plan, world.stream("rare faults"))
     if world.stream("room").random() < 0.2:
         return replace(plan, faults=plan.faults | {"crowded"}, fault_count=plan.fault_count + 2)

@@ -39,6 +39,7 @@ from dynamo_ray.server.node import (
 from dynamo_ray.server.node import server as nodes
 from dynamo_ray.server.node.fast_path import NodeFastPath
 from dynamo_ray.server.node.housekeeping import Housekeeping
+from dynamo_ray.server.node.recovery_memory import RecoveryMemory
 from dynamo_ray.server.node.register_store import RegisterStore
 from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.server.node.storage import NodeStorage
@@ -52,6 +53,7 @@ from dynamo_ray.sim.outside.calls import OK, Put
 from dynamo_ray.sim.plan import RELEASE_BEFORE_LAST
 from dynamo_ray.sim.virtual.patching import Patches
 from dynamo_ray.sim.workloads.recorded_calls import outcome_of
+from dynamo_ray.storage import recovery, window
 from dynamo_ray.storage.log import BorrowedLog
 from dynamo_ray.storage.store import Store
 from dynamo_ray.wire.connections import Connection
@@ -66,6 +68,7 @@ SHORTAGES = {
     "disk for a moment": (0, DiskSpace(80, 1000, 40, 900, 0, 2)),
 }
 SEGMENT_BYTES = 4096
+PART_BYTES = 1024  # of a file, in a plan with `keys_per_pass`
 SLOW_US = 1000  # slower appends run in the log's thread, as large appends always do
 
 
@@ -94,6 +97,10 @@ def install(patches: Patches, cluster: Hosts) -> None:
         patches.set(log_driver, INLINE_BYTES=0)
     if plan.real_storage or plan.short_segments:
         patches.set(Store, open=staticmethod(partial(Store.open, segment_bytes=SEGMENT_BYTES)))
+    if (most := plan.keys_per_pass) is not None:
+        patches.set(recovery, WHOLE_BYTES=PART_BYTES, STEP_BYTES=1)
+        patches.set(window, CHUNK_BYTES=PART_BYTES)
+        patches.set(RecoveryMemory, is_short=lambda _, maps, share: sum(map(len, maps)) > most)
 
     def if_native(original: Any, *args: Any) -> Any:
         is_recent = cluster.current_level() >= RELEASE_BEFORE_LAST

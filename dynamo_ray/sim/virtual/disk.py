@@ -10,6 +10,7 @@ These members of `SimulatedDisk` inject faults:
     truncate_fails  truncation fails, so a partial write cannot be rolled back
     flip            flips a bit of a file, in both its cached and its durable content
     unreadable      reads of these files fail, or return too few bytes
+    fail_sector     reads of a file fail if they include one random byte of it
     failing         the next fsync fails, and its bytes never become durable, even if a later fsync
                     succeeds; reads may still return them from the cache
 """
@@ -101,6 +102,7 @@ class SimulatedDisk:
         self.failing = False
         # Maps each unreadable path to True for short reads, or to False for I/O errors.
         self.unreadable: dict[str, bool] = {}
+        self._bad_bytes: dict[File, int] = {}
         self._rng = rng
         self.now: Names = {}
         self.durable: Names = {}
@@ -142,6 +144,11 @@ class SimulatedDisk:
             path = self._rng.choice(damageable)[0]
             self.unreadable[path] = self._rng.random() < 0.5
 
+    def fail_sector(self, where: str = "") -> None:
+        if damageable := self._damageable(where):
+            file = self._rng.choice(damageable)[1]
+            self._bad_bytes[file] = self._rng.randrange(len(file.content))
+
     def _damageable(self, where: str) -> list[tuple[str, File]]:
         return [
             (path, file)
@@ -155,8 +162,10 @@ class SimulatedDisk:
     # ---- the storage.disk.Disk interface
 
     def read(self, path: str, start: int = 0, size: int | None = None) -> bytes:
-        content = self._file(path).content
-        content = content[start:] if size is None else content[start : start + size]
+        file = self._file(path)
+        content = file.content[start:] if size is None else file.content[start : start + size]
+        if start <= self._bad_bytes.get(file, -1) < start + len(content):
+            raise ReadFailedError(path, "Input/output error")
         if path in self.unreadable:
             if not self.unreadable[path]:
                 raise ReadFailedError(path, "Input/output error")
@@ -184,6 +193,7 @@ class SimulatedDisk:
         taken = self._bytes_that_fit(content)
         file.rewrite(content[:taken])
         self.unreadable.pop(path, None)
+        self._bad_bytes.pop(file, None)
         self._use_space(path, content)
 
     def append(self, path: str, content: bytes) -> None:
