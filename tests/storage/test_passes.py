@@ -17,21 +17,9 @@ from dynamo_ray.storage.errors import ReadFailedError
 from dynamo_ray.storage.log import list_segments, segment_path
 from dynamo_ray.storage.recovered import Recovery
 from dynamo_ray.storage.store import Store
+from tests.storage.directories import KeyRoom
 from tests.storage.disks import MemoryDisk
 from tests.storage.stores import OTHER, PARTITIONS, WRITER, held, opening, record, started
-
-
-class KeyRoom:
-    """Has room for `most` keys besides the finished ones, and notes the shares that passes end."""
-
-    def __init__(self, most: int) -> None:
-        self.most, self.shares = most, []
-
-    def is_short(self, maps: Any, share: float) -> bool:
-        return sum(map(len, maps)) > self.most
-
-    def on_pass_end(self, maps: Any, share: float) -> None:
-        self.shares.append(share)
 
 
 def read_in_parts(monkeypatch: pytest.MonkeyPatch, chunk: int = 700) -> None:

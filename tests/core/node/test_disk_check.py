@@ -14,7 +14,13 @@ from dynamo_ray.core.node.disk_check import (
     Report,
     Verdict,
 )
-from dynamo_ray.core.node.disk_history import ANY_PARTITION, Bookmark, DiskHistory, Extent
+from dynamo_ray.core.node.disk_history import (
+    ANY_PARTITION,
+    Bookmark,
+    DiskHistory,
+    Extent,
+    history_in_place_of_lost,
+)
 from dynamo_ray.core.settings import Settings
 
 ME, B, C = NODES = b"a" * 8, b"b" * 8, b"c" * 8
@@ -52,6 +58,29 @@ def test_damage_costs_only_its_partition_and_no_votes() -> None:
     assert hear(restarted(Extent(10, 0, {1: 4})), at(10), at(5)) == Verdict(
         False, frozenset({1}), 5
     )
+
+
+def test_verdict_leaves_open_what_lacks_a_record_before_the_last_removal() -> None:
+    damaged, old = Verdict(False, frozenset({0}), 5), Verdict(True, frozenset({0}))
+    assert damaged.leaves_open(Extent(10, 0, {0: 4, 1: 4}), BOTH) == {1}
+    assert not damaged.leaves_open(Extent(10, 0, {1: 5}), BOTH)
+    assert damaged.leaves_open(Extent(4, 0, {ANY_PARTITION: 4}), BOTH) == {1}
+    assert not old.leaves_open(WHOLE, BOTH)
+    assert old.leaves_open(Extent(10, 0, {1: 9}), BOTH) == {1}
+    assert old.leaves_open(Extent(None, 0, {ANY_PARTITION: 10}), BOTH) == {1}
+
+
+def test_only_reopened_partitions_lack_records_even_if_the_log_has_lost_its_end() -> None:
+    history = DiskHistory(7, False, {2: Extent()}).checked(0).reopened(frozenset({1}))
+    assert history.limited_to(Extent(None, 0, {ANY_PARTITION: 1})).lacking(at(9), BOTH) == {1}
+
+
+def test_holes_count_although_the_history_is_lost() -> None:
+    for found, lacking in (Extent(10, 0, {1: 4}), {1}), (Extent(None, 0, WHOLE.intact), BOTH):
+        history = history_in_place_of_lost(8, found, 1).limited_to(found).with_run(1, 0)
+        assert history.lacking(at(11), BOTH) == lacking and not history.lacking(at(4), BOTH)
+        assert not history.is_behind(at(11))
+    assert history_in_place_of_lost(8, WHOLE, 1) == DiskHistory(8, is_new=True)
 
 
 def test_lost_run_is_recognised_once_even_if_the_clock_was_set_back() -> None:

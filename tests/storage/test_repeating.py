@@ -1,0 +1,169 @@
+"""Tests that a recovery can be repeated with the same result, whenever it meets damage.
+
+tests/sim/test_every_sector.py tries all blocks.
+"""
+
+from __future__ import annotations
+
+from unittest import mock
+
+import pytest
+
+from dynamo_ray.core.node.disk_check import Bookmarks, Verdict
+from dynamo_ray.core.node.disk_history import ANY_PARTITION, Bookmark, DiskHistory, Extent
+from dynamo_ray.storage import quarantine
+from dynamo_ray.storage.errors import DamagedFileError, WriteFailedError
+from dynamo_ray.storage.frames import scan
+from dynamo_ray.storage.log import list_segments, segment_path
+from dynamo_ray.storage.old_copies.bookmarks import extent_of, load_bookmarks, save_bookmarks
+from dynamo_ray.storage.old_copies.verdicts import apply_verdict
+from dynamo_ray.storage.repair import repair_store
+from dynamo_ray.storage.store import Store
+from tests.storage.directories import Directory, KeyRoom, result_of, small_parts
+from tests.storage.disks import MemoryDisk, Stopped
+from tests.storage.sectors import ONCE, UNREADABLE, WAYS, ZEROED, BadBlock, Fault
+from tests.storage.stores import (
+    NODE,
+    OWNER,
+    PARTITIONS,
+    RANDOM8,
+    held,
+    looked_at,
+    opening,
+    record,
+    started,
+)
+
+EVERY = frozenset(range(PARTITIONS))
+
+
+def three_segments() -> MemoryDisk:
+    """Return a log whose segments put 8 keys, drop 4 of them, and put 8 more: a frame for each."""
+    disk = MemoryDisk()
+    dropped = [record(n)._replace(state=None) for n in range(4)]
+    for records in map(record, range(8)), dropped, map(record, range(8, 16)):
+        store = started(disk)
+        for one in records:
+            store.append([one])
+        store.sync()
+        disk.close()
+    return disk
+
+
+def last_frame_of(disk: MemoryDisk, number: int, way: str, after: int = 0) -> Fault:
+    """Return damage to the records of a segment's last frame."""
+    *_, last = scan(disk.read(segment_path(number)), OWNER.seed, number)
+    return Fault(way, segment_path(number), last.end - 100, last.end, after)
+
+
+def in_passes(disk: MemoryDisk, most: int = 2):
+    with small_parts():
+        return Store.open(disk, opening()).recover(room=KeyRoom(most))
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize(("number", "intact"), [(2, 8), (3, 12)])
+def test_hole_that_only_a_later_pass_finds_is_reported(way, number, intact) -> None:
+    disk = three_segments()
+    found = in_passes(BadBlock(last_frame_of(disk, number, way, after=1)).put_on(disk))
+    assert extent_of(found).intact == {ANY_PARTITION: intact} and found.doubted == EVERY
+    assert disk.names(quarantine.FOLDER) == [segment_path(number)]
+    assert result_of(looked_at(disk.killed())) == result_of(found)
+
+
+@pytest.mark.parametrize("most", [2, 100], ids=["several passes", "one pass"])
+@pytest.mark.parametrize("is_full", [False, True])
+def test_nothing_is_kept_of_a_segment_that_fails_midway(most, is_full) -> None:
+    disk = three_segments()
+    if is_full:  # it has no room for the quarantine's folder
+        disk.make_dir = mock.Mock(side_effect=WriteFailedError("quarantine", 0, "No space left"))
+    found = in_passes(BadBlock(last_frame_of(disk, 3, ONCE)).put_on(disk), most)
+    assert sorted(held(found)) == [b"key %d" % n for n in range(4, 8)]
+    assert found.position == 12 and found.suspect
+    assert (3 in list_segments(disk)) == is_full
+
+
+def test_tables_of_an_abandoned_attempt_are_emptied() -> None:
+    """The room keeps the tables that it was given, so they would stay in memory."""
+    disk, room, tables = three_segments(), KeyRoom(2), []
+    room.on_pass_end = lambda maps, share: tables.extend(maps)
+    BadBlock(last_frame_of(disk, 2, ONCE, after=1)).put_on(disk)
+    with small_parts():
+        found = Store.open(disk, opening()).recover(room=room)
+    assert sum({id(one): len(one) for one in tables}.values()) == len(held(found)) == 16
+
+
+@pytest.mark.parametrize("part", ["MANIFEST", ".arrow"])
+@pytest.mark.parametrize("way", [ONCE, ZEROED])
+def test_snapshot_that_differs_between_passes_is_not_used(part, way) -> None:
+    directory = Directory(1, "closed", "written", 1, frames=12)
+    faults = directory.faults(directory.start, 1 << 20)
+    path = max(one.path for one in faults if one.path.endswith(part))
+    faults = [one for one in faults if (one.path, one.way) == (path, way)]
+    for fault in faults[0], faults[-1]:
+        directory.check_start(fault)
+
+
+def test_frames_of_a_failed_write_stay_out_beside_an_unreadable_segment() -> None:
+    store = started(disk := MemoryDisk())
+    for n in range(6):
+        store.append([record(n)])
+    whole = disk.read(path := segment_path(1))
+    disk.truncate(path, next(scan(whole, OWNER.seed, 1)).end)
+    for n in 8, 9:
+        disk.close()
+        started(disk).append([record(n)])
+    disk.write(path, [whole])  # its frames 2 to 6 are now beyond its end
+    disk.close()
+    found = in_passes(BadBlock(Fault(UNREADABLE, segment_path(2), 0, 1)).put_on(disk))
+    assert b"key 5" not in held(found)
+    assert result_of(looked_at(disk.killed())) == result_of(found)
+
+
+def with_verdict(disk: MemoryDisk) -> MemoryDisk:
+    history = DiskHistory(7, False, {5: Extent()}).checked(0)
+    save_bookmarks(disk, Bookmarks(history, verdict=Verdict(False, frozenset({0}), keep_after=12)))
+    return disk
+
+
+def lacking_after_the_verdict(disk: MemoryDisk) -> frozenset[int]:
+    apply_verdict(disk, MemoryDisk, opening(), RANDOM8)
+    state = load_bookmarks(disk)
+    assert state.verdict is None
+    history = state.history.limited_to(extent_of(looked_at(disk)))
+    return history.lacking(Bookmark(NODE, 1, 12, 0, 7), EVERY)
+
+
+def test_verdict_without_further_damage_is_final() -> None:
+    assert not lacking_after_the_verdict(disk := with_verdict(three_segments()))
+    assert min(list_segments(disk)) > 3
+
+
+def test_hole_that_a_verdicts_recovery_finds_is_checked_again() -> None:
+    disk = with_verdict(three_segments())
+    BadBlock(last_frame_of(disk, 2, ZEROED)).put_on(disk)
+    assert lacking_after_the_verdict(disk) == {3}
+    assert 3 in list_segments(disk), "the next verdict needs the latest records"
+
+
+@pytest.mark.extended
+def test_hole_that_a_verdicts_recovery_finds_survives_every_interruption() -> None:
+    disk = with_verdict(three_segments())
+    BadBlock(last_frame_of(disk, 2, ZEROED)).put_on(disk)
+    apply_verdict(whole := disk.killed(), MemoryDisk, opening(), RANDOM8)
+    for step in range(1, whole.changes + 1):
+        (stopped := disk.killed()).stop_at = step
+        with pytest.raises(Stopped):
+            apply_verdict(stopped, MemoryDisk, opening(), RANDOM8)
+        for left in stopped.killed(), stopped.unplugged("synced", "synced"):
+            assert lacking_after_the_verdict(left) == {3}, whole.calls[step - 1]
+
+
+def test_repair_hides_no_hole_that_it_cannot_record() -> None:
+    disk = with_verdict(three_segments())
+    disk.write("BOOKMARKS", [b"damaged"])
+    repair_store(disk.killed(), opening(), RANDOM8, lambda columns: ())
+    BadBlock(last_frame_of(disk, 2, ZEROED)).put_on(disk)
+    with pytest.raises(DamagedFileError, match="start the node instead"):
+        repair_store(disk, opening(), RANDOM8, lambda columns: ())
+    assert looked_at(disk).intact == {3: 11}
