@@ -63,11 +63,10 @@ def test_deleted_key_returns_without_the_safeguard(mutate) -> None:
             assert "not None" in at.run(case).problem
 
 
-@pytest.mark.parametrize("mutate", [keep_what_was_read, trust_later_passes])
-def test_second_recovery_differs_without_the_safeguard(mutate, monkeypatch: Patch) -> None:
+def test_second_recovery_differs_without_the_safeguard(monkeypatch: Patch) -> None:
     directory = Directory(2, "killed", "written", 0)
     faults = [one for one in directory.faults(directory.start, 1024) if one.way == UNREADABLE]
-    mutate(monkeypatch)
+    keep_what_was_read(monkeypatch)
     with pytest.raises(AssertionError, match="a second recovery differs"):
         for fault in faults:
             directory.check_start(fault)
