@@ -308,14 +308,14 @@ class Replay:
         if content is None:
             self._unreadable_segment(number)
             return
-        self.segments.append(Segment(number, self.found.position + 1 if first is None else first))
+        segment = Segment(number, self.found.position + 1 if first is None else first)
         if first is not None:
             self._expect(first, number)
         read = self._read_frames(content, window, number, first, stop, is_last)
         if read is None:
-            self.segments.pop()
             self._unreadable_segment(number)
             return
+        self.segments.append(segment)
         self.size += len(content)
         self._last_seen = max(self._last_seen, read.last_position)
         if first is None:

@@ -12,10 +12,11 @@ from dynamo_ray.core.versions.clock import Clock, Dot
 from dynamo_ray.core.versions.deltas import as_delta
 from dynamo_ray.core.versions.version import Kind, State, Version, encode
 from dynamo_ray.storage import recovery, window
-from dynamo_ray.storage.codec import Record
+from dynamo_ray.storage.codec import Columns, Record, columns_of
 from dynamo_ray.storage.errors import ReadFailedError
 from dynamo_ray.storage.log import list_segments, segment_path
 from dynamo_ray.storage.recovered import Recovery
+from dynamo_ray.storage.snapshot import stream_map, write_slices
 from dynamo_ray.storage.store import Store
 from tests.storage.directories import KeyRoom
 from tests.storage.disks import MemoryDisk
@@ -136,6 +137,24 @@ def test_read_that_fails_inside_a_segment_makes_the_node_doubt_its_data(
     found = store.recover(room=room)
     assert len(held(found)) < 80 and found.doubted == frozenset(range(PARTITIONS))
     assert store.new_incarnation(2000, b"r" * 8) and store.append([record(80)])
+
+
+def test_empty_log_is_loaded_in_one_whole_pass() -> None:
+    Store.open(MemoryDisk(), opening()).recover(room=(room := KeyRoom(0)))
+    assert room.shares == [1]
+
+
+def test_sound_snapshot_file_is_read_in_parts_and_any_other_is_left_to_the_full_check() -> None:
+    def streamed(*slices: Columns) -> Any:
+        entry = write_slices(disk := MemoryDisk(), "file", slices)
+        return stream_map(disk, "file", 0, entry, lambda size: None)
+
+    plain, hinted = record(0), record(PARTITIONS)._replace(hints=OTHER)
+    states, hints = streamed(columns_of([plain]), columns_of([hinted]))
+    assert dict(states) == {one.key: one.state for one in (plain, hinted)}
+    assert hints == {hinted.key: OTHER}
+    assert streamed(columns_of([plain._replace(state=None)])) is None
+    assert streamed(Columns([], [], [], [])) is None
 
 
 def test_partitions_that_end_empty_count_as_loaded(monkeypatch) -> None:

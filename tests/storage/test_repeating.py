@@ -83,6 +83,16 @@ def test_nothing_is_kept_of_a_segment_that_fails_midway(most, is_full) -> None:
     assert (3 in list_segments(disk)) == is_full
 
 
+def test_log_goes_on_with_only_the_readable_segments() -> None:
+    disk = three_segments()
+    store = Store.open(BadBlock(last_frame_of(disk, 2, ONCE)).put_on(disk), opening())
+    with small_parts():
+        store.recover()
+    assert store.bytes_since_snapshot == sum(disk.size(segment_path(one)) for one in (1, 3))
+    store.begin_snapshot().finish()
+    assert store.cut_log() == 1
+
+
 def test_tables_of_an_abandoned_attempt_are_emptied() -> None:
     """The room keeps the tables that it was given, so they would stay in memory."""
     disk, room, tables = three_segments(), KeyRoom(2), []
@@ -144,6 +154,13 @@ def test_hole_that_a_verdicts_recovery_finds_is_checked_again() -> None:
     BadBlock(last_frame_of(disk, 2, ZEROED)).put_on(disk)
     assert lacking_after_the_verdict(disk) == {3}
     assert 3 in list_segments(disk), "the next verdict needs the latest records"
+
+
+def test_loss_that_a_verdicts_recovery_finds_is_doubted_after_its_snapshot() -> None:
+    disk = with_verdict(three_segments())
+    BadBlock(last_frame_of(disk, 3, ZEROED)).put_on(disk)
+    apply_verdict(disk, MemoryDisk, opening(), RANDOM8)
+    assert looked_at(disk).doubted == {0, 7}
 
 
 @pytest.mark.extended

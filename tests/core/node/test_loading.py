@@ -20,6 +20,14 @@ def test_data_that_exceeds_the_limit_anyway_is_loaded_in_the_second_pass() -> No
     assert not limit.wants_reclaim(3700) and limit.on_reclaimed(4200)
 
 
+def test_put_ids_that_no_replay_has_loaded_leave_after_two_periods() -> None:
+    puts = RecentPuts(keep_ms=1000, most=4)
+    puts.remember([(b"id", b"dot")])
+    for now_ms, is_known in (5000, True), (6000, False):
+        puts.on_tick(now_ms)
+        assert bool(puts.get(b"id")) == is_known
+
+
 def test_put_ids_of_each_pass_outlast_the_later_passes_and_the_first_tick() -> None:
     puts = RecentPuts(keep_ms=1000, most=4)
     puts.remember([(b"newest of the first pass", b"dot")])
