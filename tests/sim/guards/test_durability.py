@@ -265,6 +265,7 @@ def unreadable_segment_skipped(patch: Patch) -> None:
         return None
 
     patch.setattr(recovery.Replay, "_content", content)
+    patch.setattr(recovery.Replay, "_length", lambda *args: len(content(*args) or b""))
 
 
 def newcomers_count(patch: Patch) -> None:
