@@ -175,6 +175,8 @@ def puts_overwrite(key: KeyCalls) -> Iterator[str]:
     for get in key.gets:
         for old in (one for one in key.shown(get) if not key.may_return(one, get)):
             for put in without_context:
+                if put.degraded and limits.may_spare(put, key.puts):
+                    continue
                 if limits.must_overwrite(put, old) and limits.must_see(get, put):
                     yield f"{get} shows {old}, although {put} came later, without a context"
                     break

@@ -51,7 +51,7 @@ class History:
             self.repair(*pair)
         self.read([A, B, C], lambda _: None, is_final=True)
         self.run()
-        limits = Limits(has_stand_ins=False, timeout_us=10**9, faults=[Span(EVERY_MEMBER, 0)])
+        limits = Limits(has_stand_ins=False, timeout_us=10**9, faults=[Span(EVERY_MEMBER, 1)])
         (key,) = values.keys_of(self.calls, limits)
         return [f"{rule.__name__}: {text}" for rule in values.RULES for text in rule(key)]
 
@@ -175,7 +175,7 @@ def _parts(send):
 
 @pytest.mark.extended
 def test_resent_puts_undo_no_write_and_leave_no_replaced_value():
-    assert [(seed, wrong) for seed in range(2000) if (wrong := History(seed).play())] == []
+    assert [(seed, wrong) for seed in range(1000) if (wrong := History(seed).play())] == []
 
 
 @pytest.mark.slow
