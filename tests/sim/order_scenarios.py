@@ -49,7 +49,7 @@ class Caller:
         await self._keep_context(self.shared.recorded.read(self.client, self.name, keys, **options))
 
     async def put(self, context=None, timeout_s=None, **options):
-        keys = self.shared.keys if context is None else self.shared.keys[:1]
+        keys = self.shared.keys if context in (None, CONCURRENT) else self.shared.keys[:1]
         client = self.client.with_options(timeout_s=timeout_s) if timeout_s else self.client
         write = self.shared.recorded.write(client, self.name, keys, context=context, **options)
         await self._keep_context(write)
@@ -72,10 +72,14 @@ def nothing(callers, call):
     pass
 
 
-def a_value(callers, call):
-    call(callers[0], callers[0].put())
+def a_value(callers, call, context=None):
+    call(callers[0], callers[0].put(context))
     for caller in callers:
         call(caller, caller.get(r=3))
+
+
+def an_update(callers, call):
+    a_value(callers, call, CONCURRENT)
 
 
 def a_value_that_the_first_owner_lacks(callers, call):
@@ -151,6 +155,9 @@ SCENARIOS = {
     "delete, replace": Scenario(a_value, (put(is_delete=True), get_then_put())),
     "batch, replace": Scenario(a_value, (put(), get_then_put()), keys=2),
     "lifetime, replace": Scenario(a_value, (put(ttl_s=HOUR_S), get_then_put(ttl_s=HOUR_S))),
+    "update, put, replace": Scenario(an_update, (put(), get_then_put())),
+    "update, delete, replace": Scenario(an_update, (put(is_delete=True), get_then_put())),
+    "update, batch with lifetimes": Scenario(an_update, (put(ttl_s=HOUR_S),), keys=2),
     "context, replace": Scenario(a_value, (put_with_context(), get_then_put())),
     "delete with context, put": Scenario(a_value, (put_with_context(is_delete=True), put())),
     "update, update": Scenario(a_value, (Caller.update, Caller.update)),

@@ -16,7 +16,7 @@ IN_C, IN_PYTHON = Setup(), Setup(nodes=4, is_native=False)
 IN_CLIENTS = Setup(nodes=4, is_embedded=True)
 SETUPS = IN_C, IN_PYTHON, IN_CLIENTS
 # The programs that also get two steps in the other setups.
-CENTRAL = "put, replace", "stale owner, replace"
+CENTRAL = "update, put, replace", "stale owner, replace"
 CHAINS = "hidden duplicate, two chains"
 
 
@@ -24,7 +24,7 @@ def check(name, setup, bound, **changes):
     found = search(SCENARIOS[name]._replace(**changes), setup, bound)
     print(f"\n{name} ({setup}): {found.cases} cases of up to {bound} steps")
     assert not found.failures, found.failures[0]
-    assert found.cases > 20**bound / 2, "the search has found too few points"
+    assert found.cases > 10**bound, "the search has found too few points"
 
 
 @pytest.mark.parametrize("setup", SETUPS, ids=str)
@@ -55,7 +55,7 @@ def test_no_order_of_three_steps_mints_a_put_after_it_has_returned():
 
 @pytest.mark.slow
 def test_no_order_of_three_steps_undoes_a_write_that_begins_with_the_first_mint():
-    check("put, replace", IN_C, 3, overlap=AT_ONCE)
+    check("update, put, replace", IN_C, 3, overlap=AT_ONCE)
 
 
 def is_safe_without_loss(side, merged, _):

@@ -73,6 +73,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
     missed           how many reads have missed a write, and how old those writes were
     skipped          the partitions of which owners have missed a copy, until they are told
     delayed_repairs  the keys that it will read again, to repair them
+    finishes_puts    returns whether a client makes second puts, as all do since release 0.8
     _fast_puts       the C code's count of puts, as last reported
     _removed         the nodes that have left the ring. Their copies and reads no longer count
     _awaited         the clients' requests that have begun in Python, and have no answer yet
@@ -80,11 +81,14 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
     _fast_load       returns the number of such requests in C
     """
 
-    def __init__(self, routing: RoutingContext) -> None:
+    def __init__(
+        self, routing: RoutingContext, finishes_puts: Callable[[Hashable], bool] = lambda _: True
+    ) -> None:
         super().__init__(routing)
         self.repaired = 0
         self.missed = StaleReads()
         self.skipped = MissedCopies(may_relay=True)
+        self.finishes_puts = finishes_puts
         self._fast_puts = 0
         self.delayed_repairs = DelayedRepairs(self._limits.batch_bytes)
         self._removed: frozenset[bytes] = frozenset()
@@ -304,7 +308,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         if isinstance(message, ClientGet):
             results: GetRequest | PutRequest = GetRequest(message, routing, self._slow)
         else:
-            results = PutRequest(message, routing, self._slow)
+            results = PutRequest(message, routing, self._slow, self.finishes_puts(request.client))
         if request.client is not REPAIRER:
             self._awaited.add(results)
         return results, [Operation(request, results, group, routing) for group in results.groups]

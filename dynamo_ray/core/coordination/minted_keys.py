@@ -11,6 +11,7 @@ from dynamo_ray.core.messages.effects import PutOutcome
 from dynamo_ray.core.messages.messages import ALWAYS_REFUSED, Code, Failure, Merge, Mint, Minted
 from dynamo_ray.core.versions.clock import Dot, before, join
 from dynamo_ray.core.versions.dates import age_ms
+from dynamo_ray.core.versions.digests import emptied, is_digest
 from dynamo_ray.core.versions.duplicate_puts import (
     Seen,
     has_mark_like,
@@ -23,12 +24,11 @@ from dynamo_ray.core.versions.duplicate_puts import (
 from dynamo_ray.core.versions.expiry import TTL_MAX_MS
 from dynamo_ray.core.versions.merge import merge, merge_all
 from dynamo_ray.core.versions.survivors import has_survivor, is_replaced, last_dots
-from dynamo_ray.core.versions.taking_effect import MintTerms, any_had_context
+from dynamo_ray.core.versions.taking_effect import MintTerms, any_had_context, is_sparing
 from dynamo_ray.core.versions.version import (
     decode,
     dot_of,
     encode_clock,
-    had_context,
     siblings,
 )
 
@@ -88,7 +88,21 @@ class MintedKeys:
         if self._mint.overwrites:
             overwrites = [self._mint.contexts[row] is None for row in self.live]
             self._merge = replace(self._merge, overwrites=overwrites)
+            if self._digest_reports():
+                self._merge = replace(self._merge, digest_reports=True)
         return states != minted.states
+
+    def _digest_reports(self) -> bool:
+        # A bare clock would not show which versions are a resent put's own, or had a context.
+        return self._is_resent and self.awaits_reports
+
+    @property
+    def has_spared(self) -> bool:
+        """Whether the minter has left its versions to a second put, and has yet to report them."""
+        if not self._is_resent:
+            return False
+        states = compress(self._merge.states, self._merge.overwrites)
+        return any(map(is_sparing, states))
 
     def on_late(self, minted: Minted) -> None:
         """Widen the contexts and doubt the refusals, because a second node has got the puts too."""
@@ -124,7 +138,7 @@ class MintedKeys:
             *compress(self._merge.states, self._merge.overwrites),
             *(x for _, x in self._reports),
         ]
-        return any(any_had_context(decode(state).versions) for state in states)
+        return any(any_had_context(decode(emptied(state)).versions) for state in states)
 
     def on_reports(self, reports: Sequence[tuple[int, bytes]]) -> None:
         self._reports += tuple(reports)
@@ -148,49 +162,46 @@ class MintedKeys:
             reported.setdefault(position, []).append(state)
         unfinished, spared = [], []
         for position, reports in sorted(reported.items()):
-            row, merged = self.live[position], merge_all([states[position], *reports])
-            is_cut = not all(map(siblings, reports))  # a bare clock may stand for any survivor
+            row, known = self.live[position], [states[position], *reports]
+            # What lacks its values cannot be stored, so only a second put can settle it.
+            is_cut = any(is_digest(one) or not siblings(one) for one in reports)
+            known = list(map(emptied, known)) if is_cut else known
+            merged = merge_all(known)
             if not is_cut and not self._has_survivor(row, merged):
                 states[position] = merged
-            elif self._must_spare(row, states[position], reports, has_report_quorum):
+            elif self._must_spare(row, known, has_report_quorum):
                 spared.append(row)
             else:
                 unfinished.append(row)
                 contexts[row] = self._second_context(row, contexts[row] or b"", merged)
         has_news = states != list(self._merge.states)
-        self._merge = replace(self._merge, states=states, overwrites=())
+        self._merge = replace(self._merge, states=states, overwrites=(), digest_reports=False)
         self._contexts, self._unfinished = contexts, tuple(unfinished)
         self._spared = tuple(spared)
         return has_news
 
-    def _must_spare(self, row: int, sent: bytes, reports: list[bytes], has_quorum: bool) -> bool:
+    def _must_spare(self, row: int, states: list[bytes], has_quorum: bool) -> bool:
         """Return whether a survivor may be a write that had the put's context (effect-once)."""
-        put_id, whole = _terms(self._mint, row).stored_id, [one for one in reports if siblings(one)]
-        bare = [decode(one).clock for one in reports if not siblings(one)]
-        if any(put_id in replaced_puts(clock) for clock in bare):
+        put_id = _terms(self._mint, row).stored_id
+        if any(put_id in replaced_puts(decode(one).clock) for one in states if not siblings(one)):
             return True
-        known = decode(merge_all([sent, *whole]))
-        others = [one for one in known.versions if one.put_id != put_id and had_context(one)]
-        if not others or is_replaced(known, put_id):
-            return bool(others)
-        # An owner that has sent only its clock has judged only what it was sent.
-        is_unjudged = bool(bare) and not all(decode(sent).clock.covers(x.dot) for x in others)
-        return self._is_resent and (not has_quorum or is_unjudged or may_have_lost_marks(known))
+        known = decode(merge_all([one for one in states if siblings(one)]))
+        if not any_had_context(one for one in known.versions if one.put_id != put_id):
+            return False
+        may_miss_it = self._is_resent and (not has_quorum or may_have_lost_marks(known))
+        return may_miss_it or is_replaced(known, put_id)
 
     def _second_context(self, row: int, context: bytes, merged: bytes) -> bytes:
         """Return the context of a second put, with the markers that tell its minter what it is."""
         put_id, state = _terms(self._mint, row).stored_id, decode(merged)
-        seen, mark = (
-            join(decode(context).clock, state.clock),
-            mark_of(self._mint.put_ids[row], put_id, Seen.SECOND),
-        )
+        seen = join(decode(context).clock, state.clock)
+        mark = mark_of(self._mint.put_ids[row], put_id, Seen.SECOND)
         if is_replaced(state, put_id):  # it needs a new id, or it would be hidden
-            return with_mark(
-                with_mark(encode_clock(seen), mark), replaced_mark(put_id, mark.counter)
-            )
-        # The put's versions stay, so that a write with the context of one hides the second put.
-        own = (version.dot for version in state.versions if version.put_id == put_id)
-        return with_mark(encode_clock(before(seen, own)), mark)
+            context = with_mark(encode_clock(seen), replaced_mark(put_id, mark.counter))
+        else:  # its versions stay, so that a write with the context of one hides the second put
+            own = (version.dot for version in state.versions if version.put_id == put_id)
+            context = encode_clock(before(seen, own))
+        return with_mark(context, mark)
 
     def _has_survivor(self, row: int, merged: bytes) -> bool:
         put_id, dots = _terms(self._mint, row).stored_id, list[Dot]()

@@ -125,7 +125,8 @@ class Put:
     A node can be in both `_acks` and `_pending`, while it is sent a second state.
 
     `slow` owners are asked to mint after the other healthy ones. `maybe_applied` means that an
-    earlier attempt may already have applied the puts.
+    earlier attempt may already have applied the puts. `has_second_put` is False for a client
+    before release 0.8, which leaves survivors alone.
     """
 
     # Class-level defaults save time, because most puts change few of them.
@@ -151,7 +152,9 @@ class Put:
         strict: bool = False,
         slow: frozenset[bytes] = frozenset(),
         maybe_applied: bool = False,
+        has_second_put: bool = True,
     ) -> None:
+        self._has_second_put = has_second_put
         self._maybe_applied = maybe_applied
         self._mint = mint
         self._route = route  # with the nodes that were suspected at the start
@@ -358,7 +361,7 @@ class Put:
         minter = self._minting.next()
         if minter is None:
             return [] if self._minting.in_progress or self._silent else self._give_up(0)
-        message = replace(self._mint, again=True) if is_again else self._mint
+        message = self._as_resend() if is_again else self._mint
         if minter not in self._route.owners:
             assert not self._strict, "a strict put is minted at an owner"
             owner = self._owner_without_copy()
@@ -366,6 +369,11 @@ class Put:
             self._hint_for[minter] = owner
             message = replace(message, hint_for=owner)
         return [Send(minter, message)]
+
+    def _as_resend(self) -> Mint:
+        mint = self._mint
+        may_spare = self._has_second_put and mint.overwrites and None in mint.contexts
+        return replace(mint, again=True, may_spare=may_spare)
 
     @property
     def _may_have_unseen_version(self) -> bool:
@@ -397,7 +405,8 @@ class Put:
         lacks_marks = self._results.on_minted(minted, self._may_have_unseen_version)
         if not self._results.live:
             return self._end(Code.OK, 0, close=True)
-        if node in self._removed:
+        # A minter that has spared versions counts only once it has reported them.
+        if node in self._removed or self._results.has_spared:
             return self._send(node) + self._replicate(node)
         self._acks.add(node)
         own = self._send(node) if lacks_marks else []

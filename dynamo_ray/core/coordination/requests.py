@@ -83,9 +83,14 @@ class Group(NamedTuple):
 
 class PutRequest(RowResults):
     def __init__(
-        self, message: ClientPut, routing: RoutingContext, slow: frozenset[bytes] = frozenset()
+        self,
+        message: ClientPut,
+        routing: RoutingContext,
+        slow: frozenset[bytes] = frozenset(),
+        has_second_put: bool = True,
     ) -> None:
         super().__init__(message, routing.settings.limits)
+        self._has_second_put = has_second_put
         self._message = message
         self._routing = routing
         self._contexts: list[bytes | None] = [None] * len(message.keys)
@@ -187,7 +192,7 @@ class PutRequest(RowResults):
         groups = []
         for some_rows, partitions, route in _split_by_route(self._message.keys, rows, routing):
             mint = self._mint(some_rows, partitions)
-            put = Put(mint, route, w, strict, slow, maybe_applied)
+            put = Put(mint, route, w, strict, slow, maybe_applied, self._has_second_put)
             weight = KEY_COST * len(some_rows) + sum(map(len, filter(None, mint.values)))
             epoch = routing.ring.epoch_of(partitions[0])
             groups.append(Group(some_rows, put, route.owners, epoch, weight))

@@ -62,7 +62,8 @@ class Mint:
     `hint_for` names the owner that it replaces. `again` is True if another node may already have
     applied these puts. `overwrites` is True if a put has no context or has a TTL, and asks for the
     optional fields of the reply. Unless `digest_above` is 0, the reply omits a put's own value from
-    a state of more bytes (core/versions/digests.py).
+    a state of more bytes (core/versions/digests.py). `may_spare` lets a resent put without a
+    context leave its work to a second put (core/versions/taking_effect.py).
     """
 
     KIND: ClassVar[int] = 10
@@ -76,6 +77,7 @@ class Mint:
     again: bool = False  # nodes before release 0.6 refuse a Mint with this flag
     overwrites: bool = False  # only for nodes of Level.SURVIVORS
     digest_above: int = 0  # only for nodes of Level.DIGESTS
+    may_spare: bool = False  # nodes before release 0.11 refuse a Mint with this flag
 
 
 @value
@@ -86,6 +88,7 @@ class Merge:
     `overwrites` flags the states of puts without a context, for which the node must report what
     else it holds. It is empty if there are none, unless a put has a TTL. `is_needed` says that a
     put lacks W copies without this hinted one, which may therefore use all the room for hints.
+    With `digest_reports`, a report that is too long is a digest instead of a bare clock.
     """
 
     KIND: ClassVar[int] = 11
@@ -96,6 +99,7 @@ class Merge:
     durable: bool = False
     overwrites: Sequence[bool] = ()  # only for nodes of Level.SURVIVORS
     is_needed: bool = False  # nodes before release 0.9 refuse a Merge with this flag
+    digest_reports: bool = False  # likewise before release 0.11
 
 
 @value
@@ -146,7 +150,7 @@ class Merged:
 
     The fields are set only if the request `overwrites`. `doubted` says that this owner may have
     lost writes. `reports` has a pair (row, state) for each such put that has not replaced all that
-    the node has seen. A state that would make the reply too long is reduced to its clock.
+    the node has seen. A state that would make the reply too long becomes its clock or digest.
     `now_ms` is the node's time, if a version seems old to it (core/versions/dates.py).
     """
 
@@ -240,9 +244,13 @@ def is_too_new(code: int, request: object) -> bool:
 
 def without_newest_option(request: Mint | Merge) -> Mint | Merge:
     """Return a request that `is_too_new` as the release before its newest option would send it."""
+    if isinstance(request, Merge) and request.digest_reports:
+        return replace(request, digest_reports=False)
     if isinstance(request, Merge):
         overwrites = request.overwrites if request.is_needed else ()
         return replace(request, overwrites=overwrites, is_needed=False)
+    if request.may_spare:
+        return replace(request, may_spare=False)
     if request.digest_above:
         return replace(request, digest_above=0)
     return replace(request, again=request.again and request.overwrites, overwrites=False)

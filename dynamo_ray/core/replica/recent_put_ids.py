@@ -37,9 +37,9 @@ class RecentPuts:
         self._rotated_ms = 0
         self._aside: list[dict[bytes, bytes]] = []
         self._skips_rotation = False
-        self.has_gap = False
-        """True for `keep_ms` after the node has copied keys, whose earlier puts it never saw."""
-        self._gap_ms: int | None = None  # when the last gap was noted; None until the next tick
+        self.incomplete: dict[int, int | None] = {}
+        """The partitions whose keys the node has copied within `keep_ms`, without seeing their
+        earlier puts. Each has the time of that, or None until the next tick."""
 
     def __len__(self) -> int:
         return len(self._young) + len(self._old)
@@ -111,12 +111,13 @@ class RecentPuts:
     def get(self, put_id: bytes) -> bytes | None:
         return self._young.get(put_id) or self._old.get(put_id)
 
-    def on_gap(self) -> None:
-        self.has_gap, self._gap_ms = True, None
+    def on_copied(self, partitions: Iterable[int]) -> None:
+        self.incomplete |= dict.fromkeys(partitions)
 
     def on_tick(self, now_ms: int) -> None:
-        self._gap_ms = now_ms if self._gap_ms is None else self._gap_ms
-        self.has_gap &= now_ms - self._gap_ms < self._keep_ms
+        if self.incomplete:
+            times = {one: now_ms if at is None else at for one, at in self.incomplete.items()}
+            self.incomplete = {one: at for one, at in times.items() if now_ms - at < self._keep_ms}
         if now_ms - self._rotated_ms >= self._keep_ms:
             self._rotated_ms = now_ms
             if not self._skips_rotation:

@@ -58,7 +58,6 @@ from dynamo_ray.core.versions.clock import Dot
 from dynamo_ray.core.versions.dates import has_old_date
 from dynamo_ray.core.versions.digests import with_digests, without_value
 from dynamo_ray.core.versions.duplicate_puts import (
-    Seen,
     has_hidden_more,
     mark_in,
     mark_of,
@@ -68,13 +67,14 @@ from dynamo_ray.core.versions.merge import merge_into, replaced
 from dynamo_ray.core.versions.mint import CONCURRENT, VersionBody, mint
 from dynamo_ray.core.versions.self_contained import is_droppable, lifetime_of_write
 from dynamo_ray.core.versions.state_editing import RemovedVersion
-from dynamo_ray.core.versions.taking_effect import MintTerms
+from dynamo_ray.core.versions.taking_effect import MintTerms, sparing_delta
 from dynamo_ray.core.versions.version import (
     EXPIRY_AT,
     SIMPLE_HEAD,
     WALL_AT,
     Kind,
     MalformedStateError,
+    clock_of,
     date_of_write,
     decode_dot,
     dot_of,
@@ -254,9 +254,9 @@ class Replica:
         ttl_ms = message.ttls_ms[row]
         held = self.maps[partition].get(key)
         try:
-            # Without `overwrites`, no second put would replace what a resend spares.
-            is_resent = message.again and message.overwrites
-            terms = MintTerms.of(put_id, value, context, ttl_ms, held if is_resent else None)
+            terms = MintTerms.of(
+                put_id, value, context, ttl_ms, held if message.may_spare else None
+            )
         except MalformedStateError:
             return INVALID_CONTEXT
         stored_id = terms.stored_id
@@ -269,6 +269,9 @@ class Replica:
         earlier = self._minted_before(held, stored_id)
         if earlier is not None and not terms.has_more_to_replace(held):
             self.recognised += 1
+            # The whole state would carry the values that the put has spared, which may be large.
+            if held and message.may_spare and (again := sparing_delta(held, stored_id)):
+                return MintedRow(Code.OK, again, clock_of(again))
             return result_of_retry(held, earlier, context)
 
         try:
@@ -294,9 +297,7 @@ class Replica:
             self._corrections.add(key, partition)
         self._store(key, partition, held, state, changes, removed, delta)
         self.dots.on_minted(key, dot, state, covered is not None)
-        # The coordinator must learn what a resend has spared, to order the second put.
-        sent = state if terms.seen is Seen.SPARING else delta
-        return MintedRow(Code.OK, sent, terms.context_after(minted))
+        return MintedRow(Code.OK, delta, terms.context_after(minted))
 
     def _minted_before(self, held: bytes | None, stored_id: bytes) -> Dot | None:
         """Return the dot or the mark by which this node already knows a put, or None."""
@@ -423,8 +424,7 @@ class Replica:
         """Take what the node has read from its disk beside the states."""
         self.puts = puts
         self.doubted = doubted
-        if self.in_doubt:
-            puts.on_gap()
+        puts.on_copied(self.in_doubt)
         self.load_hints(hints)
 
     def load_hints(self, hints: dict[bytes, bytes]) -> None:
@@ -501,8 +501,7 @@ class Replica:
             for partition, target in self.transferred_to.items()
             if partition not in self.owned
         }
-        if self.owned - before:
-            self.puts.on_gap()
+        self.puts.on_copied(self.owned - before)
         self.doubted |= before - self.owned  # former partitions will miss new writes
         self.hints.on_ring(placement.ring, self.node, self.maps)
         self._ring = placement.ring
@@ -521,8 +520,7 @@ class Replica:
         """Age the caches, and send the copies kept for other nodes to those that are reachable."""
         self._full.clear()
         self.hints.on_tick()
-        if self.in_doubt:
-            self.puts.on_gap()
+        self.puts.on_copied(self.in_doubt)
         self.puts.on_tick(now_ms)
         self.pruned.on_tick(now_ms)
         self.key_index.on_tick(now_ms)

@@ -11,6 +11,7 @@ from itertools import compress
 
 from dynamo_ray.core.messages.messages import Merge
 from dynamo_ray.core.replica.recent_put_ids import RecentPuts
+from dynamo_ray.core.versions.digests import digest_of
 from dynamo_ray.core.versions.duplicate_puts import (
     has_marks,
     marked_puts,
@@ -41,19 +42,20 @@ def rows_to_report(
         # Owners drop an expired key at different moments, and nothing of it can be read.
         if not held or is_droppable(held, expired_ms):
             continue
-        replaced = _replaced_here(held, put, removed) if has_marks(put) else set()
+        is_new = message.partitions[row] in removed.incomplete
+        replaced = _replaced_here(held, put, removed, is_new) if has_marks(put) else set()
         if replaced or has_seen_more(held, put):
             rows[row] = replaced
     return rows
 
 
-def _replaced_here(held: bytes, put: bytes, removed: RecentPuts) -> set[bytes]:
+def _replaced_here(held: bytes, put: bytes, removed: RecentPuts, is_new: bool) -> set[bytes]:
     """Return the resent puts in the state `put` that a write here has replaced, or may have."""
     sent, here = decode(put), decode(held)
     resent = marked_puts(sent.clock).intersection(put_ids_of(put))
     unknown = resent.difference(put_ids_of(held))
     # The owner that knew the put may be the one whose place this node has just taken.
-    if removed.has_gap and unknown:
+    if is_new and unknown:
         others = (x for x in decode(merge(held, put)).versions if x.put_id not in unknown)
         if any_had_context(others):
             return resent
@@ -66,13 +68,15 @@ def _replaced_here(held: bytes, put: bytes, removed: RecentPuts) -> set[bytes]:
 def reports_of(
     maps: Maps, message: Merge, rows: Mapping[int, set[bytes]], room: int
 ) -> list[tuple[int, bytes]]:
-    """Return `Merged.reports`: each row with its merged state, or beyond `room` bytes its clock."""
+    """Return `Merged.reports`: each row with its state, which beyond `room` has no values."""
     reports = []
     for row, replaced in rows.items():
         state = with_replaced_shown(maps[message.partitions[row]][message.keys[row]], replaced)
-        reported = state if len(state) <= room else _bare_clock(state, message.states[row])
-        reports.append((row, reported))
-        room -= len(reported)
+        if len(state) > room:
+            is_digest = message.digest_reports
+            state = digest_of(state) if is_digest else _bare_clock(state, message.states[row])
+        reports.append((row, state))
+        room -= len(state)
     return reports
 
 
@@ -81,8 +85,7 @@ def _bare_clock(state: bytes, put: bytes) -> bytes:
     clock, here, sent = clock_of(state), decode(state), decode(put)
     if not any_had_context(one for one in here.versions if not sent.clock.covers(one.dot)):
         return clock
-    resent = marked_puts(sent.clock)
     for version in sent.versions:
-        if version.put_id in resent or version not in here.versions:
+        if version not in here.versions:
             clock = with_mark(clock, replaced_mark(version.put_id, version.wall_ms))
     return clock

@@ -27,6 +27,7 @@ from dynamo_ray.core.versions.duplicate_puts import (
     has_marks,
     hidden_puts,
     marked_puts,
+    marks_of,
     puts_seen,
     read_mark,
     replaced_puts,
@@ -36,9 +37,11 @@ from dynamo_ray.core.versions.duplicate_puts import (
 from dynamo_ray.core.versions.mint import CONCURRENT, MintResult, stored_put_id
 from dynamo_ray.core.versions.version import (
     EMPTY_CLOCK,
+    State,
     Version,
     decode,
     decode_clock,
+    encode,
     encode_clock,
     had_context,
 )
@@ -75,6 +78,29 @@ def any_had_context(versions: Iterable[Version]) -> bool:
     return any(map(had_context, versions))
 
 
+def is_sparing(state: bytes) -> bool:
+    """Return whether `state` is the delta of a resend that has replaced nothing."""
+    whole = decode(state)
+    return (
+        len(whole.versions) == 1 and _sparing_version(whole, whole.versions[0].put_id) is not None
+    )
+
+
+def sparing_delta(state: bytes, put_id: bytes) -> bytes | None:
+    """Return the delta of the resend that has put a sibling into `state`, unless it is replaced."""
+    whole = decode(state)
+    if put_id in replaced_puts(whole.clock) or not (version := _sparing_version(whole, put_id)):
+        return None
+    marks = {one: whole.clock.vector[one] for one in marks_of({put_id}, whole.clock)}
+    return encode(State(Clock(marks).with_dot(version.dot), (version,)))
+
+
+def _sparing_version(state: State, put_id: bytes) -> Version | None:
+    is_marked = put_id in puts_seen(Seen.SPARING, state.clock)
+    own = (one for one in state.versions if one.put_id == put_id and had_context(one))
+    return next(own, None) if is_marked else None
+
+
 class MintTerms(NamedTuple):
     """How a node mints one put.
 
@@ -98,7 +124,7 @@ class MintTerms(NamedTuple):
         ttl_ms: int,
         held_at_resend: bytes | None = None,
     ) -> MintTerms:
-        """Return the terms of a put. If it is resent, `held_at_resend` is the minter's state.
+        """Return the terms of a put. If it may spare, `held_at_resend` is the minter's state.
 
         May raise MalformedStateError if the context is invalid.
         """

@@ -81,7 +81,7 @@ class CoordinatorServer(SlowPath):
         super().__init__(config, secrets, me, view)
         settings, contexts = config.settings, ContextKeys(config.cluster_id, secrets)
         routing = RoutingContext(self.ring, settings, contexts)
-        self.coordinator = Coordinator(routing)
+        self.coordinator = Coordinator(routing, _finishes_puts)
         self.exact_requests = ExactRequests(routing)
         self._speculations = self.coordinator.speculation, self.exact_requests.speculation
         self._conditions = NodeConditions(settings)
@@ -473,6 +473,10 @@ def _answer(connection: Any, call: int, message: Any) -> Refused | None:
     if isinstance(message, PutDone):
         fields = _known_put_fields(connection, fields)
     return reply_to(connection, call, message.KIND, fields)
+
+
+def _finishes_puts(client: Hashable) -> bool:
+    return getattr(client, "finishes_puts", True)
 
 
 def _known_put_fields(connection: Any, fields: Sequence[Any]) -> Sequence[Any]:

@@ -97,6 +97,10 @@ def refusal(level: int, kind: int, fields: Sequence[Any]) -> Refused | None:
         message = message_of(kind, fields)
         if message is not None and level < level_of(message.kinds):
             return Refused(Code.BAD_REQUEST, "this release does not know one of the operations")
+    if level < CURRENT and kind in (Mint.KIND, Merge.KIND):
+        message = message_of(kind, fields)
+        if any(getattr(message, name, None) for name in ("may_spare", "digest_reports")):
+            return UNKNOWN_FIELD
     if level < RELEASE_0_10 and kind == ClientPut.KIND:
         if (message := message_of(kind, fields)) is not None and message.options.mint_by_ms:
             return UNKNOWN_OPTION
@@ -221,9 +225,10 @@ def _restrict_to_0_10(patches: Patches, is_old: Callable[[], bool]) -> None:
     instead = partial(_instead, patches, is_old)
     # Reads mark no put, a resend replaces all that its node holds, and a second put is a new one.
     instead(GetRequest, "_mark_puts", lambda *_: None)
+    instead(MintedKeys, "_digest_reports", lambda _: False)
     instead(MintedKeys, "_must_spare", lambda *_: False)
     instead(MintedKeys, "_second_context", lambda _, __, own, seen: merge(own, clock_of(seen)))
-    instead(taking_effect, "any_had_context", lambda _: False)
+    instead(Put, "_as_resend", lambda put: replace(put._mint, again=True))
     instead(taking_effect, "_first_put_id", lambda *_: None)
 
 

@@ -75,6 +75,8 @@ class Limits:
     can_lose_machine: bool = True
     """False if the quorums, the coordinators or the time-out leave no way around a machine."""
     r: int = 2
+    remember_us: int = 101 * SECOND
+    """Ten times `times.timeout_max_s`, and a second until a node notices that this is over."""
     siblings: int = 256
     """How many versions of a key fit into the limits on their number and their size."""
     nodes: frozenset[str] = frozenset()
@@ -111,16 +113,18 @@ class Limits:
     def may_spare(self, call: Call, of_key: Sequence[Call]) -> bool:
         """Return whether a write without a context may be unable to tell which values are older.
 
-        That takes a value with a context, and a fault. Either "another write replaces it before it
-        has returned", or "it is resent just after an owner has copied the key".
+        That takes a value with a context, and a fault. Either "another write replaces the put
+        while it is under way", or it is resent after "an owner has copied the key's partition".
         """
         if not isinstance(call, Put) or call.context is not None:
             return False
         others = [one for one in of_key if one is not call and one.began <= call.ended]
         if not any(isinstance(one, Put) and one.context is not None for one in others):
             return False
-        has_copied = any(one.began <= call.ended for one in chain(self.losses, self.changes))
-        has_failed = any(0 < one.began <= call.ended for one in self.faults)
+        since = call.began - self.remember_us
+        copying = [*self.changes, *(Span(one.member, one.began, one.healed) for one in self.losses)]
+        has_copied = any(one.began <= call.ended and since <= one.ended for one in copying)
+        has_failed = any(0 < one.began <= call.ended and since <= one.ended for one in self.faults)
         is_overtaken = len(others) > 1 and any(call.began <= self.last_effect(x) for x in others)
         return (has_copied and self.may_be_resent(call)) or (
             (has_copied or has_failed) and is_overtaken

@@ -26,7 +26,18 @@ from dynamo_ray.core.versions.taking_effect import (
     with_read_marks,
 )
 from dynamo_ray.core.versions.version import clock_of, decode
-from tests.core.replica.replicas import NOW, OWNED, SETTINGS, A, B, C, merge_of, mint, replica
+from tests.core.replica.replicas import (
+    FOREIGN,
+    NOW,
+    OWNED,
+    SETTINGS,
+    A,
+    B,
+    C,
+    merge_of,
+    mint,
+    replica,
+)
 
 KEY = b"job"
 
@@ -47,17 +58,17 @@ class Owners:
 
     def write(self, value, context, minter, *others):
         """Mint a write, give copies to `others`, and return its context."""
-        minted = self.ask(minter, mint(KEY, value, context, put_id=value))
+        minted = self.ask(minter, mint(KEY, value, context, put_id=value[:16]))
         for node in others:
             self.ask(node, merge_of(KEY, minted.states[0]))
         return minted.clocks[0]
 
-    def attempt(self, value, nodes, again=False, context=None, w=2, strict=False):
+    def attempt(self, value, nodes, again=False, context=None, w=2, strict=False, **more):
         """Coordinate an attempt whose minter is the first of `nodes`. Other owners are down."""
         message = mint(KEY, value, context, put_id=value)
         message = replace(message, again=again, overwrites=context is None)
         down = frozenset(self.nodes) - set(nodes)
-        put = Put(message, Route((*nodes, *sorted(down)), (), down), w, strict)
+        put = Put(message, Route((*nodes, *sorted(down)), (), down), w, strict, **more)
         effects = put.start()
         while not isinstance(effect := effects.pop(0), Done):
             if effect.node in down:
@@ -229,11 +240,15 @@ def test_first_attempt_needs_no_more_reports_than_its_quorum():
     assert not owners.put(b"new", (A, B)).spared and owners.settled() == [b"new"]
 
 
-@pytest.mark.parametrize("later_s, is_spared", [(99, True), (100, False)])
-def test_owner_that_has_just_copied_the_key_cannot_vouch_for_a_resend(later_s, is_spared):
+@pytest.mark.parametrize(
+    "partition, later_s, is_spared", [(OWNED, 99, True), (OWNED, 100, False), (FOREIGN, 1, False)]
+)
+def test_owner_that_has_just_copied_the_key_cannot_vouch_for_a_resend(
+    partition, later_s, is_spared
+):
     owners = with_old(CONCURRENT)
     new_owner = owners.nodes[C]
-    new_owner.doubted = frozenset({OWNED})
+    new_owner.owned, new_owner.doubted = frozenset({OWNED, FOREIGN}), frozenset({partition})
     new_owner.on_tick(0, frozenset())
     new_owner.doubted = frozenset()
     new_owner.on_tick(1000 * later_s, frozenset())
@@ -262,6 +277,34 @@ def test_owner_reports_a_replaced_put_even_if_it_must_not_hide_it():
     assert b"done" in owners.settled()
 
 
+def test_resend_sends_no_value_that_it_spares():
+    owners = Owners()
+    owners.write(bytes(10_000), CONCURRENT, A, B, C)
+    cut_reports(owners, A, B, C)
+    ask, sizes = owners.ask, []
+
+    def measured(node, message):
+        sizes.append(len(repr(reply := ask(node, message))))
+        return reply
+
+    owners.ask = measured
+    assert owners.attempt(b"new", (B, C), again=True).unfinished
+    assert not owners.put(b"new", (B, C), again=True).spared
+    assert max(sizes) < 5000 and owners.settled() == [b"new"]
+
+
+def test_resend_replaces_a_value_with_a_context_that_only_its_minter_has():
+    owners = with_old(CONCURRENT, B, A)
+    assert not owners.put(b"new", (B, C), again=True).spared
+    assert owners.shown(B, C) == owners.settled() == [b"new"]
+
+
+def test_resend_of_a_client_that_makes_no_second_put_replaces_all():
+    owners = with_old(CONCURRENT)
+    assert not owners.attempt(b"new", (B, C), again=True, has_second_put=False).unfinished
+    assert owners.settled() == [b"new"]
+
+
 def cut_reports(owners, *nodes):
     for node in nodes:
         owners.nodes[node]._limits = replace(SETTINGS.limits)
@@ -269,10 +312,10 @@ def cut_reports(owners, *nodes):
 
 
 @pytest.mark.parametrize("again", [False, True])
-def test_owner_whose_report_is_only_a_clock_still_protects_a_successor(again):
+def test_owner_whose_report_has_no_values_still_protects_a_successor(again):
     owners = with_old(None, B)
     context = owners.write(b"pending", None, A)
-    owners.write(b"done", context, B)
+    owners.write(b"done", clock_of(with_read_marks(owners.state(A))) if again else context, B)
     cut_reports(owners, B)
     assert owners.put(b"pending", (C if again else A, B), again=again).spared == (0,)
     assert b"done" in owners.settled()
