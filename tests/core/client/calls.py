@@ -73,6 +73,8 @@ class Played:
             self.now = self.call.wake_at
             effects += self.call.on_wake((), self.now)
             self.call.check_invariants(self.now)
+            is_waiting = self.call.state in self.waits_out
+            assert not is_waiting or self.call.wake_at > self.now, "its driver would spin"
         for one in effects:
             if isinstance(one, Attempt):
                 self.pending.append(one)

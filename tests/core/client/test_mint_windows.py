@@ -107,6 +107,17 @@ def test_put_is_flagged_once_its_hedge_can_have_been_minted_unseen_even_after_a_
     assert call.on_reply(PutDone([b"marked"])) == [Answer(PutDone([b"marked"]))]
 
 
+def test_put_is_flagged_before_its_timeout_even_if_the_window_of_its_hedge_lasts_until_then():
+    call, first = started(round_trip_s=0.2, timeout_s=2.0)
+    (hedge,) = call.on_silence("c1") or call.on_silence("c1") or call.on_silence("c1")
+    assert hedge.coordinator == "c2" and call.pending[-1].mint_by >= 2.0
+    call.on_reply(DONE, first)
+    while not (out := call.wake(call.all)):
+        pass
+    assert call.now < 2.0
+    assert [(one.coordinator, one.message.options.again) for one in out] == [("c1", True)]
+
+
 def test_flag_goes_to_the_coordinator_that_has_succeeded():
     call, first = started()
     call.on_silence("c1")
@@ -159,6 +170,17 @@ def test_long_window_postpones_the_hedge_only_of_small_values_without_a_context(
     (hedge,) = call.on_silence("c1") or call.on_silence("c1") or call.on_silence("c1")
     assert first.window_s >= 2 and call.now == pytest.approx(hedge_s, abs=0.21)
     assert hedge.coordinator == "c2"
+
+
+def test_other_calls_avoid_a_silent_coordinator_while_a_long_window_postpones_the_hedge():
+    keys = [b"%d" % number for number in range(100)]
+    call, _ = started(ClientPut(keys, keys, [None] * 100, keys, [0] * 100), timeout_s=2.0)
+    coordinators = call.call.coordinators
+    assert coordinators.first(call.now) == "c1"
+    assert call.on_silence("c1") == []
+    assert coordinators.first(call.now) == "c2"
+    coordinators.on_heard(call.all[0], call.now)
+    assert coordinators.first(call.now) == "c1"
 
 
 @pytest.mark.parametrize(
@@ -238,6 +260,16 @@ def test_windows_are_left_out_only_if_the_coordinator_has_refused_nothing_else(s
     assert window_s(first.coordinator, 1, 60) > 0
 
 
+def test_next_put_to_a_coordinator_of_an_earlier_release_has_no_window():
+    first, _ = started(names=["c1"])
+    first.on_reply(Refused(Code.BAD_REQUEST, "too many fields"))
+    first.on_reply(DONE)
+    call = Played(PUT, [])
+    call.all, call.call.coordinators = first.all, first.call.coordinators
+    call.start()
+    assert call.pending[0].window_s == 0
+
+
 def unavailable(count=1):
     return PutDone(
         [None] * count, tuple(Failure(at, Code.UNAVAILABLE, 2, 0) for at in range(count))
@@ -260,6 +292,41 @@ def test_put_that_has_left_a_mint_is_resent_until_its_timeout(names):
     call, _ = started(names=names, timeout_s=1.0)
     asked = attempts_until_the_end(call, call.on_reply(Refused(Code.UNKNOWN, LAPSED)))
     assert len(asked) > 4 and 0.7 < call.now < 1.1
+
+
+def lapsed_key(code):
+    return PutDone([None], (Failure(0, code, 2, 0, LAPSED),))
+
+
+@pytest.mark.parametrize(
+    "next_lapse", [None, TOO_LATE, lapsed_key(Code.EXPIRED)], ids=["once", "request", "key"]
+)
+@pytest.mark.parametrize(
+    "lapse, code",
+    [
+        (TOO_LATE, Code.TOO_MANY_SIBLINGS),
+        (lapsed_key(Code.EXPIRED), Code.TOO_MANY_SIBLINGS),
+        (Refused(Code.UNKNOWN, LAPSED), Code.UNKNOWN),
+        (lapsed_key(Code.UNKNOWN), Code.UNKNOWN),
+    ],
+    ids=["unapplied request", "unapplied key", "unknown request", "unknown key"],
+)
+def test_failure_after_a_lapse_is_definite_only_if_no_node_can_have_minted_the_put(
+    lapse, code, next_lapse
+):
+    call, _ = started()
+    (resent,) = call.on_reply(lapse)
+    if next_lapse:
+        (resent,) = call.on_reply(next_lapse)
+    assert resent.message.options.again == (code == Code.UNKNOWN)
+    (answer,) = call.on_reply(PutDone([None], (Failure(0, Code.TOO_MANY_SIBLINGS, 2, 0),)))
+    assert [one.code for one in answer.reply.failures] == [code]
+
+
+def test_put_that_has_lapsed_unapplied_fails_at_once_if_too_few_nodes_are_healthy():
+    call, _ = started(timeout_s=1.0)
+    assert attempts_until_the_end(call, call.on_reply(TOO_LATE)) == ["c1", "c2"]
+    assert call.now == 0
 
 
 def test_put_that_has_left_a_mint_tries_a_far_coordinator():
