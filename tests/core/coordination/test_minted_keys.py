@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -10,6 +11,7 @@ from dynamo_ray.core.coordination.minted_keys import OVERLOADED_TEXT, MintedKeys
 from dynamo_ray.core.messages.effects import PutOutcome
 from dynamo_ray.core.messages.messages import Code, Failure, Merge, Mint, Minted
 from dynamo_ray.core.versions.duplicate_puts import mark_of, with_mark
+from dynamo_ray.core.versions.expiry import absolute_ttl
 from dynamo_ray.core.versions.merge import merge
 from dynamo_ray.core.versions.mint import stored_put_id
 from dynamo_ray.core.versions.version import clock_of
@@ -93,3 +95,14 @@ def test_overload_error_becomes_outcome_unknown_if_an_earlier_attempt_may_have_w
         (failure,) = it.outcome(Code.OK, 2, 2, "", maybe_applied).failures
         assert failure.code == code
         assert maybe_applied or failure.text == OVERLOADED_TEXT
+
+
+def test_old_date_is_reported_only_for_a_put_whose_expiry_depends_on_it() -> None:
+    ttls_ms = [0, 60_000, absolute_ttl(60_000)]
+    put_ids = [stored_put_id(bytes(16), b"v", None, ttl_ms) for ttl_ms in ttls_ms]
+    dated = version(dot("a", 1), b"v")._replace(wall_ms=1_000)
+    states = [state(dated._replace(put_id=put_id)) for put_id in put_ids]
+    it = MintedKeys(replace(MINT, ttls_ms=ttls_ms))
+    it.on_minted(Minted(states, [clock_of(one) for one in states]), False)
+    it.on_time(6_000)
+    assert it.outcome(Code.OK, 2, 2, "", False).ages_ms == [0, 5_000, 0]

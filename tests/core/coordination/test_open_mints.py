@@ -181,3 +181,12 @@ def test_hedged_put_that_lapses_is_unknown_while_its_first_node_owes_a_reply(has
     if has_dropped:
         assert not reply(at, first, EXPIRED, now)
     assert failures(reply(at, hedge, EXPIRED, 0.501)) == [(code, LAPSED)]
+
+
+def test_put_that_has_lapsed_is_left_to_its_client_even_if_its_node_replies_after_all():
+    at = coordinator()
+    (mint,) = ask(at, put_until(30))
+    assert failures(at.on_suspected(*[frozenset({mint.node})] * 2, 0.03, WALL)) == [
+        (Code.UNKNOWN, LAPSED)
+    ]
+    assert reply(at, mint, MINTED, 0.04) == [] and at.in_flight == 0

@@ -68,3 +68,30 @@ def test_node_whose_first_ping_is_congested_is_slow_before_the_next_tick():
     for node, ping_s in (b"a", 0.001), (b"b", 0.001), (b"c", 2.0):
         speculation.on_heard(node, ping_s, ping_s, b"first")
     assert speculation.slow == {b"c"}
+
+
+def with_overdue_node() -> Speculation:
+    """Return a coordinator at 1.5 s. Node A has owed its answer to write 0 since 1 s."""
+    speculation = with_calls(0)
+    for node in (A, B, C):
+        speculation.on_heard(node, 0.001, 0.001, b"first")
+    speculation.on_write(0, A, 1.0, 0)
+    for now in (1.4, 1.5):
+        speculation.find_overdue(now)
+    assert speculation.overdue == [A]
+    return speculation
+
+
+def test_only_late_writes_to_an_overdue_node_turn_to_another() -> None:
+    speculation = with_overdue_node()
+    for call, node, sent_at in (1, A, 1.4), (2, A, 1.499), (3, B, 1.4):
+        speculation.on_write(call, node, sent_at, 0)
+    assert speculation.overdue_calls(1.5) == [0, 1]
+
+
+def test_put_without_a_context_leaves_an_overdue_node_only_once_that_would_drop_it() -> None:
+    speculation = with_overdue_node()
+    speculation.on_write(1, A, 1.4, 0)
+    speculation.hedge_no_sooner(1, 1.7)
+    assert speculation.overdue_calls(1.69) == [0]
+    assert speculation.overdue_calls(1.71) == [0, 1]
