@@ -14,6 +14,9 @@ from dynamo_ray.core.versions.duplicate_puts import (
     MAX_IDLE_MARKS,
     mark_of,
     marked_puts,
+    normalize_marks,
+    replaced_mark,
+    replaced_puts,
     value_versions,
     visible_state,
     with_mark,
@@ -188,7 +191,7 @@ def test_second_put_replaces_a_survivor_that_has_reached_its_minter_meanwhile():
 
 
 @pytest.mark.parametrize("is_update_first", [False, True])
-@pytest.mark.parametrize("minters", permutations((A, B, C), 2))
+@pytest.mark.parametrize("minters", [*permutations((A, B, C), 2)])
 def test_second_put_is_hidden_by_a_write_that_saw_only_the_first(is_update_first, minters):
     owners = with_old(None, B, C)
     second = owners.attempt(b"pending", (A, B)).contexts[0]
@@ -264,6 +267,14 @@ def test_resend_spares_a_value_whose_markers_may_have_displaced_its_own(count, i
     for node in owners.nodes:
         owners.ask(node, merge_of(KEY, state))
     assert bool(owners.put(b"new", (B, C), again=True).spared) == is_spared
+
+
+@pytest.mark.parametrize("others_ms, stays", [(NOW - 1, True), (NOW + 1, False)])
+def test_marker_of_a_replaced_put_is_displaced_only_by_later_ones(others_ms, stays):
+    state = with_mark(with_old(None).state(A), replaced_mark(b"p" * 16, NOW))
+    for number in range(MAX_IDLE_MARKS):
+        state = with_mark(state, replaced_mark(b"%16d" % number, others_ms))
+    assert (b"p" * 16 in replaced_puts(decode(normalize_marks(state)).clock)) == stays
 
 
 def test_owner_reports_a_replaced_put_even_if_it_must_not_hide_it():
@@ -348,6 +359,16 @@ def test_hidden_duplicate_stays_hidden_if_two_copies_each_have_a_newer_write(has
     stale.on_mint("coordinator", mint(KEY, b"laptop 2", laptop, put_id=b"2"), NOW)
     owners.ask(minter, merge_of(KEY, stale.maps[OWNED][KEY]))
     assert owners.settled() == [b"laptop 2", b"phone 2"]
+
+
+@pytest.mark.parametrize("context, stays", [(None, True), (CONCURRENT, False)])
+def test_later_put_drops_a_hidden_duplicate_only_if_that_had_a_context(context, stays):
+    owners = Owners()
+    owners.write(b"old", context, A)
+    resent = owners.attempt(b"old", (B, C), again=True, context=context).contexts[0]
+    owners.write(b"newer", owners.write(b"new", resent, A, B, C), A, B, C)
+    assert owners.shown(A) == [b"newer"]
+    assert len(decode(owners.state(A)).versions) == 1 + stays
 
 
 def test_node_that_hides_a_duplicate_tells_the_other_owners():
