@@ -274,7 +274,8 @@ class Get:
             failures = tuple(Failure(i, *why) for i in failed)
             for i in failed:
                 states[i] = None
-        is_minority = len(self._counted) < read_quorum_without_marks(len(self._route.owners))
+        quorum = min(self._r, len(self._counted))  # the C code goes by R too
+        is_minority = quorum < read_quorum_without_marks(len(self._route.owners))
         return [Done(GetOutcome(states, degraded, failures, _differing(columns), is_minority))]
 
     def _failure(self, in_time: bool) -> tuple[Code, int, int, str]:

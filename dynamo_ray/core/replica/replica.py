@@ -58,9 +58,11 @@ from dynamo_ray.core.versions.clock import Dot
 from dynamo_ray.core.versions.dates import has_old_date
 from dynamo_ray.core.versions.digests import with_digests, without_value
 from dynamo_ray.core.versions.duplicate_puts import (
+    Seen,
     has_hidden_more,
     mark_in,
     mark_of,
+    with_mark,
     with_outdated_covered,
 )
 from dynamo_ray.core.versions.merge import merge_into, replaced
@@ -69,6 +71,7 @@ from dynamo_ray.core.versions.self_contained import is_droppable, lifetime_of_wr
 from dynamo_ray.core.versions.state_editing import RemovedVersion
 from dynamo_ray.core.versions.taking_effect import MintTerms, sparing_delta
 from dynamo_ray.core.versions.version import (
+    EMPTY_CLOCK,
     EXPIRY_AT,
     SIMPLE_HEAD,
     WALL_AT,
@@ -272,6 +275,8 @@ class Replica:
             # The whole state would carry the values that the put has spared, which may be large.
             if held and message.may_spare and (again := sparing_delta(held, stored_id)):
                 return MintedRow(Code.OK, again, clock_of(again))
+            if terms.seen is Seen.SECOND:  # its context names writes that its caller never saw
+                context = with_mark(EMPTY_CLOCK, mark_of(put_id, stored_id, terms.seen))
             return result_of_retry(held, earlier, context)
 
         try:

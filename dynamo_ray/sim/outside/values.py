@@ -27,7 +27,9 @@ class KeyCalls:
         self._spared = {put: self._successors(put) for put in self._late}
 
     def _named_by(self, put: Put) -> set[Put]:
-        sources = self._sources.get(put.context, ())
+        sources = self._sources.get(put.context, [])
+        # Absent keys all have one context, so a later read may have returned it too.
+        sources = [one for one in sources if one.began <= put.ended]
         seen = (self._seen_by(one) if isinstance(one, Get) else [one] for one in sources)
         return set[Put]().union(*seen) - {put}
 
