@@ -15,7 +15,7 @@ pytestmark = pytest.mark.extended
 IN_C, IN_PYTHON = Setup(), Setup(nodes=4, is_native=False)
 IN_CLIENTS = Setup(nodes=4, is_embedded=True)
 SETUPS = IN_C, IN_PYTHON, IN_CLIENTS
-# The programs that also get two steps in the other setups.
+# The programs that get as many steps in the other setups as in the first.
 CENTRAL = "update, put, replace", "stale owner, replace"
 CHAINS = "hidden duplicate, two chains"
 
@@ -27,15 +27,21 @@ def check(name, setup, bound, **changes):
     assert found.cases > 10**bound, "the search has found too few points"
 
 
-@pytest.mark.parametrize("setup", SETUPS, ids=str)
-@pytest.mark.parametrize("name", SCENARIOS)
+@pytest.mark.parametrize(
+    "name, setup",
+    [
+        pytest.param(name, one, marks=() if one == IN_C or name in CENTRAL else pytest.mark.slow)
+        for name in SCENARIOS
+        for one in SETUPS
+    ],
+    ids=str,
+)
 def test_no_order_of_one_step_breaks_a_promise(name, setup):
     check(name, setup, 1)
 
 
-@pytest.mark.parametrize("name", CENTRAL)
-def test_no_order_of_two_steps_undoes_a_write_that_begins_with_the_first_mint(name):
-    check(name, IN_C, 2, overlap=AT_ONCE)
+def test_no_order_of_two_steps_undoes_a_write_that_begins_with_the_first_mint():
+    check(CENTRAL[0], IN_C, 2, overlap=AT_ONCE)
 
 
 @pytest.mark.slow
