@@ -7,6 +7,7 @@ it began, and nothing that was written after it returned.
 import asyncio
 from contextlib import contextmanager
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -16,6 +17,9 @@ from dynamo_ray.core.coordination.coordinator import Coordinator
 from dynamo_ray.core.coordination.open_mints import OpenMints
 from dynamo_ray.core.coordination.speculation import Speculation
 from dynamo_ray.core.membership.levels import Level
+from dynamo_ray.core.messages.encoding import to_fields
+from dynamo_ray.core.messages.messages import ClientPut, Mint
+from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.core.repair.rebuild import Rebuild
 from dynamo_ray.core.repair.rounds import RepairSchedule
 from dynamo_ray.core.replica.replica import Replica
@@ -352,3 +356,25 @@ def test_caller_does_not_wait_for_the_second_put_of_another_in_its_batch(monkeyp
         assert [key for key, task in tasks.items() if not task.done()] == ["k"]
         with pytest.raises(OperationTimeoutError):
             program.result(tasks["k"])
+
+
+@pytest.mark.parametrize("transport", ["tcp", "ray"])
+@pytest.mark.parametrize("finishes_puts", [False, True])
+def test_resend_spares_only_for_a_client_that_makes_second_puts(transport, finishes_puts):
+    with started(coordinators=1) as (run, _):
+        Program(run, "program").put("k", b"old")
+        host, mints = run.cluster.coordinators[0], []
+        if transport == "tcp":
+            caller = next(x for x in host.server.listener.connections if x.role == "client")
+            caller.finishes_puts = finishes_puts
+        else:
+            caller = SimpleNamespace(finishes_puts=finishes_puts)
+        host.server.to = lambda *_: lambda answer: None
+        run.cluster.on_message = lambda *sent: mints.append(sent[2].message)
+        put = ClientPut(
+            [b"user:k"], [b"v"], [None], [bytes(16)], [0], RequestOptions(0, False, True)
+        )
+        fields = [int(1000 * host.process.uptime_s()) + 500, *to_fields(put)]
+        host.call_inside(host.server.on_message, caller, 1, ClientPut.KIND, fields)
+        run.world.run(0.01)
+    assert [one.may_spare for one in mints if isinstance(one, Mint)] == [finishes_puts]

@@ -61,6 +61,7 @@ class MintedKeys:
     _unfinished: Sequence[int] = ()  # the rows of the puts that have left a survivor
     _spared: Sequence[int] = ()  # those whose survivors may have replaced them, and so must stay
     _is_resent = False  # another node may have minted the puts
+    has_spared = False  # the minter has left its versions to a second put, and must report them
     _now_ms = 0  # the latest time of the nodes to which a version seemed old
 
     def __init__(self, mint: Mint) -> None:
@@ -88,21 +89,15 @@ class MintedKeys:
         if self._mint.overwrites:
             overwrites = [self._mint.contexts[row] is None for row in self.live]
             self._merge = replace(self._merge, overwrites=overwrites)
+            # The other attempt may have been refused since the minter was allowed to spare.
+            self.has_spared = any(map(is_sparing, compress(self._merge.states, overwrites)))
             if self._digest_reports():
                 self._merge = replace(self._merge, digest_reports=True)
         return states != minted.states
 
     def _digest_reports(self) -> bool:
         # A bare clock would not show which versions are a resent put's own, or had a context.
-        return self._is_resent and self.awaits_reports
-
-    @property
-    def has_spared(self) -> bool:
-        """Whether the minter has left its versions to a second put, and has yet to report them."""
-        if not self._is_resent:
-            return False
-        states = compress(self._merge.states, self._merge.overwrites)
-        return any(map(is_sparing, states))
+        return (self._is_resent or self.has_spared) and self.awaits_reports
 
     def on_late(self, minted: Minted) -> None:
         """Widen the contexts and doubt the refusals, because a second node has got the puts too."""

@@ -518,7 +518,7 @@ class Put:
             # A stand-in that is merely quicker than an owner must not make the put degraded.
             if not self._has_owners(self._acks) and self._has_owners(self._acks | self._pending):
                 return []
-            if self._awaits_report_quorum():
+            if self._awaits_more_reports():
                 return []
             return self._on_quorum(received)
         outstanding = self._pending | self._silent | self._deferred
@@ -547,7 +547,14 @@ class Put:
         owners = self._route.owners
         return len(nodes.intersection(owners) - self._doubted) >= report_quorum(len(owners))
 
-    def _awaits_report_quorum(self) -> bool:
+    def _awaits_more_reports(self) -> bool:
+        """Return whether a resent put needs a pending node's report to know what it may replace."""
+        if (
+            self._results.has_spared
+            and self._results.awaits_reports
+            and self.minter in self._pending
+        ):
+            return True
         has_quorum = self._has_report_quorum
         can_improve = not has_quorum(self._acks) and has_quorum(self._acks | self._pending)
         return can_improve and self._results.needs_report_quorum

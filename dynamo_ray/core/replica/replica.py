@@ -273,7 +273,12 @@ class Replica:
         if earlier is not None and not terms.has_more_to_replace(held):
             self.recognised += 1
             # The whole state would carry the values that the put has spared, which may be large.
-            if held and message.may_spare and (again := sparing_delta(held, stored_id)):
+            if (
+                held
+                and message.may_spare
+                and context is None
+                and (again := sparing_delta(held, stored_id))
+            ):
                 return MintedRow(Code.OK, again, clock_of(again))
             if terms.seen is Seen.SECOND:  # its context names writes that its caller never saw
                 context = with_mark(EMPTY_CLOCK, mark_of(put_id, stored_id, terms.seen))

@@ -80,10 +80,9 @@ def any_had_context(versions: Iterable[Version]) -> bool:
 
 def is_sparing(state: bytes) -> bool:
     """Return whether `state` is the delta of a resend that has replaced nothing."""
-    whole = decode(state)
-    return (
-        len(whole.versions) == 1 and _sparing_version(whole, whole.versions[0].put_id) is not None
-    )
+    if not has_marks(state) or len((whole := decode(state)).versions) != 1:
+        return False
+    return _sparing_version(whole, whole.versions[0].put_id) is not None
 
 
 def sparing_delta(state: bytes, put_id: bytes) -> bytes | None:

@@ -120,6 +120,8 @@ class CoordinatorServer(SlowPath):
             self.activity.on_request(connection, call, fields)
         elif kind == NAME and client is not None:
             client.client_name = client_name_from(fields)
+        elif client is None and kind == ClientPut.KIND and not _finishes_puts(connection):
+            self.submit(kind, fields, self.to(connection, call), _OldRayClient)
         else:
             self.submit(kind, fields, self.to(connection, call), client)
 
@@ -473,6 +475,12 @@ def _answer(connection: Any, call: int, message: Any) -> Refused | None:
     if isinstance(message, PutDone):
         fields = _known_put_fields(connection, fields)
     return reply_to(connection, call, message.KIND, fields)
+
+
+class _OldRayClient:
+    """Stands for all clients before release 0.8 whose puts arrive through Ray calls."""
+
+    finishes_puts = False
 
 
 def _finishes_puts(client: Hashable) -> bool:

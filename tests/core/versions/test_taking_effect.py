@@ -310,6 +310,27 @@ def test_resend_replaces_a_value_with_a_context_that_only_its_minter_has():
     assert owners.shown(B, C) == owners.settled() == [b"new"]
 
 
+def reply_to(owners, put, send):
+    reply = owners.ask(send.node, send.message)
+    if isinstance(send.message, Mint):
+        return put.on_minted(send.node, reply)
+    return put.on_merged(send.node, reply, send.message)
+
+
+@pytest.mark.parametrize("is_first_refused", [False, True])
+@pytest.mark.parametrize("w", [1, 2])
+@pytest.mark.parametrize("order", [*permutations(range(3))])
+def test_hedge_that_has_spared_waits_for_the_report_of_its_minter(is_first_refused, w, order):
+    owners = with_old(CONCURRENT, B)
+    put = Put(replace(mint(KEY, None), overwrites=True), Route((A, B, C), ()), w)
+    (first,), (hedge,) = put.start(), put.on_late(A)
+    if is_first_refused:
+        assert not put.on_refused(A, Code.EXPIRED, first.message)
+    copies = reply_to(owners, put, hedge)
+    (done,) = [effect for at in order for effect in reply_to(owners, put, copies[at])]
+    assert done.outcome.unfinished == (0,)
+
+
 def test_resend_of_a_client_that_makes_no_second_put_replaces_all():
     owners = with_old(CONCURRENT)
     assert not owners.attempt(b"new", (B, C), again=True, has_second_put=False).unfinished

@@ -87,7 +87,7 @@ def replaced_puts_forgotten(patch: Patch) -> None:
 
 def survivors_ignored(patch: Patch) -> None:
     """Answer a put without a context, whatever the other owners report."""
-    patch.setattr(minted_keys.MintedKeys, "find_survivors", lambda self: False)
+    patch.setattr(minted_keys.MintedKeys, "find_survivors", lambda *_: False)
 
 
 def refused_and_applied(patch: Patch) -> None:
