@@ -12,15 +12,18 @@ from typing import Any
 from unittest import mock
 
 from dynamo_ray.core.membership.levels import Level
+from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.node.disk_check import ALONE_MS
 from dynamo_ray.core.repair.rounds import RepairSchedule
 from dynamo_ray.errors import DynamoError
+from dynamo_ray.server.node.durable_log import DurableLog
 from dynamo_ray.server.node.storage import opening_of
 from dynamo_ray.sim.faults.old_disk import VolumeSnapshot
 from dynamo_ray.sim.hosts import NodeHost
 from dynamo_ray.sim.plan import CURRENT, Plan
 from dynamo_ray.sim.run import Run
 from dynamo_ray.sim.workloads.clients import Worker
+from dynamo_ray.storage.frames import scan
 from dynamo_ray.storage.log import list_segments, segment_path
 from dynamo_ray.storage.repair import repair_store
 from dynamo_ray.storage.store import Store
@@ -347,6 +350,56 @@ def repaired_log_revives_nothing() -> None:
     damaged_log_revives_nothing(repairs=True)
 
 
+def second_damage_before_a_snapshot_revives_nothing(only_fills: bool = False) -> None:
+    with story(partitions=2) as s, mock.patch.object(DurableLog, "wants_snapshot") as wants:
+        wants.return_value, node = False, s.nodes[1]
+        disk, keys = node.computer.disk, [b"%d" % number for number in range(9)]
+        other = next(key for key in keys if partition_of(key, 2) != partition_of(KEY, 2))
+        for key in other, KEY:
+            s.put(key)
+        for key in other, KEY:
+            s.delete_for_good(key)
+            s.wait(0.1)
+        number, seed = list_segments(disk)[-1], node.last.storage.store.owner.seed
+        log = disk.now[segment_path(number)]
+        frames = list(scan(bytes(log.content), seed, number))
+        of_other, (_, *deletion) = (
+            [one for one in frames if partition_of(key, 2) in one.partitions]
+            for key in (other, KEY)
+        )
+        # The first damage takes the value too, so its partition has nothing to set aside.
+        for lost, is_full in (of_other, False), ([], True) if only_fills else (deletion, False):
+            node.stop()
+            node.was_damaged = node.is_damaged = True
+            node.fill(is_full)
+            for one in lost:
+                log.content[one.end - 6] ^= 1
+            s.start()
+            assert node.last.disk_check.may_serve and not s.holders()
+
+
+def full_disk_serves_although_its_damage_is_checked_again() -> None:
+    second_damage_before_a_snapshot_revives_nothing(only_fills=True)
+
+
+def damaged_log_that_must_stay_is_reported() -> None:
+    with story() as s, mock.patch.object(DurableLog, "wants_snapshot", return_value=False):
+        node = s.nodes[0]
+        s.put(b"first")
+        s.put(b"unrelated")
+        log = node.computer.disk.now[segment_path(list_segments(node.computer.disk)[-1])]
+        at = len(log.content) - 6
+        with _third_owner_lacks_a_write(s):
+            for one in s.nodes[:2]:
+                one.stop()
+            s.nodes[1].damage("wipe", "")
+            node.was_damaged = node.is_damaged = True
+            log.content[at] ^= 1
+        s.start(6)
+        assert s.holders(b"missed") == s.nodes
+        assert "damaged log" in advice_of(node) and "may be back" in advice_of(node)
+
+
 def data_stays_if_all_logs_are_damaged() -> None:
     for seed in (1, 2, 3):  # the order in which the nodes hear from each other matters
         with story(seed) as s:
@@ -495,6 +548,9 @@ STORIES: tuple[Callable[[], None], ...] = (
     power_losses_while_data_is_set_aside_change_nothing,
     damaged_log_revives_nothing,
     repaired_log_revives_nothing,
+    second_damage_before_a_snapshot_revives_nothing,
+    full_disk_serves_although_its_damage_is_checked_again,
+    damaged_log_that_must_stay_is_reported,
     data_stays_if_all_logs_are_damaged,
     damaged_logs_keep_the_writes_that_the_third_owner_missed,
     snapshot_from_before_the_upgrade_is_recognised_after_a_change_of_disks,

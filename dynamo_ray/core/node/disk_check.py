@@ -89,6 +89,8 @@ class DiskCheck:
         self.saved: Bookmarks | None = None
         self.is_suspect = False
         """Whether some bookmark is beyond this disk."""
+        self.kept = 0
+        """The number of outdated partitions that stay, as in a `Verdict`."""
         self._me, self._position = me, position
         self._needed = ring.copies - w + 1  # so many owners together have every write
         self._missed: Set[int] = frozenset()
@@ -252,21 +254,23 @@ class DiskCheck:
             vouchers.update(vouched)
             set_aside |= vouched - report.behind
         set_aside |= {partition for partition, count in vouchers.items() if count >= self._needed}
-        kept = len(vouchers.keys() - set_aside)
         unheard = self.unheard
         if any(unheard.intersection(self._ring.owners(p)) for p in (lacking & held) - set_aside):
             return  # an owner that is down may have removed tombstones that this copy lacks
         is_old = any(map(history.is_behind, self._about_me()))
-        history = self._above_reports(random)
-        if lacking:
-            history, self._position = history.checked(0), 0
-        else:
-            history = replace(history, doubted_before=history.last_run)
         # Unlike an old disk, a damaged one may hold the last copy of writes since the last removal.
         known = self.state.required, *(report.required for report in self._reports.values())
-        positions = [of[self._me].data for of in known if self._me in of and not is_old]
-        keep_after = max(positions, default=OPEN_END)
-        verdict = Verdict(is_old, set_aside, keep_after, kept) if is_old or vouchers else None
+        own = [of[self._me] for of in known if self._me in of and not is_old]
+        keep_after = max(map(history.last_before, own), default=OPEN_END)
+        history = self._above_reports(random)
+        if lacking:
+            # Only setting aside replaces the files, in which the next start may find more damage.
+            history = history.checked(0 if set_aside else self._position)
+        else:
+            history = replace(history, doubted_before=history.last_run)
+        self.kept = len(vouchers.keys() - set_aside)
+        # A restart that changes nothing would find the same damage, and lead to the next.
+        verdict = Verdict(is_old, set_aside, keep_after, self.kept) if is_old or set_aside else None
         filled = self._vouched() - set_aside
         self.state = replace(self.state, history=history, filled=filled, verdict=verdict)
         self.is_suspect = verdict is not None

@@ -14,6 +14,7 @@ from typing import NamedTuple
 RUN_RANDOM_BITS = 16
 OPEN_END = (1 << 63) - 1
 ANY_PARTITION = -1
+REOPENED_AT = 1  # up to this value, `checked_at` does not tell where the earlier runs ended
 _LAYOUT = struct.Struct(">8sQQQQ")
 
 
@@ -103,7 +104,7 @@ class DiskHistory:
         """Return a checked history in which only `partitions` lack records of the earlier runs."""
         # They lack position 1, which the others have even if the log has lost its end.
         lost = Extent(intact=dict.fromkeys(sorted(partitions), 0))
-        return replace(self.checked(1), runs={self.last_run: lost})
+        return replace(self.checked(REOPENED_AT), runs={self.last_run: lost})
 
     def is_behind(self, bookmark: Bookmark) -> bool:
         """Return whether `bookmark` proves that this disk is an earlier copy."""
@@ -123,6 +124,12 @@ class DiskHistory:
             run, position = self.checked_before, min(position, self.checked_at)
         held = self.runs.get(run)
         return partitions if held is None else held.lacking(position, partitions)
+
+    def last_before(self, bookmark: Bookmark) -> int:
+        """Return the last position of the log whose record may be earlier than `bookmark`."""
+        # If the earlier runs have lost their end, later records have taken its positions.
+        is_known = bookmark.run < self.checked_before and self.checked_at > REOPENED_AT
+        return min(bookmark.data, self.checked_at) if is_known else bookmark.data
 
     def _has_replaced(self, bookmark: Bookmark) -> bool:
         # A disk that ran between two runs of this one has replaced it, and not the reverse.

@@ -85,6 +85,7 @@ class DiskCheckDriver:
         self._is_blank = not store.identity.incarnation
         state, w = self._recovered(), member.settings.w
         self.check = DiskCheck(member.me, state, store.position, member.ring, w, self._is_blank)
+        self._outcome = log.storage.verdict  # what the operator is told about the disk
         self.may_serve = self.check.may_serve
         self.unheard = frozenset[bytes]()
         """The nodes that must get no data yet, because they may know that this disk is old."""
@@ -176,6 +177,10 @@ class DiskCheckDriver:
         if not check.has_passed:
             down = frozenset(filter(self._is_down, check.unheard))
             check.decide(monotonic_ms(), down, compress(count(), self._storage.maps), self._random)
+            outcome = self._outcome or Verdict(False, frozenset())
+            if check.state.verdict is None and check.kept > outcome.kept:
+                self._outcome = outcome._replace(kept=check.kept)
+                _log.warning("this node %s", _describe(self._outcome))
         check.on_partitions(*partitions_of(self._node))
         if check.state.history is not history:
             self._save_soon()
@@ -350,7 +355,7 @@ class DiskCheckDriver:
 
     def advice(self, name_of: Callable[[bytes], str]) -> list[str]:
         """Return what an operator should know about this node's disk."""
-        me, verdict = name_of(self._member.me), self._storage.verdict
+        me, verdict = name_of(self._member.me), self._outcome
         if self.check.state.verdict is not None:
             return [f"{me} has outdated data and must restart; if its disk is full, free space"]
         is_late = monotonic_ms() - self._began_ms >= USUAL_WAIT_MS

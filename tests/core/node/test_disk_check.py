@@ -41,10 +41,12 @@ def restarted(found: Extent = WHOLE) -> DiskCheck:
     return check
 
 
-def hear(check: DiskCheck, seen: Bookmark, required: Bookmark) -> Verdict | None:
+def hear(
+    check: DiskCheck, seen: Bookmark, required: Bookmark, held: frozenset[int] = BOTH
+) -> Verdict | None:
     for node in B, C:
         check.on_report(Report(node, at(1, node=node), seen, {ME: required}, BOTH))
-    check.decide(0, NONE, BOTH, 0)
+    check.decide(0, NONE, held, 0)
     return check.state.verdict
 
 
@@ -58,6 +60,45 @@ def test_damage_costs_only_its_partition_and_no_votes() -> None:
     assert hear(restarted(Extent(10, 0, {1: 4})), at(10), at(5)) == Verdict(
         False, frozenset({1}), 5
     )
+
+
+def restarted_after(check: DiskCheck, found: Extent) -> DiskCheck:
+    history = check.state.history.limited_to(found).with_run(0, 0)
+    again = DiskCheck(ME, Bookmarks(history), 10, RING, 2, is_blank=False)
+    again.on_members(RING, NODES, ())
+    return again
+
+
+def test_damage_counts_after_a_check_that_has_set_nothing_aside() -> None:
+    check = restarted(Extent(10, 0, {1: 4}))
+    assert hear(check, at(10), at(5), held=frozenset({0})) is None and check.has_passed
+    assert hear(restarted_after(check, WHOLE), at(10), at(5)) is None
+    again = restarted_after(check, Extent(10, 0, {0: 2, 1: 4}))
+    assert hear(again, at(10), at(5), held=frozenset({0})) == Verdict(False, frozenset({0}), 5)
+
+
+def test_damage_counts_after_a_verdict_that_has_set_nothing_aside() -> None:
+    check = restarted()
+    assert hear(check, at(12), at(12), held=frozenset()) == Verdict(True, frozenset())
+    assert hear(restarted_after(check, WHOLE), at(12), at(12)) is None
+    # The positions after 10 were written anew, and so after the removal.
+    again = restarted_after(check, Extent(14, 0, {0: 2}))
+    assert hear(again, at(12), at(12)) == Verdict(False, frozenset({0}), 10)
+
+
+def test_verdict_on_reopened_partitions_keeps_only_records_after_the_removal() -> None:
+    history = DiskHistory(7, False, {2: Extent()}).reopened(frozenset({1})).with_run(0, 0)
+    check = DiskCheck(ME, Bookmarks(history), 10, RING, 2, is_blank=False)
+    assert hear(check, at(10), at(5)) == Verdict(False, frozenset({1}), 5)
+
+
+def test_damaged_partition_that_must_stay_causes_no_restart() -> None:
+    """Each start finds the damage again until there is a snapshot, so restarts would not end."""
+    check = restarted(Extent(10, 0, {1: 4}))
+    check.on_report(Report(B, None, at(10), {ME: at(5)}, BOTH, behind=BOTH))
+    check.on_report(Report(C, None, at(10), {ME: at(5)}, frozenset()))
+    check.decide(0, NONE, BOTH, 0)
+    assert (check.state.verdict, check.may_serve, check.kept) == (None, True, 1)
 
 
 def test_verdict_leaves_open_what_lacks_a_record_before_the_last_removal() -> None:
