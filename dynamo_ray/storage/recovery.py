@@ -5,11 +5,10 @@ Damaged data never raises an error. "The log" in docs/internals/protocol.md says
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
-from itertools import islice
 from typing import NamedTuple
 
 from dynamo_ray.core.node.disk_history import ANY_PARTITION
@@ -130,6 +129,7 @@ class Replay:
         self._total_bytes = 0
         self._native = module()
         self._quarantined: set[int] = set()
+        self._lost_segment = 0  # one whose frames those of a failed write may stand in for
         self._last_seen = 0  # the highest position seen in the log, even if the snapshot covers it
 
     def run(self) -> None:
@@ -139,6 +139,9 @@ class Replay:
         self._load_snapshot()
         self._read_log(numbers)
         self._check_end(self._log_end)
+        if self._lost_segment and not self.found.suspect:  # no position seems to be missing
+            text = f"log segment {self._lost_segment} is lost, and may have held frames"
+            self._damage(segment_path(self._lost_segment), WHOLE_FILE, text, NODE)
         self.loader.flush()
         self.found.quarantined = frozenset(self._quarantined)
         self.found.ends_unclear = self.ends_unclear
@@ -247,15 +250,54 @@ class Replay:
         firsts = [self._first_position(number) for number in numbers]
         last = self._last_with_frames(numbers, firsts)
         found = self.found
-        for at, (number, first) in enumerate(zip(numbers, firsts, strict=True)):
-            # A segment without a header sets no bound, just as when it has left for the quarantine.
-            stop = next(filter(None, islice(firsts, at + 1, None)), None)
+        # An unreadable segment sets no bound, just as when it has left for the quarantine.
+        bounds = deque(
+            Segment(number, bound)
+            for number, first in zip(numbers, firsts, strict=True)
+            if (bound := first or self._first_in_content(number))
+        )
+        for number, first in zip(numbers, firsts, strict=True):
+            while bounds and bounds[0].number <= number:
+                bounds.popleft()
+            following = bounds[0] if bounds else None
+            before, stop = found.position, following.first if following else None
             if number <= last:
                 self._read_segment(number, first, stop, number == last)
             else:
                 self._skip_empty(number)
-            self.outcomes[segment_path(number)] = found.frames, found.position, found.intact.copy()
+            path, intact = segment_path(number), found.intact.copy()
+            self.outcomes[path] = found.frames, found.position, intact, path in self.unreadable
+            # This comes after the outcome, so that a difference between passes is the next file's.
+            if found.position > before and not self.ends_closed:
+                self._check_successor(number, following, before)
         self.segment = max([self.segment, *numbers])
+
+    def _check_successor(self, number: int, following: Segment | None, before: int) -> None:
+        """Report a hole after the position `before` if the segment after `number` is lost.
+
+        Only that segment's first position tells which frames of this one a failed write has left.
+        Such frames fill the positions of the lost ones. `following` is the next that has a bound.
+        """
+        recorded = self._log_end.segment if self._log_end else max(self._lengths)
+        between = range(number + 1, following.number if following else recorded + 1)
+        is_whole = following is not None and _reaches(self.found.position, following.first)
+        if not between or (is_whole and all(map(self._is_unused, between))):
+            return
+        intact = self.found.intact
+        intact[ANY_PARTITION] = min(before, intact.get(ANY_PARTITION, before))
+        self._lost_segment = number + 1
+
+    def _is_unused(self, number: int) -> bool:
+        """Return whether a segment is there, but too short to have a frame."""
+        return self._length(number) <= SEGMENT_BYTES and self._content(number) is not None
+
+    def _first_in_content(self, number: int) -> int | None:
+        """Return a segment's first position from its header or its first frame, or None."""
+        content = self._content(number) or b""
+        piece = next(scan(content, self._owner.seed, number), None)
+        if isinstance(piece, Frame):
+            return piece.position
+        return first_position(content[:SEGMENT_BYTES], self._owner, number)
 
     def _first_position(self, number: int) -> int | None:
         with suppress(StorageError):

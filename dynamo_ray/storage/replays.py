@@ -55,7 +55,9 @@ def _run_later_passes(
             report(found.records, found.bytes + size, found.bytes + in_all)
 
     while waiting := passes.end_pass(loader):
-        later = new_replay(DryRunDisk(disk), passes, on_progress)
+        # A dry run answers for an empty file without reading it, and so would miss the refusal.
+        view = cast(Disk, _RefusingDisk(DryRunDisk(disk), first.unreadable))
+        later = new_replay(view, passes, on_progress)
         loader = later.loader
         loader.skip({*range(len(found.maps))} - {*waiting})
         later.run()

@@ -8,15 +8,17 @@ from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
 from unittest import mock
 
+import pytest
+
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.node.disk_check import Bookmarks
 from dynamo_ray.core.node.disk_history import ANY_PARTITION, DiskHistory, Extent
 from dynamo_ray.core.versions.clock import Clock, Dot
 from dynamo_ray.core.versions.deltas import as_delta
 from dynamo_ray.core.versions.version import Kind, State, Version, encode
-from dynamo_ray.storage import recovery, window
+from dynamo_ray.storage import log, recovery, window
 from dynamo_ray.storage.codec import Record
-from dynamo_ray.storage.errors import ReadFailedError
+from dynamo_ray.storage.errors import AppendFailedError, ReadFailedError, WriteFailedError
 from dynamo_ray.storage.examine import examine
 from dynamo_ray.storage.log import list_segments, segment_path
 from dynamo_ray.storage.old_copies.bookmarks import extent_of, load_bookmarks, save_bookmarks
@@ -25,7 +27,16 @@ from dynamo_ray.storage.repair import repair_store
 from dynamo_ray.storage.store import Store
 from tests.storage.disks import MemoryDisk, Stopped
 from tests.storage.sectors import CUT_OFF, ONCE, ZEROED, BadBlock, Fault, every_fault, record_reads
-from tests.storage.stores import OTHER, PARTITIONS, RANDOM8, WRITER, held, opening, started
+from tests.storage.stores import (
+    OTHER,
+    PARTITIONS,
+    RANDOM8,
+    WRITER,
+    held,
+    opening,
+    started,
+    written_by_a_node,
+)
 
 KEYS = [b"%d" % number for number in range(12)]
 KEYS_PER_PASS, PART_BYTES, SEGMENT_BYTES = 4, 1024, 3000
@@ -70,9 +81,18 @@ class Directory:
     """A log with overwrites, deltas, removed keys, hints, a restart and `snapshots` snapshots.
 
     `end` says how its node ended. The log of exact keys has the durability `synced`.
+    A failed write leaves two whole frames after the position `fails_at`, unless that is 0.
     """
 
-    def __init__(self, seed: int, end: str, durability: str, snapshots: int, frames: int = 24):
+    def __init__(
+        self,
+        seed: int,
+        end: str,
+        durability: str,
+        snapshots: int,
+        frames: int = 24,
+        fails_at: int = 0,
+    ) -> None:
         rng, self.disk, self._end = random.Random(seed), MemoryDisk(), end
         self._history: list[tuple[int, Record]] = []
         store = started(self.disk, SEGMENT_BYTES, durability=durability)
@@ -80,6 +100,8 @@ class Directory:
         snapshot_at = rng.sample(range(4, frames // 2), snapshots)
         for counter in range(1, frames + 1):
             self._append(store, counter, rng, removes=0.5 if counter > frames // 2 else 0.1)
+            if store.position == fails_at:
+                self._fail_to_append(store)
             if counter in snapshot_at:
                 self._snapshot(store, is_cut=rng.random() < 0.5)
             if counter == frames // 2:
@@ -105,6 +127,19 @@ class Directory:
             logged.append(one._replace(state=as_delta(state)) if is_delta else one)
         position = store.append(logged)
         self._history += [(position, one) for one in records]
+
+    def _fail_to_append(self, store: Store) -> None:
+        append, error = self.disk.append, WriteFailedError("log", 0, "Input/output error")
+
+        def append_and_fail(path: str, content: bytes) -> None:
+            append(path, content)
+            raise error
+
+        failing = dict(append=append_and_fail, truncate=mock.Mock(side_effect=error))
+        with mock.patch.multiple(log, PAYLOAD_BYTES_MAX=0, PACKED_BYTES_MAX=0):
+            with mock.patch.multiple(self.disk, **failing), pytest.raises(AppendFailedError):
+                store.append([written_by_a_node(1), written_by_a_node(2)])
+        store.new_incarnation(1000, RANDOM8)
 
     def _snapshot(self, store: Store, is_cut: bool) -> None:
         snapshot, kept = store.begin_snapshot(), [one for one in self._latest() if one.state]

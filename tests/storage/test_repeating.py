@@ -62,8 +62,9 @@ def in_passes(disk: MemoryDisk, most: int = 2):
 
 
 @pytest.mark.parametrize("way", WAYS)
-@pytest.mark.parametrize(("number", "intact"), [(2, 8), (3, 12)])
+@pytest.mark.parametrize(("number", "intact"), [(2, 0), (3, 8)])
 def test_hole_that_only_a_later_pass_finds_is_reported(way, number, intact) -> None:
+    """The hole includes the segment before, because that has no closing frame."""
     disk = three_segments()
     found = in_passes(BadBlock(last_frame_of(disk, number, way, after=1)).put_on(disk))
     assert extent_of(found).intact == {ANY_PARTITION: intact} and found.doubted == EVERY
@@ -128,6 +129,70 @@ def test_frames_of_a_failed_write_stay_out_beside_an_unreadable_segment() -> Non
     found = in_passes(BadBlock(Fault(UNREADABLE, segment_path(2), 0, 1)).put_on(disk))
     assert b"key 5" not in held(found)
     assert result_of(looked_at(disk.killed())) == result_of(found)
+
+
+def with_failed_write(later_segments: int) -> MemoryDisk:
+    """Return a log whose first segment ends with the frames 3 and 4 of a failed write.
+
+    The second segment has these positions too, and removes the key 0.
+    """
+    store = started(disk := MemoryDisk())
+    for n in range(4):
+        store.append([record(n)])
+    whole = disk.read(path := segment_path(1))
+    disk.truncate(path, list(scan(whole, OWNER.seed, 1))[1].end)
+    removal = record(0)._replace(state=None)
+    for records in [[removal, record(7)], [record(9)]][:later_segments]:
+        disk.close()
+        store = started(disk)
+        for one in records:
+            store.append([one])
+    disk.write(path, [whole])
+    return disk.killed()
+
+
+@pytest.mark.parametrize("later_segments", [1, 2])
+@pytest.mark.parametrize("way", [UNREADABLE, ZEROED, "missing"])
+def test_frames_of_a_failed_write_hide_no_lost_segment(way, later_segments) -> None:
+    disk, path = with_failed_write(later_segments), segment_path(2)
+    if way == "missing":
+        disk.remove(path)
+    else:
+        BadBlock(Fault(way, path, 0, disk.size(path))).put_on(disk)
+    found = in_passes(disk)
+    assert extent_of(found).lacking(3, EVERY) == found.doubted == EVERY
+    assert result_of(looked_at(disk.killed())) == result_of(found)
+
+
+def test_first_frame_ends_the_segment_before_it_if_the_header_is_damaged() -> None:
+    disk = with_failed_write(2)
+    whole = looked_at(disk.killed())
+    found = in_passes(BadBlock(Fault(ZEROED, segment_path(2), 0, 8)).put_on(disk))
+    assert result_of(found) == result_of(whole) and not found.doubted
+
+
+def test_closed_segment_is_intact_although_the_next_is_lost() -> None:
+    disk = MemoryDisk()
+    for n in range(3):
+        (store := started(disk)).append([record(n)])
+        store.close()
+    disk.remove(segment_path(2))
+    assert looked_at(disk).intact == {ANY_PARTITION: 2}
+
+
+def test_segment_whose_creation_was_interrupted_is_no_loss() -> None:
+    started(disk := MemoryDisk()).append([record(1)])
+    disk.write(segment_path(2), [b""])
+    disk.close()
+    started(disk).append([record(2)])
+    found = looked_at(disk.killed())
+    assert list_segments(disk) == [1, 2, 3] and not found.damages and not found.intact
+
+
+def test_snapshot_ends_the_doubt_about_a_failed_write() -> None:
+    (disk := with_failed_write(2)).remove(segment_path(2))
+    repair_store(disk, opening(), RANDOM8, lambda columns: ())
+    assert not looked_at(disk).intact
 
 
 def with_verdict(disk: MemoryDisk) -> MemoryDisk:
