@@ -17,6 +17,7 @@ from dynamo_ray.core.versions.clock import Clock, Dot, clock
 from dynamo_ray.core.versions.deltas import is_delta
 from dynamo_ray.core.versions.duplicate_puts import MARK, MAX_IDLE_MARKS
 from dynamo_ray.core.versions.expiry import MAX_ENCODED_TTL, absolute_ttl
+from dynamo_ray.core.versions.merge import merge
 from dynamo_ray.core.versions.mint import CONCURRENT, stored_put_id
 from dynamo_ray.core.versions.version import (
     Kind,
@@ -315,3 +316,26 @@ def test_fast_path_skips_states_that_are_not_canonical() -> None:
         payload = frame_of(1, Merge(KEYS, PARTITIONS, [state]))[HEADER_BYTES:]
         assert node.fast_path.take(payload) == (state is good)
         node.fast_path.end()
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("seed", range(40))
+def test_both_paths_drop_the_same_idle_markers(seed):
+    rng = random.Random(seed)
+    marks = [MARK + bytes([number]) * 16 + b"\x04" * 6 for number in range(80)]
+
+    def marked_state(writer):
+        # The first marker is of the put that the state holds, and so is not idle.
+        chosen = [marks[0], *rng.sample(marks, rng.randint(55, 70))]
+        vector = {one: rng.randint(1, 30) for one in chosen} | {writer: 1}
+        dated = [Dot(rng.choice(chosen), 1 << 62)] if seed % 8 == 0 else []
+        version = Version(Dot(writer, 1), Kind.VALUE, 2, 0, bytes(16), b"v")
+        return encode(State(clock(vector, [Dot(writer, 7), *dated]), (version,)))
+
+    held, other = marked_state(WRITERS[0]), marked_state(WRITERS[-1])
+    node = Served(NODES[1], with_fast_path=True)
+    node.maps[PARTITIONS[0]][KEYS[0]] = held
+    node.ask(frame_of(1, Merge(KEYS, PARTITIONS, [other])))
+    assert node.maps[PARTITIONS[0]][KEYS[0]] == merge(held, other)
+    assert len(decode(merge(held, other)).clock.vector) == 2 + 1 + MAX_IDLE_MARKS
+    assert node.taken == (seed % 8 > 0)

@@ -126,7 +126,7 @@ static bool was_replaced(const uint8_t *put_id, const State *state, const Versio
     return has_mark(state, put_id) && !has_version_of(state, put_id);
 }
 
-/* Rule one-event: return whether the slow path might add or drop a mark in the merged `clock`. */
+/* Rule one-event: return whether the slow path might add a mark to the merged `clock`. */
 static bool may_change_marks(const Selection *selection, const State *held, const State *other,
                              const State *clock) {
     for (size_t i = 0; i < selection->kept.count; i++) {
@@ -135,7 +135,44 @@ static bool may_change_marks(const Selection *selection, const State *held, cons
             was_replaced(put_id, other, &selection->ignored) || has_replaced_mark(clock, put_id))
             return true;
     }
-    return mark_count(clock) > MAX_IDLE_MARKS;
+    return false;
+}
+
+static bool is_idle(const uint8_t *mark, const Versions *kept) {
+    for (size_t i = 0; i < kept->count; i++)
+        if (is_of_put(&kept->items[i], mark + NODE_ID_SIZE)) return false;
+    return true;
+}
+
+/* Remove a writer that sorts before all those with extra dots from the merged clock. */
+static void remove_writer(Merge *merge, size_t index) {
+    Buffer *joined = &merge->joined;
+    uint8_t *writer = joined->ptr + CLOCK_AT + index * WRITER_SIZE;
+    joined->size -= WRITER_SIZE;
+    memmove(writer, writer + WRITER_SIZE, (size_t)(joined->ptr + joined->size - writer));
+    write_u32(joined->ptr + WRITERS_AT, (uint32_t)merge->clock.writer_count - 1);
+    merge->clock = state_of((Slice){joined->ptr, joined->size});
+    size_t at = (size_t)(merge->clock.extra_dots - joined->ptr);
+    for (; at < joined->size; at += EXTRA_DOT_SIZE)
+        write_u32(joined->ptr + at, read_u32(joined->ptr + at) - 1);
+}
+
+/* Drop the oldest marks of puts without a version, as `normalize_marks` does. Returns false if the
+ * slow path is needed, because a mark has a date (core/versions/pruning.py). */
+static bool limit_idle_marks(Merge *merge, const Versions *kept) {
+    const State *clock = &merge->clock;
+    for (size_t count = mark_count(clock); count > MAX_IDLE_MARKS; count--) {
+        if (clock->extra_count && read_u32(clock->extra_dots) < count) return false;
+        size_t idle = 0, oldest = 0;
+        for (size_t i = 0; i < count; i++) {
+            const uint8_t *mark = writer_at(clock, i);
+            if (!is_idle(mark, kept)) continue;
+            if (!idle++ || counter_of(mark) < counter_of(writer_at(clock, oldest))) oldest = i;
+        }
+        if (idle <= MAX_IDLE_MARKS) break;
+        remove_writer(merge, oldest);
+    }
+    return true;
 }
 
 /* ---- states */
@@ -193,6 +230,7 @@ int merge_states(Merge *merge, const State *held, const State *other) {
     merge->clock = state_of((Slice){merge->joined.ptr, merge->joined.size});
     if (!select_versions(&selection, held, other)) return 0;
     if (may_change_marks(&selection, held, other, &merge->clock)) return 0;
+    if (!limit_idle_marks(merge, &selection.kept)) return 0;
     take_selection(merge, &selection, held, other);
     return 1;
 }
