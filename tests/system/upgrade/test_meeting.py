@@ -141,5 +141,5 @@ def test_current_node_joins_a_cluster_of_each_earlier_release(version: str, tmp_
 
 def test_compatibility_table_in_the_docs_lists_every_release() -> None:
     section = PAGE.read_text("utf-8").split("## Compatibility")[1].split("## ")[0]
-    rows = re.findall(r"^\| (\d\.\d\.\d[^|]*) \|", section, re.MULTILINE)
+    rows = re.findall(r"^\| (\d\.\d+\.\d[^|]*) \|", section, re.MULTILINE)
     assert rows == list(COMMITS)
