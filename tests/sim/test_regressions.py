@@ -15,6 +15,7 @@ from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.network import LinkQuality
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run, run_seed
+from dynamo_ray.sim.workloads.clients import Worker
 
 pytestmark = pytest.mark.extended
 
@@ -1134,3 +1135,19 @@ def test_write_that_was_recovered_but_never_synced_may_be_lost_at_the_startups_f
         run.work()
         run.heal()
         assert run.cluster.node("n1").runs > 2 and run.result().wrong == []
+
+
+@pytest.mark.extended
+def test_call_that_loses_the_last_connection_does_not_wait_for_a_long_backoff():
+    with Run(1, Plan(coordinators=1, clients=0, timeout_ms=2000), ()) as run:
+        run.begin()
+        world, network, app = run.world, run.cluster.network, Worker(run.cluster, "app")
+        world.call(app.process, app.connect())
+        for _ in range(6):  # short connections let the backoff grow
+            network.reset("app")
+            world.run(0.01)
+            assert run.cluster.run(5, lambda: app.client.session.is_connected)
+        put = world.start(app.process, app.client.put(b"user:k", b"v"))
+        world.run(0.0001)
+        network.reset("app")
+        assert world.run(5, put.done) and not put.result().degraded

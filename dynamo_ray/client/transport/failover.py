@@ -128,6 +128,7 @@ class Request:
         traffic.channels.ended(attempt.coordinator, len(attempt.rows))
         effects = self.call.on_failure(attempt, failure.maybe_received, traffic.loop.time(), why)
         traffic.session.refresh_if_unhealthy(attempt.coordinator)
+        traffic.session.hurry_if_unconnected()
         self._perform(effects)
 
     def _answer(self, answer: Answer) -> None:

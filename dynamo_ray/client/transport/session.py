@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import json
 import logging
-from collections.abc import Awaitable, Callable, Hashable, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -306,10 +306,12 @@ class Session:
         ordered = self.channels.ordered(keys)
         if not ordered or not ordered[0].connected:
             self._lost.set()
-            for channel in ordered:  # or calls would fail for a whole backoff after a restart
-                if isinstance(channel, Peer):
-                    channel.hurry()
+            _hurry(ordered)
         return ordered
+
+    def hurry_if_unconnected(self) -> None:
+        if not self.is_connected:
+            _hurry(self.channels.values())
 
     async def _first_coordinator(self, patience: Patience) -> None:
         loop = asyncio.get_running_loop()
@@ -591,3 +593,10 @@ def _outcomes(peers: Sequence[Peer]) -> Outcomes:
     """Return the outcome of the last attempt to connect to each address that has been tried."""
     failed = {one.address: one.problem for one in peers if one.problem and not one.closed}
     return [*failed.values(), *(None for one in peers if one.connected)]
+
+
+def _hurry(channels: Iterable[Channel]) -> None:
+    """Shorten the channels' backoffs, or calls would fail for a whole one after a restart."""
+    for channel in channels:
+        if isinstance(channel, Peer):
+            channel.hurry()
