@@ -136,12 +136,18 @@ async def get_soon(caller):
 
 
 class Scenario(NamedTuple):
-    """`overlap` says when the later programs begin. The `excused` checkers need default options."""
+    """A key's first state, and the programs that then run.
+
+    overlap         when the later programs begin
+    has_early_ends  whether a step may end a fault before all calls have returned
+    excused         the checkers whose promises need default options
+    """
 
     prepare: Callable
     programs: tuple[Callable, ...]
     keys: int = 1
     overlap: str = ANY_TIME
+    has_early_ends: bool = True
     excused: tuple[str, ...] = ()
 
 

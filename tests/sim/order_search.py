@@ -257,7 +257,8 @@ class Case:
         # All other steps happen after the sender's callback, whichever of its messages they follow.
         if self.moment != (self.world.now, sender):
             self.moment = self.world.now, sender
-            options |= {f"end {name}": partial(self._end, name) for name in self.faults}
+            if self.scenario.has_early_ends:
+                options |= {f"end {name}": partial(self._end, name) for name in self.faults}
             for kind, table in ((self._hang, HANGS), (self._kill, KILLS)) if is_first else ():
                 for name in self._running([ends[at] for at in table.get(frame.kind, ())]):
                     options[f"{kind.__name__[1:]} {name} at {what}"] = partial(kind, name)

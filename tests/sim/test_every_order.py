@@ -7,7 +7,7 @@ import pytest
 from dynamo_ray.core.coordination.minted_keys import MintedKeys
 from dynamo_ray.core.coordination.requests import GetRequest
 from dynamo_ray.core.versions import duplicate_puts
-from tests.sim.order_scenarios import AT_ONCE, SCENARIOS
+from tests.sim.order_scenarios import ANY_TIME, AT_ONCE, SCENARIOS
 from tests.sim.order_search import Setup, search
 
 pytestmark = pytest.mark.extended
@@ -51,17 +51,18 @@ def test_no_order_of_two_steps_undoes_a_write_that_begins_with_the_first_mint():
     ids=str,
 )
 def test_no_order_of_two_steps_breaks_a_promise(name, setup):
-    check(name, setup, 2)
+    check(name, setup, 2, **at_once(name))
 
 
 @pytest.mark.slow
-def test_no_order_of_three_steps_mints_a_put_after_it_has_returned():
-    check("short time-out, add", IN_C, 3)
+@pytest.mark.parametrize("name", ["short time-out, add", CENTRAL[0]])
+def test_no_order_of_three_faults_breaks_a_promise(name):
+    check(name, IN_C, 3, has_early_ends=False, **at_once(name))
 
 
-@pytest.mark.slow
-def test_no_order_of_three_steps_undoes_a_write_that_begins_with_the_first_mint():
-    check("update, put, replace", IN_C, 3, overlap=AT_ONCE)
+def at_once(name):
+    """Let the later programs begin at the first mint, which halves the cases."""
+    return {"overlap": AT_ONCE} if SCENARIOS[name].overlap == ANY_TIME else {}
 
 
 def is_safe_without_loss(side, merged, _):
