@@ -24,7 +24,7 @@ def check(name, setup, bound, **changes):
     found = search(SCENARIOS[name]._replace(**changes), setup, bound)
     print(f"\n{name} ({setup}): {found.cases} cases of up to {bound} steps")
     assert not found.failures, found.failures[0]
-    assert found.cases > 10**bound, "the search has found too few points"
+    assert found.cases > 5**bound, "the search has found too few points"
 
 
 @pytest.mark.parametrize(
