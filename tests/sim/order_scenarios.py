@@ -20,7 +20,7 @@ ANY_TIME, AT_ONCE, NEVER = "at any mint, or afterwards", "at the first mint", "a
 
 
 class Shared:
-    """What the callers have in common: keys with the same owners, and the record of their calls."""
+    """The keys that all callers use, which have the same owners, and the record of the calls."""
 
     def __init__(self, cluster, key_count):
         self.cluster = cluster

@@ -61,7 +61,7 @@ def test_no_order_of_three_faults_breaks_a_promise(name):
 
 
 def at_once(name):
-    """Let the later programs begin at the first mint, which halves the cases."""
+    """Return the changes to a scenario with which its later programs begin at the first mint."""
     return {"overlap": AT_ONCE} if SCENARIOS[name].overlap == ANY_TIME else {}
 
 

@@ -60,7 +60,7 @@ _TIMES = range(1_600_000_000_000, 4_000_000_000_000)
 
 
 class Seen(IntEnum):
-    """What a "seen" mark says of its put. Earlier releases treat the later kinds as the first."""
+    """The kinds of "seen" mark. Releases before 0.11 treat the last three like the first."""
 
     WITHOUT_CONTEXT = 0
     WITH_CONTEXT = 1
