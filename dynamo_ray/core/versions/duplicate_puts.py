@@ -51,6 +51,9 @@ TIME_BYTES = 6
 # The limit per clock on marks whose put has no version left. It is needed because repair/reap.py
 # removes no marks while a node is down, and none from a shared value in use.
 MAX_IDLE_MARKS = 64
+# A reader dates the mark of a resent put this much later. The put's first attempt may still be on
+# its way, and would replace the reader's write if newer marks had displaced this one.
+RESENT_LEAD_MS = 10_000
 _PUT_ID = slice(NODE_BYTES, NODE_BYTES + 16)
 _ENDING_BYTES = WRITER_BYTES - _PUT_ID.stop
 _REPLACED = b"\xff" * _ENDING_BYTES
@@ -84,8 +87,9 @@ def mark_of(put_id: bytes, stored_id: bytes, kind: int = Seen.WITHOUT_CONTEXT) -
     return Dot(MARK + stored_id + Seen(kind).ending, time_ms if time_ms in _TIMES else 1)
 
 
-def read_mark(version: Version) -> Dot:
-    return Dot(MARK + version.put_id + Seen.READ.ending, max(1, version.wall_ms))
+def read_mark(version: Version, is_resent: bool) -> Dot:
+    time_ms = version.wall_ms + is_resent * RESENT_LEAD_MS
+    return Dot(MARK + version.put_id + Seen.READ.ending, max(1, time_ms))
 
 
 def replaced_mark(stored_id: bytes, time_ms: int) -> Dot:

@@ -69,7 +69,7 @@ def with_read_marks(state: bytes, since_ms: float = 0) -> bytes:
     for version in whole.versions:
         is_young = not had_context(version) and version.wall_ms >= since_ms
         if version.put_id not in done and (is_young or version.put_id in marked):
-            state = with_mark(state, read_mark(version))
+            state = with_mark(state, read_mark(version, version.put_id in marked))
             done.add(version.put_id)
     return state
 

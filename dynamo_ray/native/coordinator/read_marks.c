@@ -9,12 +9,14 @@ static void shift_index(uint8_t *at, size_t inserted) {
 }
 
 /* Replace a state by a copy with the marker of a version's put. Returns false on error. */
-static bool add_mark(Pending *req, Slice *bytes, const Version *version) {
+static bool add_mark(Pending *req, Slice *bytes, const Version *version, bool is_resent) {
     uint8_t mark[WRITER_SIZE] = {0};
     memcpy(mark + NODE_ID_SIZE, put_id_of(version), PUT_ID_SIZE);
     memset(mark + NODE_ID_SIZE + PUT_ID_SIZE, SEEN_READ,
            WRITER_ID_SIZE - NODE_ID_SIZE - PUT_ID_SIZE);
-    write_u64(mark + WRITER_ID_SIZE, Py_MAX(1, read_u64(version->fields + WALL_IN_VERSION)));
+    uint64_t lead_ms = is_resent ? RESENT_LEAD_MS : 0;
+    uint64_t time_ms = read_u64(version->fields + WALL_IN_VERSION) + lead_ms;
+    write_u64(mark + WRITER_ID_SIZE, Py_MAX(1, time_ms));
     State old = state_of(*bytes);
     size_t index = 0;
     while (index < old.writer_count && memcmp(writer_at(&old, index), mark, WRITER_ID_SIZE) < 0)
@@ -42,12 +44,13 @@ static int mark_state(Pending *req, Slice *bytes, uint64_t since_ms) {
         const uint8_t *put_id = put_id_of(&version);
         bool is_young =
             !had_context(&version) && read_u64(version.fields + WALL_IN_VERSION) >= since_ms;
-        if (!is_young && !has_mark(&state, put_id)) continue;
+        bool is_resent = has_mark(&state, put_id);
+        if (!is_young && !is_resent) continue;
         State marked = state_of(*bytes);
         if (has_seen_mark(&marked, put_id, SEEN_READ)) continue;
         if (has_seen_mark(&marked, put_id, SEEN_WITH_CONTEXT)) continue;
         if (++count > MAX_NEW_MARKS) return 0;
-        if (!add_mark(req, bytes, &version)) return -1;
+        if (!add_mark(req, bytes, &version, is_resent)) return -1;
     }
     return 1;
 }
