@@ -14,7 +14,7 @@ from dynamo_ray.core.scan.listing import ExactColumns
 from dynamo_ray.core.setting_changes import MAX_BYTES, SAFE_BYTES
 from dynamo_ray.core.versions.columns import Shape, rows_where, rows_with
 from dynamo_ray.core.versions.restoring import live_versions
-from dynamo_ray.core.versions.version import VERSION, siblings
+from dynamo_ray.core.versions.version import VERSION, put_ids_of
 from dynamo_ray.errors import BackupRefusedError
 from dynamo_ray.native.columns import shapes_of, values_of
 from dynamo_ray.storage.codec import Columns
@@ -68,8 +68,8 @@ class LimitCheck:
             self._measure("value_bytes", key, max(len(one.payload) for one in versions))
         else:  # its writers merge all siblings into one value
             self._measure_merged("value_bytes", key, shared.size)
-        if siblings(state) > 1:
-            self._measure_merged("siblings", key, siblings(state))
+        if (puts := len({*put_ids_of(state)})) > 1:  # the duplicates of one put are no siblings
+            self._measure_merged("siblings", key, puts)
             self._measure_merged("sibling_bytes", key, len(state))
             self._measure_merged("frame_bytes", key, 2 * len(state))
 

@@ -59,6 +59,11 @@ class Limits:
     repair_bytes: int = 256 * MIB
     transfer_bytes: int = 256 * MIB
 
+    @property
+    def largest_frame(self) -> int:
+        """The longest frame that a member accepts. A resent put can store its value three times."""
+        return max(self.frame_bytes, 4 * self.value_bytes)
+
 
 @dataclass(frozen=True, slots=True)
 class Times:

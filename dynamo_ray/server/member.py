@@ -449,7 +449,7 @@ class Member:
 
 def _connection_options(settings: Settings, encrypt: str) -> Options:
     return Options(
-        max_frame_bytes=settings.limits.frame_bytes,
+        max_frame_bytes=settings.limits.largest_frame,
         max_in_flight=settings.limits.in_flight,
         max_out_bytes=settings.limits.queued_bytes,
         interval_s=settings.times.heartbeat_s,

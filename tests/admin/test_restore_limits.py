@@ -12,6 +12,7 @@ import pytest
 
 from dynamo_ray.client.results import CONCURRENT
 from dynamo_ray.core.settings import settings_from
+from dynamo_ray.core.versions.version import State, decode, encode
 from dynamo_ray.errors import BackupRefusedError
 from tests.admin.backups import rewrite_manifest
 from tests.admin.sites import Site
@@ -98,6 +99,23 @@ def test_siblings_beyond_the_limit_of_the_original_fit_the_same_limit(tmp_path: 
         async with site_at(tmp_path / "new", where, limits=LOW) as site:
             await site.restore(prefix=b"many:")
             assert len((await site.client.get("many:")).values) == 5
+
+    run(scenario())
+
+
+def test_two_versions_of_one_put_are_no_siblings(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with site_at(tmp_path / "old") as site:
+            await site.client.put("k", bytes(1000))
+            keys = site.cluster.nodes["n1"].node.replica.maps[0]
+            ((key, stored),) = keys.items()
+            (version,) = (state := decode(stored)).versions
+            twin = version._replace(dot=version.dot._replace(counter=version.dot.counter + 1))
+            keys[key] = encode(State(state.clock.with_dot(twin.dot), (version, twin)))
+            await site.back_up()
+        async with site_at(tmp_path / "new", site.where, limits=LOW | {"siblings": 1}) as site:
+            await site.restore()
+            assert (await site.client.get("k")).values == (bytes(1000),)
 
     run(scenario())
 
