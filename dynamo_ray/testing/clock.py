@@ -20,9 +20,7 @@ from dynamo_ray.server.coordinator.server import CoordinatorServer
 from dynamo_ray.testing import unmocked
 from dynamo_ray.wire.connections import Connection
 
-_FIELDS_WITH_WINDOW = len(
-    to_fields(ClientPut((), (), (), (), (), NO_OPTIONS._replace(mint_by_ms=1)))
-)
+_WINDOW_AT = len(to_fields(ClientPut((), (), (), (), (), NO_OPTIONS._replace(mint_by_ms=1)))) - 1
 
 
 class _Thread(threading.local):
@@ -52,11 +50,12 @@ def use_members_time() -> None:
 
 
 def _later(kind: int, body: list[Any], by_ms: int) -> list[Any]:
-    """Return the fields of a request, with the end of its window moved if it has one."""
+    """Return the fields of a request, with the times among its options moved."""
     if kind == ClientTraced.KIND:
         return [body[0], _later(body[0], body[1], by_ms)]
-    has_window = kind == ClientPut.KIND and len(body) == _FIELDS_WITH_WINDOW
-    return [*body[:-1], body[-1] + by_ms] if has_window else body
+    if kind != ClientPut.KIND:
+        return body
+    return [*body[:_WINDOW_AT], *(time_ms + by_ms for time_ms in body[_WINDOW_AT:])]
 
 
 class Clock:

@@ -25,6 +25,7 @@ from dynamo_ray.core.repair.rounds import RepairSchedule
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.errors import OperationTimeoutError
 from dynamo_ray.sim.faults.nemesis import inject
+from dynamo_ray.sim.faults.releases import RELEASE_0_10
 from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run
@@ -378,3 +379,76 @@ def test_resend_spares_only_for_a_client_that_makes_second_puts(transport, finis
         host.call_inside(host.server.on_message, caller, 1, ClientPut.KIND, fields)
         run.world.run(0.01)
     assert [one.may_spare for one in mints if isinstance(one, Mint)] == [finishes_puts]
+
+
+def resend_delete(run, program, lost):
+    """Delete "k" while a member goes away with the first attempt. Return the result."""
+    if lost in run.cluster.coordinators:
+        lost.process.pause()
+        for other in run.cluster.coordinators:
+            run.cluster.network.heal(program.name, other.name)
+            run.cluster.network.heal(other.name, program.name)
+    else:
+        hold(run.cluster.coordinators[0], lost)
+    return program.delete("k", strict=False)
+
+
+@PATHS
+@pytest.mark.parametrize("resender", ["client", "coordinator"])
+def test_resent_delete_replaces_a_value_that_an_owner_has_copied_before_the_call(native, resender):
+    with started(native) as (run, owners):
+        program = Program(run, "program", run.cluster.coordinators[0])
+        program.put("k", b"old", program.get("k").context)
+        for owner in owners[1:]:
+            with down(run, owner, program, "wipe"):
+                pass
+            assert run.cluster.run(60, run.cluster.is_quiet)
+        run.world.run(3)
+        lost = run.cluster.coordinators[0] if resender == "client" else owners[0]
+        assert not resend_delete(run, program, lost).degraded
+        assert program.values() == ()
+
+
+def test_coordinator_of_0_10_gets_a_resend_with_its_window():
+    with started(release=RELEASE_0_10) as (run, _):
+        first, second = run.cluster.coordinators
+        program, sent = Program(run, "program", first), []
+        run.cluster.on_message = lambda _, to, frame: (
+            to == second.name and sent.append(frame.message)
+        )
+        resend_delete(run, program, first)
+        program.put("k", b"new")
+    options = [one.options for one in sent if isinstance(one, ClientPut)]
+    assert [(one.again, one.mint_by_ms > 0, one.began_ms > 0) for one in options] == [
+        (True, True, True),
+        (True, True, False),
+        (False, True, False),
+    ]
+
+
+@pytest.mark.parametrize("is_resent", [False, True])
+def test_largest_value_stays_readable_after_a_second_put(is_resent, monkeypatch):
+    size, usual = 100_000, Plan.settings
+
+    def settings(plan):
+        made = usual(plan)
+        limits = replace(
+            made.limits,
+            value_bytes=size,
+            sibling_bytes=size,
+            batch_bytes=size,
+            frame_bytes=2 * size,
+        )
+        return replace(made, limits=limits)
+
+    monkeypatch.setattr(Plan, "settings", settings)
+    with started() as (run, owners):
+        program = Program(run, "program", run.cluster.coordinators[0])
+        if is_resent:
+            program.put("k", bytes(size), program.get("k").context)
+            hold(run.cluster.coordinators[0], owners[0])
+        else:
+            with down(run, owners[0], program):
+                program.put("k", bytes(size))
+        program.put("k", b"n" * size)
+        assert program.values() == (b"n" * size,)

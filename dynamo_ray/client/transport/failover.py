@@ -150,14 +150,17 @@ def encoded(attempt: Attempt[Channel]) -> tuple[int, tuple[Any, ...]]:
 
 
 def _with_window(attempt: Attempt[Channel]) -> Any:
-    """Return an attempt's request, with the end of its window on the coordinator's clock."""
+    """Return an attempt's request, with its window and its beginning on the coordinator's clock."""
     message = attempt.message
     if not attempt.window_s:
         return message
     # The clocks are read in this order so that a pause of the process cannot prolong the window.
     remote_ms = attempt.coordinator.earliest_remote_ms()
-    left_ms = floor((attempt.mint_by - asyncio.get_running_loop().time()) * 1000)
-    return message.with_options(message.options._replace(mint_by_ms=max(1, remote_ms + left_ms)))
+    now = asyncio.get_running_loop().time()
+    mint_by_ms = max(1, remote_ms + floor((attempt.mint_by - now) * 1000))
+    began_ms = 0 if attempt.began is None else remote_ms + floor((attempt.began - now) * 1000)
+    options = message.options._replace(mint_by_ms=mint_by_ms, began_ms=max(0, began_ms))
+    return message.with_options(options)
 
 
 def _decoded(kind: int, fields: list[Any]) -> Any:

@@ -85,6 +85,7 @@ class Attempt(Generic[C]):
     is_traced: bool = False  # its reply waits for all nodes, so its duration means nothing
     purpose: Reason | None = None  # its `reason`, or that of the lapsed attempt that it repeats
     window_s: float = 0.0  # see mint_windows.py; 0 if it has no window
+    began: float | None = None  # when the call began, if the coordinator is told that
     is_given_up: bool = False  # it was found LATE, OVERDUE or SILENT, but a reply still counts
     wake_at: float = 0.0
     pinged: Sequence[C] = ()  # those to ping after `on_wake`, and whose answers the next one needs

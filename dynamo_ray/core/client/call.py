@@ -216,7 +216,7 @@ class Call(Generic[C]):
         if isinstance(self.message, ClientExact) and replies.is_unsupported(self.message, reply):
             reply = too_old_for(self.message.kinds)
         is_bad = isinstance(reply, Refused) and reply.code == Code.BAD_REQUEST
-        if attempt.reason is Reason.FEWER_OPTIONS and not is_bad:
+        if attempt.reason is Reason.FEWER_OPTIONS and not attempt.window_s and not is_bad:
             self.coordinators.on_lacking_windows(attempt.coordinator, now)
         if isinstance(reply, Refused):
             if reply.code in NOT_STARTED and reply.text != LAPSED:
@@ -286,7 +286,7 @@ class Call(Generic[C]):
         is_news &= code != Code.EXPIRED or self._reply is UNREACHED
         if code == Code.OVERLOADED:
             self.timeouts.on_overload(now)
-        if attempt.window_s and code == Code.BAD_REQUEST:  # the window is the newest option
+        if attempt.window_s and code == Code.BAD_REQUEST:  # `_attempt` omits the newest option
             reason = Reason.FEWER_OPTIONS
         elif not isinstance(sent, ClientExact) and is_too_new(code, sent):
             self._resends.known_options, reason = len(sent.options.fields) - 1, Reason.FEWER_OPTIONS
@@ -528,10 +528,14 @@ class Call(Generic[C]):
         else:
             is_first, purpose = not resends.tried, reason
             resends.tried.append(to)
+        # An earlier release first gets the attempt without its beginning, and then without a window.
+        refused = resends.causes[reason] if reason is Reason.FEWER_OPTIONS else None
         if window_s is None:
-            has_window = needs_window(message) and reason is not Reason.FEWER_OPTIONS
+            has_window = needs_window(message) and (refused is None or refused.began is not None)
             window_s = self._window_s(to, message, now) if has_window else 0.0
-        terms = left_s, rows, reason, is_first, self.is_traced, purpose, window_s
+        is_own_resend = replies.is_again(message) and not replies.is_again(self.message)
+        began = self.since if is_own_resend and window_s and refused is None else None
+        terms = left_s, rows, reason, is_first, self.is_traced, purpose, window_s, began
         self._watched = attempt = Attempt(self.coordinators, to, message, now, *terms)
         if window_s:
             self._windows.open(attempt)

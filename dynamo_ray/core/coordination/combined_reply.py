@@ -54,7 +54,8 @@ class CombinedReply:
             for row, state in reply.reports
         ]
         now_ms = max(reply.now_ms for _, reply in replies)
-        return Merged(any(reply.doubted for _, reply in replies), tuple(reports), now_ms)
+        copied_ms = min((reply.copied_ms for _, reply in replies if reply.copied_ms), default=0)
+        return Merged(any(reply.doubted for _, reply in replies), tuple(reports), now_ms, copied_ms)
 
     def _fetched(self, count: int) -> Fetched | Failed:
         states: list[bytes | None] = [None] * count

@@ -133,7 +133,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             keys,
             backlog,
             exact_weight,
-            self._limits.frame_bytes,
+            self._limits.largest_frame,
         )
 
     def has_usual_allowance(self, client: Hashable) -> bool:
@@ -308,7 +308,8 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         if isinstance(message, ClientGet):
             results: GetRequest | PutRequest = GetRequest(message, routing, self._slow)
         else:
-            results = PutRequest(message, routing, self._slow, self.finishes_puts(request.client))
+            has_second_put = self.finishes_puts(request.client)
+            results = PutRequest(message, routing, self._slow, has_second_put, self._now)
         if request.client is not REPAIRER:
             self._awaited.add(results)
         return results, [Operation(request, results, group, routing) for group in results.groups]
@@ -612,7 +613,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             else:
                 effects = machine.on_deadline()
         else:
-            effects = operation.on_end(sent, result)
+            effects = operation.on_end(sent, result, self._now)
             if isinstance(operation.state_machine, Get) and operation.state_machine.missed:
                 self._count_missed(operation, operation.state_machine)
         self._perform(operation, effects)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from dynamo_ray.core.coordination.combined_reply import CallResult, CombinedReply, Failed
 from dynamo_ray.core.coordination.fairness import QueuedRequest
@@ -148,20 +148,21 @@ class Operation(KeyGroup):
     def on_sent(self, call: NodeCall) -> None:
         self.reached.setdefault(call.part.node, set()).add(call.send.node)
 
-    def on_end(self, call: NodeCall, reply: CallResult) -> list[OperationEffect]:
+    def on_end(self, call: NodeCall, reply: CallResult, now: float) -> list[OperationEffect]:
         machine, node, message = self.state_machine, call.send.node, call.send.message
         if isinstance(reply, Refused) and reply.code != Code.UNKNOWN:
             return machine.on_refused(node, reply.code, message, reply.text)
         if isinstance(machine, Put):
+            age_ms = 1000 * (now - cast("PutRequest", self.results).began)
             if isinstance(reply, Merged):
-                return machine.on_merged(node, reply, message)
+                return machine.on_merged(node, reply, message, age_ms)
             if isinstance(reply, Minted):
                 if isinstance(message, Mint) and message.digest_above:
                     reply = replace(reply, states=[*map(with_value, reply.states, message.values)])
                 if reply.contexts:
                     self.has_siblings |= any(siblings(x) > 1 for x in reply.states if x)
                 self.minted_by[node] = call.node
-                return machine.on_minted(node, reply)
+                return machine.on_minted(node, reply, age_ms)
         elif isinstance(reply, Fetched):
             return machine.on_fetched(node, reply)
         maybe_applied = reply.maybe_applied if isinstance(reply, Failed) else True

@@ -59,6 +59,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from enum import Enum
 from itertools import islice
+from math import inf
 
 from dynamo_ray.core.coordination.minted_keys import (
     OVERLOADED_TEXT,
@@ -143,6 +144,7 @@ class Put:
     _stores_reports = False  # only acknowledgements of the state with the reports count
     _is_degraded = False  # its quorum would not do for a strict put
     _doubted: frozenset[bytes] = frozenset()  # owners that said that they may have lost writes
+    _new_owners: frozenset[bytes] = frozenset()  # owners that copied the keys after the put began
 
     def __init__(
         self,
@@ -179,8 +181,11 @@ class Put:
         alive = self._reachable()
         return self._give_up(alive) if alive < self._w else self._mint_at_next()
 
-    def on_minted(self, node: bytes, minted: Minted) -> list[OperationEffect]:
+    def on_minted(self, node: bytes, minted: Minted, age_ms: float = inf) -> list[OperationEffect]:
+        """Replicate the version that `node` has made. The put's first attempt was `age_ms` ago."""
         self._minting.on_end(node)
+        if 0 < minted.copied_ms <= age_ms:
+            self._new_owners |= {node}
         if minted.now_ms:
             self._results.on_time(minted.now_ms)
         if self._phase is Phase.REPLICATING:
@@ -194,10 +199,16 @@ class Put:
         return self._first_minted(node, minted)
 
     def on_merged(
-        self, node: bytes, merged: Merged = MERGED, request: DataRequest | None = None
+        self,
+        node: bytes,
+        merged: Merged = MERGED,
+        request: DataRequest | None = None,
+        age_ms: float = inf,
     ) -> list[OperationEffect]:
         """Count the copy that `node` has stored."""
         self._silent.discard(node)
+        if 0 < merged.copied_ms <= age_ms:
+            self._new_owners |= {node}
         if merged.now_ms:
             self._results.on_time(merged.now_ms)
         if self._stores_reports and isinstance(request, Merge) and request.overwrites:
@@ -544,8 +555,9 @@ class Put:
 
     def _has_report_quorum(self, nodes: set[bytes]) -> bool:
         """Return whether one of `nodes` would know if a read without a marker has seen the put."""
-        owners = self._route.owners
-        return len(nodes.intersection(owners) - self._doubted) >= report_quorum(len(owners))
+        # The owner that knew the put may be the one whose place a new owner has taken.
+        owners, unaware = self._route.owners, self._doubted | self._new_owners
+        return len(nodes.intersection(owners) - unaware) >= report_quorum(len(owners))
 
     def _awaits_more_reports(self) -> bool:
         """Return whether a resent put needs a pending node's report to know what it may replace."""

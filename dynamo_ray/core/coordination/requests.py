@@ -88,8 +88,12 @@ class PutRequest(RowResults):
         routing: RoutingContext,
         slow: frozenset[bytes] = frozenset(),
         has_second_put: bool = True,
+        now: float = -inf,
     ) -> None:
         super().__init__(message, routing.settings.limits)
+        options = message.options
+        self.began = (options.began_ms / 1000 or -inf) if options.again else now
+        """A monotonic time before which no version of these puts can lack a marker."""
         self._has_second_put = has_second_put
         self._message = message
         self._routing = routing
@@ -97,8 +101,8 @@ class PutRequest(RowResults):
         self._unfinished: list[int] = []
         self._ages_ms: list[int] = []
         self._degraded: list[int] = []
-        self.open_mints = OpenMints(message.options)
-        self._w = message.options.quorum or routing.settings.w
+        self.open_mints = OpenMints(options)
+        self._w = options.quorum or routing.settings.w
         _check_quorum(self, self._w, routing.settings.n)
         has_contexts = message.contexts.count(None) < len(message.contexts)
         self._clocks = self._open_contexts(message) if has_contexts else message.contexts

@@ -126,10 +126,9 @@ _GETTERS |= {cls: _getter_with_optional_end(cls) for cls in (ClientRange, RangeD
 _GETTERS |= {cls: _getter_with_optional_end(cls, 2) for cls in (Range, Ranged)}
 _GETTERS |= {cls: _getter_with_optional_end(cls, 3) for cls in (Merge, MergeBlock, RestoreMerge)}
 _GETTERS |= {cls: _getter_with_optional_end(cls) for cls in (Fetch, RestoreFetch)}
-_GETTERS |= {Minted: _getter_with_optional_end(Minted, 2)}
 _GETTERS |= {Confirm: _getter_with_optional_end(Confirm, 5)}
-_GETTERS |= {cls: _getter_with_optional_end(cls, 3) for cls in (Merged, PutDone, Confirmed)}
-_GETTERS |= {Mint: _getter_with_optional_end(Mint, 4)}
+_GETTERS |= {cls: _getter_with_optional_end(cls, 3) for cls in (Minted, PutDone, Confirmed)}
+_GETTERS |= {cls: _getter_with_optional_end(cls, 4) for cls in (Mint, Merged)}
 _GETTERS |= {cls: _done_getter(_GETTERS[cls]) for cls in (PutDone, GetDone)}
 # The number of columns before the RequestOptions.
 _COLUMNS = {cls: len(fields(cls)) - 1 for cls in (ClientPut, ClientGet)}

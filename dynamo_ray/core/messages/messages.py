@@ -128,8 +128,8 @@ def with_rows(message: Any, columns: Iterable[str], rows: Sequence[int]) -> Any:
 class Minted:
     """A node's reply to a write: each key's new version (`states`) and new causal context.
 
-    Both are None for a key that the node refused, and `codes` gives the reason. The last two fields
-    are as in Merged.
+    Both are None for a key that the node refused, and `codes` gives the reason. The last three
+    fields are as in Merged.
     """
 
     KIND: ClassVar[int] = 20
@@ -138,6 +138,7 @@ class Minted:
     codes: Sequence[int] = ()  # empty if all keys are OK
     doubted: bool = False
     now_ms: int = 0
+    copied_ms: int = 0
 
     @property
     def clocks(self) -> Sequence[bytes | None]:
@@ -152,12 +153,14 @@ class Merged:
     lost writes. `reports` has a pair (row, state) for each such put that has not replaced all that
     the node has seen. A state that would make the reply too long becomes its clock or digest.
     `now_ms` is the node's time, if a version seems old to it (core/versions/dates.py).
+    For a resent put, `copied_ms` is the time since the node copied the keys, if that was recently.
     """
 
     KIND: ClassVar[int] = 21
     doubted: bool = False
     reports: Sequence[tuple[int, bytes]] = ()
     now_ms: int = 0
+    copied_ms: int = 0  # only in reply to `digest_reports` or `may_spare`
 
 
 @value

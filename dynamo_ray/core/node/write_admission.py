@@ -171,5 +171,5 @@ def _expanded(effect: Effect, rows: Sequence[int], count: int, code: int) -> Eff
     columns = rows, minted.states, minted.clocks, known_codes
     for row, state, context, own in zip(*columns, strict=True):
         states[row], contexts[row], codes[row] = state, context, own
-    whole = Minted(states, contexts, codes, minted.doubted, minted.now_ms)
+    whole = replace(minted, states=states, contexts=contexts, codes=codes)
     return Reply(effect.to, whole, effect.after, effect.durable)

@@ -189,6 +189,8 @@ class Replica:
             # Only a retried put can have been dated by another node.
             if self.recognised > recognised_before and self._finds_old(minted.states, now_ms):
                 minted = replace(minted, now_ms=now_ms)
+        if message.may_spare:
+            minted = replace(minted, copied_ms=self.puts.since_copy_ms(message.partitions))
         if above := message.digest_above:
             pairs = zip(minted.states, message.values, strict=True)
             minted = replace(minted, states=[without_value(*pair, above) for pair in pairs])
@@ -218,6 +220,8 @@ class Replica:
         merged = Merged(is_doubted, reports)
         if message.overwrites and self._finds_old(message.states, now_ms):
             merged = replace(merged, now_ms=now_ms)
+        if message.digest_reports:
+            merged = replace(merged, copied_ms=self.puts.since_copy_ms(message.partitions))
         return self._persist(to, merged, changes, message.keys, message.durable)
 
     def on_fetch(self, to: ReplyTo, message: Fetch) -> list[Effect]:

@@ -20,7 +20,6 @@ from dynamo_ray.core.versions.duplicate_puts import (
     with_mark,
     with_replaced_shown,
 )
-from dynamo_ray.core.versions.merge import merge
 from dynamo_ray.core.versions.self_contained import is_droppable
 from dynamo_ray.core.versions.survivors import has_seen_more
 from dynamo_ray.core.versions.taking_effect import any_had_context
@@ -42,23 +41,17 @@ def rows_to_report(
         # Owners drop an expired key at different moments, and nothing of it can be read.
         if not held or is_droppable(held, expired_ms):
             continue
-        is_new = message.partitions[row] in removed.incomplete
-        replaced = _replaced_here(held, put, removed, is_new) if has_marks(put) else set()
+        replaced = _replaced_here(held, put, removed) if has_marks(put) else set()
         if replaced or has_seen_more(held, put):
             rows[row] = replaced
     return rows
 
 
-def _replaced_here(held: bytes, put: bytes, removed: RecentPuts, is_new: bool) -> set[bytes]:
-    """Return the resent puts in the state `put` that a write here has replaced, or may have."""
+def _replaced_here(held: bytes, put: bytes, removed: RecentPuts) -> set[bytes]:
+    """Return the resent puts in the state `put` that a write here has replaced."""
     sent, here = decode(put), decode(held)
     resent = marked_puts(sent.clock).intersection(put_ids_of(put))
     unknown = resent.difference(put_ids_of(held))
-    # The owner that knew the put may be the one whose place this node has just taken.
-    if is_new and unknown:
-        others = (x for x in decode(merge(held, put)).versions if x.put_id not in unknown)
-        if any_had_context(others):
-            return resent
     kept = {version.dot for version in sent.versions}
     going = {x.put_id for x in here.versions if sent.clock.covers(x.dot) and x.dot not in kept}
     going |= replaced_puts(here.clock) - replaced_puts(sent.clock)

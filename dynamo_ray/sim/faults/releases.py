@@ -8,6 +8,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, get_args
 
+from dynamo_ray.core.client.call import Call
 from dynamo_ray.core.client.coordinators import Coordinators
 from dynamo_ray.core.coordination.minted_keys import MintedKeys
 from dynamo_ray.core.coordination.node_conditions import NodeConditions
@@ -101,8 +102,8 @@ def refusal(level: int, kind: int, fields: Sequence[Any]) -> Refused | None:
         message = message_of(kind, fields)
         if any(getattr(message, name, None) for name in ("may_spare", "digest_reports")):
             return UNKNOWN_FIELD
-    if level < RELEASE_0_10 and kind == ClientPut.KIND:
-        if (message := message_of(kind, fields)) is not None and message.options.mint_by_ms:
+    if level < CURRENT and kind == ClientPut.KIND and (message := message_of(kind, fields)):
+        if message.options.began_ms or (message.options.mint_by_ms and level < RELEASE_0_10):
             return UNKNOWN_OPTION
     if level < RELEASE_0_10 and kind in (Range.KIND, ClientRange.KIND):
         message = message_of(kind, fields)
@@ -230,6 +231,13 @@ def _restrict_to_0_10(patches: Patches, is_old: Callable[[], bool]) -> None:
     instead(MintedKeys, "_second_context", lambda _, __, own, seen: merge(own, clock_of(seen)))
     instead(Put, "_as_resend", lambda put: replace(put._mint, again=True))
     instead(taking_effect, "_first_put_id", lambda *_: None)
+
+    @patches.wrap(Call, "_attempt")
+    def attempt(original: Any, *args: Any) -> Any:
+        made = original(*args)
+        if is_old():  # a resend does not say when its call began
+            made.began = None
+        return made
 
 
 def _restrict_to_0_9(patches: Patches, is_old: Callable[[], bool]) -> None:

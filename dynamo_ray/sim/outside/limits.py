@@ -11,6 +11,7 @@ from itertools import chain
 
 from dynamo_ray.sim.outside.calls import FOREVER, OK, SECOND, BackedUp, Call, Change, Get, Put
 
+NOTICE_US = 2 * SECOND  # a node dates the end of a copy by its ticks, which are this rare if idle
 HEDGE_US = 10_000  # guide.md: a call "is also sent to another after ... at least 10 ms"
 MISDATED = "the value may expire early"
 SPARED = "may remain beside a write that may have replaced it"
@@ -114,7 +115,8 @@ class Limits:
         """Return whether a write without a context may be unable to tell which values are older.
 
         That takes a value with a context, and a fault. Either "another write replaces the put
-        while it is under way", or it is resent after "an owner has copied the key's partition".
+        while it is under way", or it is resent, and an owner "has copied the key's partition since
+        the call began". A client before 0.11 does not say when that was.
         """
         if not isinstance(call, Put) or call.context is not None:
             return False
@@ -122,12 +124,14 @@ class Limits:
         if not any(isinstance(one, Put) and one.context is not None for one in others):
             return False
         since = call.began - self.remember_us
+        copied_since = since if call.client in self.old_clients else call.began - NOTICE_US
         copying = [*self.changes, *(Span(one.member, one.began, one.healed) for one in self.losses)]
-        has_copied = any(one.began <= call.ended and since <= one.ended for one in copying)
+        has_copied = any(one.began <= call.ended and copied_since <= one.ended for one in copying)
         has_failed = any(0 < one.began <= call.ended and since <= one.ended for one in self.faults)
         is_overtaken = len(others) > 1 and any(call.began <= self.last_effect(x) for x in others)
+        had_copied = any(one.began <= call.ended and since <= one.ended for one in copying)
         return (has_copied and self.may_be_resent(call)) or (
-            (has_copied or has_failed) and is_overtaken
+            (had_copied or has_failed) and is_overtaken
         )
 
     def may_refuse(self, write: Put | Change, of_key: Sequence[Call]) -> bool:

@@ -608,6 +608,7 @@ def test_put_is_resent_without_the_retry_flag_to_coordinators_of_an_older_releas
     call = Played(PUT, ["c1", "c2", "c3"])
     call.start()
     call.on_failure(maybe_applied=True)
+    assert call.on_reply(Refused(Code.BAD_REQUEST, "10 fields")) == [Sent("c2", PUT_AGAIN)]
     assert call.on_reply(Refused(Code.BAD_REQUEST, "9 fields")) == [Sent("c2", PUT_AGAIN)]
     assert call.on_reply(Refused(Code.BAD_REQUEST, "8 fields")) == [Sent("c2", PUT)]
     assert call.on_failure(maybe_applied=True) == [Sent("c3", PUT)]

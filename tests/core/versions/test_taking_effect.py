@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from itertools import permutations
+from math import inf
 
 import pytest
 
@@ -12,6 +13,7 @@ from dynamo_ray.core.messages.messages import Code, Mint
 from dynamo_ray.core.settings import Limits, Settings
 from dynamo_ray.core.versions.duplicate_puts import (
     MAX_IDLE_MARKS,
+    Seen,
     mark_of,
     marked_puts,
     normalize_marks,
@@ -66,7 +68,9 @@ class Owners:
             self.ask(node, merge_of(KEY, minted.states[0]))
         return minted.clocks[0]
 
-    def attempt(self, value, nodes, again=False, context=None, w=2, strict=False, **more):
+    def attempt(
+        self, value, nodes, again=False, context=None, w=2, strict=False, age_ms=inf, **more
+    ):
         """Coordinate an attempt whose minter is the first of `nodes`. Other owners are down."""
         message = mint(KEY, value, context, put_id=value)
         message = replace(message, again=again, overwrites=context is None)
@@ -77,10 +81,10 @@ class Owners:
             if effect.node in down:
                 effects += put.on_failure(effect.node, False, effect.message)
             elif isinstance(effect.message, Mint):
-                effects += put.on_minted(effect.node, self.ask(effect.node, effect.message))
+                effects += put.on_minted(effect.node, self.ask(effect.node, effect.message), age_ms)
             else:
                 reply = self.ask(effect.node, effect.message)
-                effects += put.on_merged(effect.node, reply, effect.message)
+                effects += put.on_merged(effect.node, reply, effect.message, age_ms)
         return effect.outcome
 
     def put(self, value, nodes, **options):
@@ -243,19 +247,66 @@ def test_first_attempt_needs_no_more_reports_than_its_quorum():
     assert not owners.put(b"new", (A, B)).spared and owners.settled() == [b"new"]
 
 
+def copy(node, later_s, partition=OWNED):
+    """Let `node` copy a partition, and `later_s` pass."""
+    node.owned, node.doubted = frozenset({OWNED, FOREIGN}), frozenset({partition})
+    node.on_tick(0, frozenset())
+    node.doubted = frozenset()
+    node.on_tick(1000 * later_s, frozenset())
+
+
+@pytest.mark.parametrize("new_owner", [B, C])
 @pytest.mark.parametrize(
-    "partition, later_s, is_spared", [(OWNED, 99, True), (OWNED, 100, False), (FOREIGN, 1, False)]
+    "partition, later_s, age_ms, is_spared",
+    [
+        (OWNED, 1, 999, False),
+        (OWNED, 1, 1000, True),
+        (OWNED, 0, 1, True),
+        (OWNED, 99, inf, True),
+        (OWNED, 100, inf, False),
+        (FOREIGN, 1, inf, False),
+    ],
 )
-def test_owner_that_has_just_copied_the_key_cannot_vouch_for_a_resend(
-    partition, later_s, is_spared
+def test_owner_that_has_copied_the_key_since_a_put_began_cannot_vouch_for_its_resend(
+    new_owner, partition, later_s, age_ms, is_spared
 ):
     owners = with_old(CONCURRENT)
-    new_owner = owners.nodes[C]
-    new_owner.owned, new_owner.doubted = frozenset({OWNED, FOREIGN}), frozenset({partition})
-    new_owner.on_tick(0, frozenset())
-    new_owner.doubted = frozenset()
-    new_owner.on_tick(1000 * later_s, frozenset())
-    assert bool(owners.put(b"new", (B, C), again=True).spared) == is_spared
+    copy(owners.nodes[new_owner], later_s, partition)
+    assert bool(owners.put(b"new", (B, C), again=True, age_ms=age_ms).spared) == is_spared
+
+
+@pytest.mark.parametrize("nodes", [*permutations((A, B, C))])
+def test_resend_replaces_an_older_value_if_the_other_owners_vouch_for_it(nodes):
+    owners = with_old(CONCURRENT)
+    copy(owners.nodes[C], 1)
+    assert not owners.put(b"new", nodes, again=True).spared and owners.settled() == [b"new"]
+
+
+@pytest.mark.parametrize("nodes", [(B, C), (C, B)])
+@pytest.mark.parametrize("holders", [[C], [B], [B, C]])
+def test_resend_spares_its_successor_if_a_new_owner_has_taken_the_place_of_a_witness(
+    nodes, holders
+):
+    owners = Owners()
+    context = owners.write(b"pending", None, A, B)  # a read of these two has no marker
+    owners.nodes[B] = replica(B)
+    copy(owners.nodes[B], 1)
+    owners.write(b"done", context, A, *holders)
+    owners.put(b"pending", nodes, again=True, age_ms=2000)
+    assert b"done" in owners.shown(B, C) and b"done" in owners.settled()
+
+
+@pytest.mark.parametrize("later_ms", [1, 9000])
+def test_markers_of_later_updates_do_not_let_a_late_first_attempt_undo_a_write(later_ms):
+    owners = Owners()
+    owners.attempt(b"pending", (B, C), again=True)
+    owners.write(b"done", clock_of(with_read_marks(owners.state(B), inf)), B, C)
+    state, sent = owners.state(B), (NOW + later_ms).to_bytes(6, "big")
+    for number in range(2 * MAX_IDLE_MARKS):
+        state = with_mark(state, mark_of(sent, b"%16d" % number, Seen.WITH_CONTEXT))
+    owners.ask(A, merge_of(KEY, normalize_marks(state)))
+    owners.attempt(b"pending", (A, B, C))
+    assert owners.settled() == [b"done"]
 
 
 @pytest.mark.parametrize("count, is_spared", [(MAX_IDLE_MARKS - 1, False), (MAX_IDLE_MARKS, True)])
