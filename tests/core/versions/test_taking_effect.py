@@ -301,9 +301,10 @@ def test_markers_of_later_updates_do_not_let_a_late_first_attempt_undo_a_write(l
     owners = Owners()
     owners.attempt(b"pending", (B, C), again=True)
     owners.write(b"done", clock_of(with_read_marks(owners.state(B), inf)), B, C)
-    state, sent = owners.state(B), (NOW + later_ms).to_bytes(6, "big")
+    state = owners.state(B)
     for number in range(2 * MAX_IDLE_MARKS):
-        state = with_mark(state, mark_of(sent, b"%16d" % number, Seen.WITH_CONTEXT))
+        mark = mark_of(bytes(16), b"%16d" % number, Seen.WITH_CONTEXT)
+        state = with_mark(state, mark._replace(counter=NOW + later_ms))
     owners.ask(A, merge_of(KEY, normalize_marks(state)))
     owners.attempt(b"pending", (A, B, C))
     assert owners.settled() == [b"done"]
