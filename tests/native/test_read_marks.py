@@ -66,6 +66,8 @@ def test_get_marks_a_resent_put_even_if_all_owners_have_it(clock, with_fast_path
     answer, has_left = asyncio.run(get(clock, with_fast_path, 2, 3, state))
     marked = puts_seen(Seen.READ, decode_strict(answer).clock)
     assert marked == (set() if kind is Seen.WITH_CONTEXT else {put_id}) and not has_left
+    if kind < Seen.READ and marked:  # it outlasts the markers of the next 10 s
+        assert max(decode(answer).clock.vector.values()) == NOW_MS + 10_001
 
 
 async def get(clock, with_fast_path, r, holders, state):

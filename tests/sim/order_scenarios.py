@@ -91,7 +91,7 @@ def a_value_that_the_first_owner_lacks(callers, call):
 
 
 def a_hidden_duplicate(callers, call):
-    """Let two owners mint a put, and two callers replace the version that its context names."""
+    """Make a put that is minted twice, and let two callers replace it by its returned context."""
     first, cluster = callers[0], callers[0].shared.cluster
 
     def stall(sender, receiver, frame):

@@ -153,7 +153,7 @@ class Choices:
 
 
 class Case:
-    """One order of a scenario.
+    """Runs a scenario with one choice of steps, and judges what its callers saw.
 
     faults    the faults in progress, each with the function that ends it
     waiting   the callers that have not begun, each with its program

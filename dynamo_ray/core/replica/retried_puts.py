@@ -19,8 +19,9 @@ from dynamo_ray.core.messages.effects import Effect, Send
 from dynamo_ray.core.messages.messages import Code, Merge
 from dynamo_ray.core.replica.mint_results import UNKNOWN, MintedRow
 from dynamo_ray.core.replica.unpersisted import WriteQueue
-from dynamo_ray.core.versions.clock import Dot
+from dynamo_ray.core.versions.clock import Dot, join
 from dynamo_ray.core.versions.duplicate_puts import (
+    cannot_close_circle,
     normalize_marks,
     replaced_puts,
     with_mark,
@@ -70,6 +71,8 @@ def outdated_puts(held: bytes, state: bytes, remembered: Mapping[bytes, Dot]) ->
         for put_id, dot in remembered.items()
         if put_id not in present and dot not in incoming_dots and here.clock.covers(dot)
     }
+    if cannot_close_circle(outdated, join(here.clock, incoming.clock)):
+        return outdated
     # If only outdated puts arrive, and they overwrite a value, hiding them would lose both.
     arriving = {version.put_id for version in incoming.versions}
     only_here = (version.dot for version in here.versions if version.put_id not in arriving)

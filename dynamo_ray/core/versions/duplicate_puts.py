@@ -229,7 +229,7 @@ def with_doubtful_shown(merged: bytes, sides: Iterable[bytes]) -> bytes:
         if version.put_id in hidden and not (version.put_id in sparing and had_context(version))
     ]
     puts = {version.put_id for version in doubtful}
-    if not puts or (len(puts) == 1 and puts <= _sparing_their_successors(state.clock)):
+    if not puts or cannot_close_circle(puts, state.clock):
         return merged
     if any(_has_successors(decode(side), state, doubtful) for side in sides):
         return merged
@@ -237,11 +237,13 @@ def with_doubtful_shown(merged: bytes, sides: Iterable[bytes]) -> bytes:
     return encode(State(Clock({**state.clock.vector, **shown}, state.clock.beyond), state.versions))
 
 
-def _sparing_their_successors(clock: Clock) -> set[bytes]:
-    """Return the replaced puts that cannot close a circle alone (rule effect-once)."""
-    # A second put spares whatever has replaced a version that its coordinator knew of.
+def cannot_close_circle(puts: set[bytes], clock: Clock) -> bool:
+    """Return whether no version of the replaced `puts` can have replaced a successor of theirs."""
+    puts = puts - puts_seen(Seen.WITH_CONTEXT, clock)
+    # A second put spares whatever has replaced a version that its coordinator knew of (effect-once).
     resent = puts_seen(Seen.WITHOUT_CONTEXT, clock) | puts_seen(Seen.SPARING, clock)
-    return puts_seen(Seen.READ, clock) | (puts_seen(Seen.SECOND, clock) - resent)
+    sparing = puts_seen(Seen.READ, clock) | (puts_seen(Seen.SECOND, clock) - resent)
+    return len(puts) <= 1 and puts <= sparing
 
 
 def _has_successors(side: State, merged: State, hidden: Iterable[Version]) -> bool:

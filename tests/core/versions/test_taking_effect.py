@@ -454,3 +454,13 @@ def test_node_that_hides_a_duplicate_tells_the_other_owners():
     assert not owners.nodes[A].has_corrections
     owners.write(b"new", clock_of(owners.state(B)), C, A)
     assert owners.nodes[A].has_corrections
+
+
+def test_second_put_is_hidden_by_a_successor_although_it_replaces_another_value():
+    owners = with_old(None, B, C)
+    second = owners.attempt(b"pending", (A, B)).contexts[0]
+    read = clock_of(owners.state(A))  # which has not seen "old"
+    owners.settled()
+    owners.write(b"done", read, A, B, C)
+    owners.attempt(b"pending", (B, C), context=second)
+    assert owners.settled() == [b"done"]
