@@ -81,6 +81,14 @@ def first_position(header: bytes, owner: StoreId, number: int) -> int | None:
     return int(first) if is_ours else None
 
 
+def first_in_content(content: bytes, owner: StoreId, number: int) -> int | None:
+    """Return a segment's first position from its first frame or its header, or None."""
+    piece = next(scan(content, owner.seed, number), None)
+    if isinstance(piece, Frame):
+        return piece.position
+    return first_position(content[:SEGMENT_BYTES], owner, number)
+
+
 def newer_format(header: bytes) -> int:
     """Return the format version in a log file's header if it is too new to read, otherwise 0."""
     fields = _parse_header(header)

@@ -3,8 +3,8 @@
 Each frame has a sequence number, its *position*, which runs on from one segment to the next.
 
 After a failed write, the segment is truncated to its previous length. If that fails too, the log
-continues in a new segment. A restarted node also starts a new segment. Each segment is synced
-before the next one is created, so a crash can lose frames only at the very end of the log.
+continues with an empty segment and then a new one. A restarted node also starts a new segment. Each
+segment is synced before the next one is created, so a crash can lose frames only at the log's end.
 
 Calls must not overlap, except that `sync` may run in another thread during `append`.
 """
@@ -150,6 +150,7 @@ class Log:
         self._size = 0
         self._first = 0
         self.starts_segment = True  # the next append needs a new segment
+        self._has_leftovers = False  # a failed write could not be cut off
 
         # The sizes of the segments before it, and of all that were found at startup.
         self._ended_sizes = {number: _size(disk, number) for number, _ in segments}
@@ -200,7 +201,7 @@ class Log:
         The records are not synced. Raises AppendFailedError if the write fails.
         """
         if self.starts_segment:
-            self._start()
+            self.begin_segment()
         packed = self._encode_native(records)
         if packed is not None:
             return self._put(packed, 1)
@@ -288,6 +289,12 @@ class Log:
 
     def begin_segment(self) -> None:
         """If the next append would have to create a new segment file, create that file now."""
+        if self._has_leftovers:
+            # Only a later header excludes the leftover frames. If it were lost together with the
+            # frames that have their positions, they would hide that loss. So it gets its own file.
+            self._start()
+            self._end_segment()
+            self._has_leftovers = False
         if self.starts_segment:
             self._start()
 
@@ -359,6 +366,7 @@ class Log:
             self._disk.truncate(self._path, self._size)
         except WriteFailedError:
             self._end_segment()
+            self._has_leftovers = True
             return False
         return True
 

@@ -24,6 +24,7 @@ from dynamo_ray.storage.frames import (
     Frame,
     Gap,
     StoreId,
+    first_in_content,
     first_position,
     scan,
 )
@@ -110,7 +111,7 @@ class Replay:
         self.loader = StateLoader(partitions, on_replaced)
         self.found = Recovery(self.loader.maps, self.loader.hints)
         self.outcomes: dict[str, object] = {}
-        """What came of each file, in the order of reading. All passes must find the same."""
+        """The result of reading each file, in the order of reading. All passes must agree on it."""
         self.left_out: set[str] = set()  # the snapshot's files of skipped partitions
         self.unreadable: set[str] = set()  # segments, of which a part may have been applied
         self._file_changes: list[Callable[[], None]] = []
@@ -130,6 +131,7 @@ class Replay:
         self._native = module()
         self._quarantined: set[int] = set()
         self._lost_segment = 0  # one whose frames those of a failed write may stand in for
+        self._with_leftovers = 0  # the last segment that has frames beyond its end
         self._last_seen = 0  # the highest position seen in the log, even if the snapshot covers it
 
     def run(self) -> None:
@@ -281,7 +283,9 @@ class Replay:
         recorded = self._log_end.segment if self._log_end else max(self._lengths)
         between = range(number + 1, following.number if following else recorded + 1)
         is_whole = following is not None and _reaches(self.found.position, following.first)
-        if not between or (is_whole and all(map(self._is_unused, between))):
+        # The start after an interrupted creation keeps all frames, so leftovers rule that out.
+        may_be_unused = is_whole and number != self._with_leftovers
+        if not between or (may_be_unused and all(map(self._is_unused, between))):
             return
         intact = self.found.intact
         intact[ANY_PARTITION] = min(before, intact.get(ANY_PARTITION, before))
@@ -292,12 +296,7 @@ class Replay:
         return self._length(number) <= SEGMENT_BYTES and self._content(number) is not None
 
     def _first_in_content(self, number: int) -> int | None:
-        """Return a segment's first position from its header or its first frame, or None."""
-        content = self._content(number) or b""
-        piece = next(scan(content, self._owner.seed, number), None)
-        if isinstance(piece, Frame):
-            return piece.position
-        return first_position(content[:SEGMENT_BYTES], self._owner, number)
+        return first_in_content(self._content(number) or b"", self._owner, number)
 
     def _first_position(self, number: int) -> int | None:
         with suppress(StorageError):
@@ -347,6 +346,10 @@ class Replay:
                 self._disk, segment_path(number), length, self._owner.seed, number
             )
         content = self._content(number) if window is None else window.content
+        if content is not None and window is None and first is not None:
+            # The header has already set the end of the segment before, so both reads must agree.
+            if first_position(content[:SEGMENT_BYTES], self._owner, number) != first:
+                content = None
         if content is None:
             self._unreadable_segment(number)
             return
@@ -398,6 +401,8 @@ class Replay:
                 if stop is None or piece.position < stop:
                     last_seen = max(last_seen, piece.position)
                     self._apply_frame(piece, content, number)
+                else:
+                    self._with_leftovers = number
             elif piece is not None:
                 if at == len(content) and is_last:
                     self._invalid_tail(piece, content, number)

@@ -20,6 +20,7 @@ from dynamo_ray.storage import log, recovery, window
 from dynamo_ray.storage.codec import Record
 from dynamo_ray.storage.errors import AppendFailedError, ReadFailedError, WriteFailedError
 from dynamo_ray.storage.examine import examine
+from dynamo_ray.storage.frames import SEGMENT_BYTES as HEADER_BYTES
 from dynamo_ray.storage.log import list_segments, segment_path
 from dynamo_ray.storage.old_copies.bookmarks import extent_of, load_bookmarks, save_bookmarks
 from dynamo_ray.storage.recovered import Recovery
@@ -59,13 +60,29 @@ class KeyRoom:
 
 @contextmanager
 def small_parts() -> Iterator[None]:
-    with mock.patch.multiple(recovery, WHOLE_BYTES=0, STEP_BYTES=1):
+    with mock.patch.multiple(recovery, WHOLE_BYTES=HEADER_BYTES, STEP_BYTES=1):
         with mock.patch.object(window, "CHUNK_BYTES", PART_BYTES):
             yield
 
 
+def fail_to_append(
+    store: Store, disk: MemoryDisk, records: list[Record], is_torn: bool = False
+) -> None:
+    """Leave a frame for each record after the log's end. The last is partial if `is_torn`."""
+    append, error = disk.append, WriteFailedError("log", 0, "Input/output error")
+
+    def append_and_fail(path: str, content: bytes) -> None:
+        append(path, content[:-1] if is_torn else content)
+        raise error
+
+    failing = dict(append=append_and_fail, truncate=mock.Mock(side_effect=error))
+    with mock.patch.multiple(log, PAYLOAD_BYTES_MAX=0, PACKED_BYTES_MAX=0):
+        with mock.patch.multiple(disk, **failing), pytest.raises(AppendFailedError):
+            store.append(records)
+
+
 class Result(NamedTuple):
-    """What a node takes from a recovery."""
+    """The data, position and holes that a recovery has found."""
 
     states: dict[bytes, tuple[int, bytes]]
     hints: dict[bytes, bytes]
@@ -101,7 +118,8 @@ class Directory:
         for counter in range(1, frames + 1):
             self._append(store, counter, rng, removes=0.5 if counter > frames // 2 else 0.1)
             if store.position == fails_at:
-                self._fail_to_append(store)
+                fail_to_append(store, self.disk, [written_by_a_node(1), written_by_a_node(2)])
+                store.new_incarnation(1000, RANDOM8)
             if counter in snapshot_at:
                 self._snapshot(store, is_cut=rng.random() < 0.5)
             if counter == frames // 2:
@@ -127,19 +145,6 @@ class Directory:
             logged.append(one._replace(state=as_delta(state)) if is_delta else one)
         position = store.append(logged)
         self._history += [(position, one) for one in records]
-
-    def _fail_to_append(self, store: Store) -> None:
-        append, error = self.disk.append, WriteFailedError("log", 0, "Input/output error")
-
-        def append_and_fail(path: str, content: bytes) -> None:
-            append(path, content)
-            raise error
-
-        failing = dict(append=append_and_fail, truncate=mock.Mock(side_effect=error))
-        with mock.patch.multiple(log, PAYLOAD_BYTES_MAX=0, PACKED_BYTES_MAX=0):
-            with mock.patch.multiple(self.disk, **failing), pytest.raises(AppendFailedError):
-                store.append([written_by_a_node(1), written_by_a_node(2)])
-        store.new_incarnation(1000, RANDOM8)
 
     def _snapshot(self, store: Store, is_cut: bool) -> None:
         snapshot, kept = store.begin_snapshot(), [one for one in self._latest() if one.state]

@@ -49,7 +49,7 @@ def every_fault(disk: SimulatedDisk, reads: list[Read], block: int) -> Iterator[
 
 
 class BadBlock:
-    """One fault, which stays with the disk through its copies."""
+    """Inflicts one fault on a disk and on its copies, and counts the reads of all of them."""
 
     def __init__(self, fault: Fault) -> None:
         self._fault, self._reads = fault, 0

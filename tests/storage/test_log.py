@@ -186,7 +186,7 @@ def test_log_segment_is_abandoned_if_it_cannot_be_truncated() -> None:
     assert held(torn) == replayed([record(0)]) and torn.torn_bytes == 100
     disk.room, disk.truncate_fails = None, False
     store.append([record(2)])
-    assert list_segments(disk) == [1, 2]
+    assert list_segments(disk) == [1, 2, 3]
     found = looked_at(disk.killed())
     assert held(found) == replayed([record(0), record(2)])
     assert found.complete and not found.suspect

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import replace
-from itertools import compress, count, zip_longest
+from itertools import compress, count
 from typing import Any, cast
 
 from dynamo_ray.core.node.disk_check import Bookmarks, Verdict
@@ -17,7 +17,7 @@ from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage import quarantine
 from dynamo_ray.storage.codec import Columns, decode_payload
 from dynamo_ray.storage.disk import Disk
-from dynamo_ray.storage.frames import CLOSED, Frame, scan
+from dynamo_ray.storage.frames import CLOSED, Frame, StoreId, first_in_content, scan
 from dynamo_ray.storage.loader import StateLoader
 from dynamo_ray.storage.log import list_segments, segment_path
 from dynamo_ray.storage.markers import FOLDER, SEGMENT_NAME, mark_voted
@@ -94,15 +94,36 @@ def _set_aside(store: Store, disk: Disk, verdict: Verdict, found: Recovery) -> N
 
 def _records_after(store: Store, disk: Disk, position: int) -> Iterator[Columns]:
     """Yield the records of the log's intact frames after `position`."""
-    numbers = list_segments(disk)
-    for number, following in zip_longest(numbers, numbers[1:]):
+    numbers, owner = list_segments(disk), store.owner
+    for at, number in enumerate(numbers, 1):
         # Frames at or beyond the next segment's first position were left by a failed write.
-        stop = first_position_in(disk, store.owner, following) if following else None
-        for one in scan(disk.read(segment_path(number)), store.owner.seed, number):
-            if isinstance(one, Frame) and position < one.position < (stop or OPEN_END):
+        firsts = (first_position_in(disk, owner, later) for later in numbers[at:])
+        stop = next(filter(None, firsts), OPEN_END)
+        if stop != OPEN_END and _may_have_earlier_leftovers(disk, owner, number, position, stop):
+            continue
+        for one in scan(disk.read(segment_path(number)), owner.seed, number):
+            if isinstance(one, Frame) and position < one.position < stop:
                 if one.kind != CLOSED:
                     if columns := decode_payload(one.payload, store.identity.partitions):
                         yield columns
+
+
+def _may_have_earlier_leftovers(
+    disk: Disk, owner: StoreId, number: int, position: int, stop: int
+) -> bool:
+    """Return whether a segment's frames after `position` may be from a write that failed before it.
+
+    That is so if it ends with a failed write, and the segment that told where that began is lost.
+    """
+    following = segment_path(number + 1)
+    if disk.exists(following) and first_in_content(disk.read(following), owner, number + 1):
+        return False
+    if (first_position_in(disk, owner, number) or OPEN_END) > position:
+        return False
+    pieces = scan(disk.read(segment_path(number)), owner.seed, number)
+    return any(
+        one.position >= stop if isinstance(one, Frame) else one.is_truncated for one in pieces
+    )
 
 
 class _KeepingDisk:
