@@ -523,18 +523,22 @@ class Call(Generic[C]):
         window_s: float | None = None,
     ) -> Attempt[C]:
         resends, left_s = self._resends, self._left_s(now)
-        if reason is Reason.LAPSED:  # it takes the lapsed one's place
-            is_first, purpose = resends.causes[reason].is_first, resends.causes[reason].purpose
+        # An earlier release gets the attempt without its beginning, and then without its window.
+        refused = resends.causes[reason] if reason is Reason.FEWER_OPTIONS else None
+        omits_beginning = refused is not None and refused.began is not None
+        if reason is not None and (reason is Reason.LAPSED or omits_beginning):
+            earlier = resends.causes[reason]  # whose place it takes
+            is_first, purpose = earlier.is_first, earlier.purpose
         else:
             is_first, purpose = not resends.tried, reason
             resends.tried.append(to)
-        # An earlier release first gets the attempt without its beginning, and then without a window.
-        refused = resends.causes[reason] if reason is Reason.FEWER_OPTIONS else None
         if window_s is None:
-            has_window = needs_window(message) and (refused is None or refused.began is not None)
+            has_window = needs_window(message) and (refused is None or omits_beginning)
             window_s = self._window_s(to, message, now) if has_window else 0.0
+        # A FLAG is sent only once, so it must not risk a refusal.
         is_own_resend = replies.is_again(message) and not replies.is_again(self.message)
-        began = self.since if is_own_resend and window_s and refused is None else None
+        tells_beginning = is_own_resend and refused is None and purpose is not Reason.FLAG
+        began = self.since if tells_beginning and window_s else None
         terms = left_s, rows, reason, is_first, self.is_traced, purpose, window_s, began
         self._watched = attempt = Attempt(self.coordinators, to, message, now, *terms)
         if window_s:

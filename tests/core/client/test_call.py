@@ -616,6 +616,36 @@ def test_put_is_resent_without_the_retry_flag_to_coordinators_of_an_older_releas
     assert code_of(call.on_reply(Refused(Code.BAD_REQUEST, "no"), PUT)) == Code.UNKNOWN
 
 
+def answer_as_0_10(call: Played, out: list, reply: PutDone) -> tuple[list[str], list]:
+    """Refuse each attempt that tells its beginning. Return who ran the others, and the end."""
+    asked = []
+    while out and isinstance(out[-1], Sent):
+        attempt = call.pending[-1]
+        asked += [attempt.coordinator] * (attempt.began is None)
+        bad = Refused(Code.BAD_REQUEST, "10 fields")
+        out = call.on_reply(reply if attempt.began is None else bad, attempt)
+    return asked, out
+
+
+def test_coordinator_of_0_10_is_sent_the_flag_of_a_hedged_put() -> None:
+    call = Played(PUT, ["c1", "c2"])
+    call.start()
+    first = call.pending[0]
+    call.on_silence("c1")
+    call.on_failure(maybe_applied=True)
+    out = call.on_reply(PutDone([b"unmarked"]), first)
+    for _ in range(50):
+        out = out or call.wake(call.all)
+    asked, out = answer_as_0_10(call, out, PutDone([b"marked"]))
+    assert asked == ["c1"] and out[-1].reply.contexts == [b"marked"]
+
+
+def test_put_without_a_quorum_is_tried_at_only_two_coordinators_of_0_10() -> None:
+    call = Played(PUT, ["c1", "c2", "c3", "c4", "c5"])
+    short = PutDone([None], (Failure(0, Code.UNKNOWN, 2, 1),))
+    assert answer_as_0_10(call, call.start(), short)[0] == ["c1", "c2"]
+
+
 DEGRADED = GetDone([b"stale"], [b"mac"], True)
 FRESH = GetDone([b"fresh"], [b"mac"])
 
