@@ -89,6 +89,8 @@ def with_values(old: Settings, given: Mapping[str, Any]) -> Settings:
         if new[name] <= MAX_BYTES:
             follow("limits.frame_bytes", name, 4 * new[name])
             follow("limits.queued_bytes", name, 4 * new[name])
+    if new["limits.value_bytes"] < before["limits.value_bytes"]:  # stored values must still fit
+        new["limits.frame_bytes"] = max(new["limits.frame_bytes"], old.limits.largest_frame)
     follow("times.timeout_max_s", "times.timeout_s", new["times.timeout_s"])
     follow("times.suspect_s", "times.heartbeat_s", round(6 * new["times.heartbeat_s"], 6))
     return settings_from(nested(new))

@@ -77,6 +77,14 @@ def test_sibling_limit_rises_only_as_far_as_the_frame_size_allows(frame_mib):
     assert new.limits.sibling_bytes == frame_mib * MIB // 2
 
 
+def test_frames_do_not_shrink_with_the_limit_on_values():
+    tight = with_values(
+        Settings(), {"limits.value_bytes": 32 * MIB, "limits.frame_bytes": 64 * MIB}
+    )
+    assert with_values(tight, {"limits.value_bytes": MIB}).limits.frame_bytes == 128 * MIB
+    assert with_values(Settings(), {"limits.value_bytes": 1000}).limits.frame_bytes == 64 * MIB
+
+
 def test_raising_a_setting_raises_its_dependent_settings_unless_they_are_set_explicitly():
     new = changed(OLD, {"limits": {"value_bytes": 5_000_000}, "times": {"timeout_s": 30}})
     assert (new.limits.sibling_bytes, new.times.timeout_max_s) == (16 * MIB, 30)
