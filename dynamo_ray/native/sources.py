@@ -90,7 +90,7 @@ def formats_header() -> str:
         "TTL_MAX_MS": expiry.TTL_MAX_MS,
         "MAX_ENCODED_TTL": expiry.MAX_ENCODED_TTL,
         "MAX_IDLE_MARKS": duplicate_puts.MAX_IDLE_MARKS,
-        "RESENT_LEAD_MS": duplicate_puts.RESENT_LEAD_MS,
+        "RESERVED_MARKS": duplicate_puts.RESERVED_MARKS,
         **{f"SEEN_{kind.name}": kind for kind in duplicate_puts.Seen},
         "SELF_CONTAINED": self_contained.SELF_CONTAINED,
         "MARKED_MS": self_contained.MARKED_MS,

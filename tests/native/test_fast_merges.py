@@ -322,7 +322,9 @@ def test_fast_path_skips_states_that_are_not_canonical() -> None:
 @pytest.mark.parametrize("seed", range(40))
 def test_both_paths_drop_the_same_idle_markers(seed):
     rng = random.Random(seed)
-    marks = [MARK + bytes([number]) * 16 + b"\x04" * 6 for number in range(80)]
+    marks = [
+        MARK + bytes([number]) * 16 + bytes([4 * (number % 8 > 0)]) * 6 for number in range(80)
+    ]
 
     def marked_state(writer):
         # The first marker is of the put that the state holds, and so is not idle.

@@ -66,8 +66,15 @@ def test_get_marks_a_resent_put_even_if_all_owners_have_it(clock, with_fast_path
     answer, has_left = asyncio.run(get(clock, with_fast_path, 2, 3, state))
     marked = puts_seen(Seen.READ, decode_strict(answer).clock)
     assert marked == (set() if kind is Seen.WITH_CONTEXT else {put_id}) and not has_left
-    if kind < Seen.READ and marked:  # it outlasts the markers of the next 10 s
-        assert max(decode(answer).clock.vector.values()) == NOW_MS + 10_001
+
+
+@pytest.mark.parametrize("with_fast_path", [False, True], ids=["python", "c"])
+@pytest.mark.parametrize("is_resent", [False, True])
+def test_marker_of_a_resent_put_has_an_odd_date(clock, with_fast_path, is_resent):
+    state, (put_id,) = siblings(NOW_MS)
+    state = with_mark(state, mark_of(bytes(16), put_id)) if is_resent else state
+    answer, _ = asyncio.run(get(clock, with_fast_path, 2, 1, state))
+    assert max(decode(answer).clock.vector.values()) == NOW_MS + is_resent
 
 
 async def get(clock, with_fast_path, r, holders, state):

@@ -534,8 +534,8 @@ class Replica:
         """Age the caches, and send the copies kept for other nodes to those that are reachable."""
         self._full.clear()
         self.hints.on_tick()
-        self.puts.on_copied(self.in_doubt)
         self.puts.on_tick(now_ms)
+        self.puts.on_copied(self.in_doubt)  # the first tick after the copy dates it
         self.pruned.on_tick(now_ms)
         self.key_index.on_tick(now_ms)
         self.fingerprints.on_tick(now_ms)

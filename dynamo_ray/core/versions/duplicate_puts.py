@@ -51,9 +51,9 @@ TIME_BYTES = 6
 # The limit per clock on marks whose put has no version left. It is needed because repair/reap.py
 # removes no marks while a node is down, and none from a shared value in use.
 MAX_IDLE_MARKS = 64
-# A reader dates the mark of a resent put this much later. The put's first attempt may still be on
-# its way, and would replace the reader's write if newer marks had displaced this one.
-RESENT_LEAD_MS = 10_000
+# Of those, this many places are reserved for a reader's marks of resent puts. Such a put's first
+# attempt may still be on its way, and without the mark it would replace the reader's write.
+RESERVED_MARKS = 32
 _PUT_ID = slice(NODE_BYTES, NODE_BYTES + 16)
 _ENDING_BYTES = WRITER_BYTES - _PUT_ID.stop
 _REPLACED = b"\xff" * _ENDING_BYTES
@@ -88,8 +88,8 @@ def mark_of(put_id: bytes, stored_id: bytes, kind: int = Seen.WITHOUT_CONTEXT) -
 
 
 def read_mark(version: Version, is_resent: bool) -> Dot:
-    time_ms = version.wall_ms + is_resent * RESENT_LEAD_MS
-    return Dot(MARK + version.put_id + Seen.READ.ending, max(1, time_ms))
+    """Return a reader's marker of a put. Its date is odd if the put was resent."""
+    return Dot(MARK + version.put_id + Seen.READ.ending, max(1, version.wall_ms | is_resent))
 
 
 def replaced_mark(stored_id: bytes, time_ms: int) -> Dot:
@@ -307,7 +307,7 @@ def normalize_marks(state: bytes) -> bytes:
     """Return a key's merged `state` with its deduplication markers cleaned up.
 
     A marker is a dummy vector clock entry that holds the id of a retried put. Of the markers whose
-    put is no longer stored, only the newest MAX_IDLE_MARKS are kept.
+    put is no longer stored, MAX_IDLE_MARKS are kept: those with a reserved place, and the newest.
 
     Markers can make reads hide a version. If they would hide every version, they are overridden,
     so that the key does not appear empty.
@@ -318,8 +318,12 @@ def normalize_marks(state: bytes) -> bytes:
     if held and held <= replaced_puts(before.clock):
         vector |= _shown_marks(held, before.clock)
     idle = [one for one in vector if is_mark(one) and one[_PUT_ID] not in held]
-    for one in sorted(idle, key=lambda one: (vector[one], one))[:-MAX_IDLE_MARKS]:
-        del vector[one]
+    if (excess := len(idle) - MAX_IDLE_MARKS) > 0:
+        idle.sort(key=lambda one: (vector[one], one))
+        of_resent = [one for one in idle if one.endswith(Seen.READ.ending) and vector[one] % 2]
+        reserved = set(of_resent[-RESERVED_MARKS:])
+        for one in [one for one in idle if one not in reserved][:excess]:
+            del vector[one]
     if vector == before.clock.vector:
         return state
     return encode(State(Clock(vector, before.clock.beyond), decode(state).versions))

@@ -14,8 +14,7 @@ static bool add_mark(Pending *req, Slice *bytes, const Version *version, bool is
     memcpy(mark + NODE_ID_SIZE, put_id_of(version), PUT_ID_SIZE);
     memset(mark + NODE_ID_SIZE + PUT_ID_SIZE, SEEN_READ,
            WRITER_ID_SIZE - NODE_ID_SIZE - PUT_ID_SIZE);
-    uint64_t lead_ms = is_resent ? RESENT_LEAD_MS : 0;
-    uint64_t time_ms = read_u64(version->fields + WALL_IN_VERSION) + lead_ms;
+    uint64_t time_ms = read_u64(version->fields + WALL_IN_VERSION) | is_resent;
     write_u64(mark + WRITER_ID_SIZE, Py_MAX(1, time_ms));
     State old = state_of(*bytes);
     size_t index = 0;

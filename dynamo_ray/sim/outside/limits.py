@@ -11,7 +11,7 @@ from itertools import chain
 
 from dynamo_ray.sim.outside.calls import FOREVER, OK, SECOND, BackedUp, Call, Change, Get, Put
 
-NOTICE_US = 2 * SECOND  # a node dates the end of a copy by its ticks, which are this rare if idle
+NOTICE_US = 2 * SECOND  # an idle node ticks once a second, and two ticks date the end of a copy
 HEDGE_US = 10_000  # guide.md: a call "is also sent to another after ... at least 10 ms"
 MISDATED = "the value may expire early"
 SPARED = "may remain beside a write that may have replaced it"

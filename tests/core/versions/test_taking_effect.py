@@ -250,8 +250,9 @@ def test_first_attempt_needs_no_more_reports_than_its_quorum():
 def copy(node, later_s, partition=OWNED):
     """Let `node` copy a partition, and `later_s` pass."""
     node.owned, node.doubted = frozenset({OWNED, FOREIGN}), frozenset({partition})
-    node.on_tick(0, frozenset())
+    node.on_tick(-1000, frozenset())
     node.doubted = frozenset()
+    node.on_tick(0, frozenset())
     node.on_tick(1000 * later_s, frozenset())
 
 
@@ -296,7 +297,7 @@ def test_resend_spares_its_successor_if_a_new_owner_has_taken_the_place_of_a_wit
     assert b"done" in owners.shown(B, C) and b"done" in owners.settled()
 
 
-@pytest.mark.parametrize("later_ms", [1, 9000])
+@pytest.mark.parametrize("later_ms", [2, 10**6])
 def test_markers_of_later_updates_do_not_let_a_late_first_attempt_undo_a_write(later_ms):
     owners = Owners()
     owners.attempt(b"pending", (B, C), again=True)
@@ -308,6 +309,18 @@ def test_markers_of_later_updates_do_not_let_a_late_first_attempt_undo_a_write(l
     owners.ask(A, merge_of(KEY, normalize_marks(state)))
     owners.attempt(b"pending", (A, B, C))
     assert owners.settled() == [b"done"]
+
+
+def test_markers_of_resent_puts_leave_room_for_newer_ones():
+    state = with_old(None).state(A)
+    for number in range(MAX_IDLE_MARKS):
+        mark = mark_of(bytes(16), b"%16d" % number, Seen.READ)
+        state = with_mark(state, mark._replace(counter=2 * number + 1))
+    newer = [b"newer %10d" % number for number in range(MAX_IDLE_MARKS)]
+    for number, put_id in enumerate(newer):
+        state = with_mark(state, replaced_mark(put_id, NOW + number))
+    kept = marked_puts(decode(normalize_marks(state)).clock)
+    assert kept == {*newer[32:], *(b"%16d" % number for number in range(32, 64))}
 
 
 @pytest.mark.parametrize("count, is_spared", [(MAX_IDLE_MARKS - 1, False), (MAX_IDLE_MARKS, True)])
