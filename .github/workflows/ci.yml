@@ -13,13 +13,13 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # the upgrade tests run earlier commits
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.11"
-      - uses: mamba-org/setup-micromamba@v2 # for the S3 server of the backup tests
+      - uses: mamba-org/setup-micromamba@v3 # for the S3 server of the backup tests
       - run: .ci/run
         env:
           PYTHON: python3.11

@@ -21,10 +21,10 @@ jobs:
           - { runner: macos-15, python: "3.13" }
           - { runner: ubuntu-24.04, python: "3.14" }
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v7
         with:
           python-version: ${{ matrix.python }}
       - run: make test PYTHON=python${{ matrix.python }}

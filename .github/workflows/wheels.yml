@@ -20,8 +20,8 @@ jobs:
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm, macos-15]
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.13"
       - run: python -m pip install build cibuildwheel==4.4.0 twine
@@ -29,7 +29,7 @@ jobs:
       # Building from the source archive shows that it is complete.
       - run: cibuildwheel --config-file '{package}/.ci/cibuildwheel.toml' --output-dir build/packages build/packages/*.tar.gz
       - run: twine check --strict build/packages/*
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: ${{ runner.os }}-${{ runner.arch }}
           path: build/packages/
