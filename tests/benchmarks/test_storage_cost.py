@@ -50,6 +50,7 @@ def test_memory_overhead_per_key_is_below_target(
 
 
 @needs_fast_path
+@pytest.mark.skipif(not Path("/proc/self/statm").exists(), reason="memory is read from /proc")
 def test_linearizable_key_uses_at_most_250_bytes_of_memory_when_written_or_recovered(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import reduce
+from inspect import signature
 
 import pytest
 import typer
@@ -39,7 +40,7 @@ def test_every_number_with_a_fraction_is_a_duration_with_units_or_a_weight() -> 
     for path in paths_of(whole):
         command = reduce(lambda group, name: group.commands[name], path.split(), whole)
         for one in command.params:
-            hint = command.callback.__annotations__.get(one.name)
+            hint = getattr(signature(command.callback).parameters.get(one.name), "annotation", None)
             if hint in (float, float | None) and one.name not in NOT_TIMES:
                 assert one.process_value(typer.Context(command), "0.05m") == 3, (path, one.name)
                 assert "10m" in one.help

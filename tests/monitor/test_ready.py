@@ -95,7 +95,8 @@ def test_probe_imports_neither_the_commands_nor_the_store(pod, verdict, code, sa
     assert (done.returncode, done.stdout) == (code, said)
     imported = {line.split()[-1] for line in done.stderr.splitlines()}
     assert "dynamo_ray.monitor.ready" in imported
-    assert not imported & {"typer", "dataclasses", "subprocess", "dynamo_ray.core.membership"}
+    assert not imported & {"typer", "subprocess", "dynamo_ray.core.membership"}
+    assert "dataclasses" not in imported or sys.version_info >= (3, 14)  # where `logging` does
 
 
 @pytest.mark.extended
