@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import count
@@ -13,11 +13,12 @@ from unicodedata import normalize
 
 from dynamo_ray.client.bulk_write import BulkInput, Item, Refusal
 from dynamo_ray.rows.encoding import *  # noqa: F403 (programs import these names from here)
-from dynamo_ray.rows.encoding import DECOMPOSED, KEPT_BYTES, UNUSUAL_KEYS, RowEncoder
+from dynamo_ray.rows.encoding import DECOMPOSED, KEPT_BYTES, UNUSUAL_KEYS, RowEncoder, lookup
 
 from ..add_ons.redis_databases import Destination
 from ..exits import UsageError
 from .dump_rows import KEYS, DumpError, Origin, PairItem, dump_item, has_duration, origin_of
+from .ignored_fields import IgnoredFields
 
 DUMP_SCHEMA = "dynamo_ray.dump/1"
 SET_ENCODING = "specify --encoding (cp1252 for most Windows and Excel files)"
@@ -182,6 +183,8 @@ class Converter:
         self._of_dump: Columns | None = None
         self._origin, self._dump = Origin.TABLE, next(_DUMPS)
         self._has_whole_rows = False
+        self._ignored = IgnoredFields(notes)
+        self._checked: Set[str] = set()  # the fields of the previous row
 
     def begin_dump(self, has_exact_keys: bool = False) -> None:
         """Take note of a dump's header."""
@@ -213,6 +216,24 @@ class Converter:
         if origin is Origin.PAIR and not asked.value and not asked.key:
             self._notes[PAIRS] = 0
         return asked
+
+    def note_ignored(self, names: Iterable[str]) -> None:
+        """Add a note for each of these fields that looks like a lifetime or a database."""
+        columns = self.columns
+        is_explained = columns.is_dump or NO_EXPIRY in self._notes
+        self._ignored.check(names, (*columns.keys, columns.value, "expiry_ms" * is_explained))
+
+    def _note_ignored_in(self, row: dict[str, Any]) -> None:
+        """Check the fields of a row, and of the objects on the paths to its key and value."""
+        if row.keys() != self._checked:
+            self._checked = set(row)
+            self.note_ignored(row)
+        used = (*self.columns.keys, self.columns.value or "")
+        for path in used:
+            while "." in path:
+                path = path.rpartition(".")[0]
+                if isinstance(inner := lookup(row, path), dict):
+                    self.note_ignored(f"{path}.{name}" for name in inner)
 
     def item(
         self,
@@ -256,6 +277,7 @@ class Converter:
             if columns.is_dump:  # its keys are as they were meant
                 self._encoder.notes -= {DECOMPOSED, *UNUSUAL_KEYS}
             self._notes.update(self._encoder.notes)
+        self._note_ignored_in(row)
         if self._origin is Origin.PAIR and not columns.value:
             pair = PairItem(key, value)
             pair.is_asked_for = bool(self._asked.key)

@@ -18,6 +18,7 @@ from dynamo_ray.client.bulk_write import BulkInput, Item, Refusal
 from dynamo_ray.rows.encoding import NON_FINITE_NOTE, PANDAS, Decoder, lookup
 
 from ..exits import CommandError
+from . import batch_writes
 from .dump_rows import FIELDS, DumpError
 from .inputs import TextSource
 from .items import DOUBTFUL, DUMP_SCHEMA, Columns, Converter, SizeLimits, is_name, printable
@@ -30,6 +31,7 @@ from .typed_json import (
     WRAPPED,
     dynamodb_item,
     is_dynamodb_change,
+    is_dynamodb_delete,
     is_dynamodb_key,
     mongodb_value,
 )
@@ -54,6 +56,7 @@ SCAN = re.compile(
 )
 MORE_PAGES = "the scan's output ends before the table does, so items are missing"
 CHANGES = "this is a change from an incremental DynamoDB export; load a full export instead"
+DELETE = "this is a DeleteRequest, but `load` only writes; remove the key with `dynamo-ray delete`"
 NOT_AN_ITEM = "the key has a DynamoDB type, but another field has no valid one; correct that field"
 
 
@@ -101,6 +104,8 @@ class JsonSource(TextSource):
     def _is_document(self, line: str) -> bool:
         if line.lstrip()[:1] == "[" or line.strip() == "{" or SCAN.match(line.lstrip()):
             return True
+        if batch_writes.may_begin(line.strip()):
+            return True
         with suppress(ValueError, RecursionError):
             _, end = self._decoder.raw_decode(line, _skip_separators(line, 0))
             return bool(MORE_OBJECTS.match(line, end))
@@ -120,6 +125,7 @@ class JsonSource(TextSource):
     def _document(self, number: int, text: str) -> Iterator[BulkInput]:
         limit, line_end = self._text.max_line, self._text.line_end
         at, depth, at_eof, in_scan = 0, 0, False, False
+        batches = batch_writes.Batches(self.notes)
         while True:
             between = text[at : (start := _skip_separators(text, at))]
             depth += between.count("[") - between.count("]")
@@ -129,6 +135,15 @@ class JsonSource(TextSource):
                 number += text.count(line_end, at, scan.end())
                 at, in_scan = scan.end(), True
                 continue
+            if not in_scan and not depth:
+                if batches.open_braces and len(text) - at < batch_writes.LOOK_AHEAD and not at_eof:
+                    more = self._text.read(CHUNK_CHARS)
+                    text, at, at_eof = text[at:] + more, 0, not more
+                    continue
+                if (end := batches.skip(text, at)) > at:
+                    number += text.count(line_end, at, end)
+                    at = end
+                    continue
             is_summary = in_scan and not depth
             if is_summary and text[at : at + 1] not in ("", "{"):  # the fields after the items
                 text, at = "{" + text[at:], 0
@@ -165,12 +180,15 @@ class JsonSource(TextSource):
             number += text.count(line_end, at, end)
             at = end
             self._text.begin_row()
-        if depth > 0 or in_scan:
+        if depth > 0 or in_scan or batches.open_braces:
             yield Refusal(f"line {number}", "the array is not closed; the file may be truncated")
 
     def _row(self, where: str, row: Any, text: str) -> Iterator[BulkInput]:
         if not isinstance(row, dict):
             yield Refusal(where, "the row is not a JSON object")
+            return
+        if is_dynamodb_delete(row) and None in self._key_of(row):
+            yield Refusal(where, DELETE)
             return
         is_first, self._has_rows = not self._has_rows, True
         if row.get("schema") == DUMP_SCHEMA:

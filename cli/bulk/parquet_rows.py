@@ -108,6 +108,7 @@ class ParquetSource(Source):
         columns = replace(columns, partition=partition)
         columns = columns.resolve([*names, *self._index], has_paths=True)
         self._converter.columns = columns
+        self._converter.note_ignored(names)  # the rows have only the columns that are stored
         self._readers: dict[str, ColumnReader] = {}
         self._int96: list[str] = []  # the columns that contain INT96 times
         for field, leaves in self._leaves(writer):

@@ -72,6 +72,8 @@ DYNAMODB_TYPES: dict[str, Callable[[Any], Any]] = {
 
 def dynamodb_item(row: dict[str, Any]) -> dict[str, Any] | None:
     """Return the plain attributes of a DynamoDB item, or None if `row` is not one."""
+    if row.keys() == {"PutRequest"} and isinstance(row["PutRequest"], dict):
+        row = row["PutRequest"] if "Item" in row["PutRequest"] else row
     is_wrapped = "Item" in row and row.keys() <= {"Item", "ConsumedCapacity"}
     for item in (row["Item"], row) if is_wrapped else (row,):
         if isinstance(item, dict) and isinstance(next(iter(item.values()), None), dict):
@@ -92,6 +94,12 @@ def is_dynamodb_key(value: Any) -> bool:
 def is_dynamodb_change(row: dict[str, Any]) -> bool:
     """Return whether `row` is a change record from an incremental DynamoDB export."""
     return "Metadata" in row and isinstance(row.get("Keys"), dict)
+
+
+def is_dynamodb_delete(row: dict[str, Any]) -> bool:
+    """Return whether `row` is the request of a batch write that deletes an item."""
+    request = row.get("DeleteRequest") if len(row) == 1 else None
+    return isinstance(request, dict) and request.keys() == {"Key"}
 
 
 def _date(value: Any) -> str:
