@@ -106,10 +106,12 @@ def _msgpack_decode(data: bytes) -> Any:
 def _arrow_encode(value: Any) -> bytes:
     import pyarrow as pa
 
+    from dynamo_ray.codecs.compacting import compact_table
+
     table = value if isinstance(value, pa.Table) else pa.table(value)
     sink = pa.BufferOutputStream()
     with pa.ipc.new_stream(sink, table.schema) as writer:
-        writer.write_table(table)
+        writer.write_table(compact_table(table))
     return bytes(sink.getvalue().to_pybytes())
 
 
@@ -132,9 +134,9 @@ def _objects_decode(data: bytes) -> Any:
 
 
 def _cloudpickle_encode(value: Any) -> bytes:
-    import cloudpickle
+    from dynamo_ray.codecs import pickling
 
-    return bytes(cloudpickle.dumps(value))
+    return pickling.encode(value)
 
 
 def _cloudpickle_decode(data: bytes) -> Any:

@@ -20,7 +20,7 @@ from uuid import UUID
 
 import msgpack
 
-from dynamo_ray.codecs import arrays, tables, times
+from dynamo_ray.codecs import arrays, references, tables, times
 from dynamo_ray.errors import BadRequestError, WrongTypeError
 
 # No UTF-8, JSON, msgpack, pickle or Arrow stream starts with 0xC1.
@@ -189,6 +189,8 @@ def _to_documents(values: Any, buffers: list[memoryview], depth: int) -> Any:
 
 
 def _advice(kind: type) -> str:
+    if advice := references.advice(kind):
+        return advice
     is_record = is_dataclass(kind) or hasattr(kind, "model_fields") or hasattr(kind, "_fields")
     if is_record or issubclass(kind, Enum):
         return f"use a type as the codec, such as codec={kind.__name__} or list[{kind.__name__}]"

@@ -34,10 +34,12 @@ def to_buffer(table: Any) -> memoryview:
     """Return `table` as an IPC stream. Raises ValueError if a reader would refuse it."""
     import pyarrow as pa
 
+    from dynamo_ray.codecs.compacting import compact_table
+
     sink = pa.BufferOutputStream()
     # Explicit options keep environment variables from selecting an older format.
     with pa.ipc.new_stream(sink, table.schema, options=pa.ipc.IpcWriteOptions()) as writer:
-        writer.write_table(table)
+        writer.write_table(compact_table(table))
     stream = sink.getvalue()
     _read(stream)
     return memoryview(stream)

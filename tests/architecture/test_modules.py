@@ -59,6 +59,7 @@ PRIVATE_RAY = re.compile(
 )
 
 UNPICKLING = {"pickle", "cloudpickle", "marshal", "shelve", "dill"}
+CLOUDPICKLE_CODEC = {"dynamo_ray/codecs/__init__.py", "dynamo_ray/codecs/pickling.py"}
 UNPICKLING_CALLS = {"eval", "exec", "yaml.load", "yaml.unsafe_load", "yaml.full_load"}
 EMPTY_WORDS = {"util", "helper", "manager"}
 EMPTY_FILE_NAMES = {"data", "info", "process", "misc", "common", *EMPTY_WORDS}
@@ -168,7 +169,7 @@ def repeatable(module: Module) -> Complaints:
 
 
 def nothing_is_unpickled(module: Module) -> Complaints:
-    if not module.is_product or module.path == "dynamo_ray/codecs/__init__.py":
+    if not module.is_product or module.path in CLOUDPICKLE_CODEC:
         return
     for line, name in module.imports:
         if name.split(".")[0] in UNPICKLING:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import pickle
+import re
 from collections.abc import Iterator
 from dataclasses import dataclass, make_dataclass
 from datetime import UTC, date, datetime, time
@@ -130,6 +131,18 @@ def test_dataset_is_read_back_with_the_same_columns_and_types(
 ) -> None:
     store.write(EVERY[:1], EVERY[1:], EVERY[:0], codec=codec)
     assert_same(store.read(codec=codec), EVERY)
+
+
+@pytest.mark.parametrize("codec", [None, "objects", "cloudpickle"])
+def test_row_is_stored_without_the_text_of_other_rows(store: Store, codec: str | None) -> None:
+    mails = pa.array([f"customer-{n}@example.org" for n in range(3)])
+    columns = {"view": mails.cast(pa.string_view()), "category": mails.dictionary_encode()}
+    if codec:
+        whole = pa.table(columns)
+        columns["table"] = object_column([whole[n : n + 1] for n in range(3)])
+    store.write({"id": [0, 1, 2], **columns}, codec=codec)
+    found = {key: {*re.findall(rb"customer-(\d)", one)} for key, one in store.stored().items()}
+    assert found == {"0": {b"0"}, "1": {b"1"}, "2": {b"2"}}
 
 
 def test_rows_stored_by_an_earlier_release_are_read(store: Store) -> None:
