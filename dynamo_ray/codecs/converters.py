@@ -14,7 +14,7 @@ from enum import Enum
 from pathlib import PurePath
 from typing import Any
 
-from dynamo_ray.codecs import arrays, objects, times
+from dynamo_ray.codecs import arrays, objects, tensors, times
 from dynamo_ray.codecs.redefined import has_same_name
 
 
@@ -84,6 +84,8 @@ class Leaf(Converter):
             if not value.shape and value.dtype.kind in "biufU" and value.dtype.char != "g":
                 return self.convert(value.item(), storing)
         if isinstance(value, PurePath) and isinstance(value, self.kind):
+            return value
+        if tensors.is_tensor(type(value)) and isinstance(value, self.kind):  # a parameter
             return value
         if times.unfrozen(type(plain := times.from_pandas(value))) is times.unfrozen(self.kind):
             return plain

@@ -20,7 +20,7 @@ from uuid import UUID
 
 import msgpack
 
-from dynamo_ray.codecs import arrays, references, tables, times
+from dynamo_ray.codecs import arrays, references, tables, tensors, times
 from dynamo_ray.errors import BadRequestError, WrongTypeError
 
 # No UTF-8, JSON, msgpack, pickle or Arrow stream starts with 0xC1.
@@ -55,6 +55,7 @@ class Tag(IntEnum):
     ORDERED_DICT = 19
     COUNTER = 20
     DEFAULT_DICT = 21
+    TENSOR = 22
 
 
 class ModelFields(dict[str, Any]):
@@ -108,7 +109,9 @@ def encode(value: Any) -> bytes:
 def is_leaf_type(kind: type) -> bool:
     """Return whether `kind` is a non-container type that the "objects" codec can store."""
     kind = times.unfrozen(kind)
-    return kind in PLAIN or kind in _FIELDS or arrays.is_numpy(kind) or tables.is_table(kind)
+    if kind in PLAIN or kind in _FIELDS:
+        return True
+    return arrays.is_numpy(kind) or tables.is_table(kind) or tensors.is_tensor(kind)
 
 
 def _pack(document: Any) -> bytes:
@@ -165,6 +168,9 @@ def _to_document(value: Any, buffers: list[memoryview], depth: int) -> Any:
     elif tables.is_table(kind):
         buffers.append(tables.to_buffer(value))
         tag, fields = Tag.TABLE, [len(buffers[-1])]
+    elif tensors.is_tensor(kind):
+        # Its data is no buffer, because a tensor can be a key or a set's item, which are reordered.
+        tag, fields = Tag.TENSOR, tensors.to_fields(value)
     elif (plain := times.from_pandas(value)) is not value:
         return _to_document(plain, buffers, depth)
     else:
@@ -191,9 +197,13 @@ def _to_documents(values: Any, buffers: list[memoryview], depth: int) -> Any:
 def _advice(kind: type) -> str:
     if advice := references.advice(kind):
         return advice
+    if any(map(tensors.is_tensor, kind.__mro__)):
+        return "convert it to a plain tensor, such as with .as_subclass(torch.Tensor)"
     is_record = is_dataclass(kind) or hasattr(kind, "model_fields") or hasattr(kind, "_fields")
     if is_record or issubclass(kind, Enum):
         return f"use a type as the codec, such as codec={kind.__name__} or list[{kind.__name__}]"
+    if hasattr(kind, "state_dict"):
+        return "store its .state_dict()"
     if kind.__name__ in ("DataFrame", "RecordBatch"):
         return "convert it with pyarrow.table()"
     if kind.__name__ in ("NaTType", "NAType"):
@@ -289,6 +299,8 @@ class _Reader:
                 return arrays.scalar_from_fields(dtype, data)
             case [Tag.TABLE, int(size)]:
                 return tables.from_buffer(self._take(size))
+            case [Tag.TENSOR, str(dtype), list(shape), bool(parameter), bool(grad), bytes(data)]:
+                return tensors.from_fields(dtype, shape, parameter, grad, data)
             case [Tag.DATETIME, str(text), int(fold), zone]:
                 return datetime.fromisoformat(text).replace(fold=fold, tzinfo=times.to_zone(zone))
             case [Tag.TIME, str(text), int(fold), zone]:

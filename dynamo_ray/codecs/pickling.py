@@ -121,6 +121,12 @@ def _has_gaps(dtype: Any) -> bool:
     return used != dtype.itemsize or any(_has_gaps(field.base) for field in fields)
 
 
+def _tensor(tensor: Any) -> Any:
+    from dynamo_ray.codecs.tensors import without_rest_of_storage
+
+    return without_rest_of_storage(tensor)
+
+
 # Tables, data frames and parameters are pickled as these parts.
 _COMPACTORS: dict[tuple[str, str], Callable[[Any], Any]] = {
     ("pyarrow", "Array"): _arrow_array,
@@ -132,4 +138,5 @@ _COMPACTORS: dict[tuple[str, str], Callable[[Any], Any]] = {
     ("polars", "DataFrame"): _polars_frame,
     ("numpy", "ndarray"): _records,
     ("numpy", "void"): _records,
+    ("torch", "Tensor"): _tensor,
 }

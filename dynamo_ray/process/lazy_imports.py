@@ -14,7 +14,7 @@ from time import sleep
 from typing import Any
 
 # The packages whose modules a client or a codec may import at any time.
-PACKAGES = frozenset({"dynamo_ray", "msgpack", "pyarrow", "cloudpickle", "encodings"})
+PACKAGES = frozenset({"dynamo_ray", "msgpack", "pyarrow", "cloudpickle", "torch", "encodings"})
 IMPORT_S = 30.0
 POLL_S = 0.005
 

@@ -159,6 +159,7 @@ EXTERNAL: dict[str, set[str]] = {
     "typing_extensions": {"resolvers"},  # only for type checkers
     "numpy": {"rows", "codecs"},
     "pydantic": {"codecs"},
+    "torch": {"codecs"},
     "greenlet": {"sim.virtual"},
     "lupa": {"redis"},
     "uvloop": {"wire", "client", "cluster", "testing"},

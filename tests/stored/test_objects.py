@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
@@ -12,6 +13,7 @@ from zoneinfo import ZoneInfo
 import numpy as np
 import pyarrow as pa
 import pydantic
+import pytest
 
 from dynamo_ray import codec
 
@@ -65,3 +67,17 @@ def test_paths_collections_and_unset_fields_keep_their_stored_form() -> None:
     back = codec(Patch).decode(stored := (SAMPLES / "patch").read_bytes())
     assert (repr(back), back.model_fields_set) == (repr(PATCH), {"parts"})
     assert codec(Patch).encode(PATCH) == stored
+
+
+def test_tensors_keep_their_stored_form(monkeypatch: pytest.MonkeyPatch) -> None:
+    """This needs no torch. tests/codecs/test_tensors.py reads and writes the sample with it."""
+    stored = (SAMPLES / "tensors").read_bytes()
+    monkeypatch.setitem(sys.modules, "torch", None)
+    with pytest.raises(ValueError, match=r"holds a PyTorch tensor.*; install it"):
+        codec("objects").decode(stored)
+    monkeypatch.setattr("dynamo_ray.codecs.tensors.from_fields", lambda *fields: fields)
+    assert codec("objects").decode(stored) == [
+        ("bfloat16", [2, 2], False, False, bytes.fromhex("803f 00c0 003f 4040")),
+        ("float32", [1], True, True, bytes.fromhex("0000c03f")),
+        ("bool", [], False, False, b"\x01"),
+    ]
