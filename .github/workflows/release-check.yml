@@ -20,7 +20,9 @@ jobs:
       - uses: actions/setup-python@v7
         with:
           python-version: |
+            3.14
             3.13
+            3.12
             3.11
       - uses: mamba-org/setup-micromamba@v3
       # Root may create namespaces and cut the connections of other processes.

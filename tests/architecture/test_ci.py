@@ -28,7 +28,7 @@ REAL = ("Makefile", ".ci/run", ".ci/release-check", ".ci/stages", ".ci/when-idle
 FAKE = (
     ".ci/setup .ci/sanitize .ci/install-plain .ci/with-python .ci/with-ray .ci/conda-tool"
     " .ci/debian-tool .venv/bin/python .venv/bin/dynamo-ray .venv/bin/clang-format bin/spin"
-    " bin/apt-get"
+    " bin/apt-get .ci/test-with-python"
 ).split()
 PROGRAM = """#!/usr/bin/env bash
 call="${0##*/} ${*@Q}"
@@ -165,6 +165,20 @@ def test_stage_can_run_alone_and_a_wrong_name_is_refused(checkout):
 def test_stage_of_slow_tests_does_not_pass_with_a_skip(checkout):
     has_passed, table = checkout.run("make", "release-check", "stages=pods", SKIPS="pods")
     assert not has_passed and re.search(r"FAILED.*\n    2 skipped .* needs root", table["pods"])
+
+
+def test_release_check_runs_make_test_with_each_supported_python(checkout):
+    supported = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
+    has_passed, table = checkout.run("make", "release-check", FAILS="test-with-python '3.14'")
+    assert re.findall(r"test-with-python '(.*)'", checkout.calls) == supported
+    assert not has_passed and failed(table) == ["python-3.14"]
+    assert checkout.run("make", "release-check", "stages=python-3.14")[0]
+
+
+def test_stage_of_tensors_says_so_if_torch_cannot_be_installed(checkout):
+    faults = {"FAILS": "torch==", "SKIPS": "test_tensors"}
+    has_passed, table = checkout.run("make", "release-check", "stages=torch", **faults)
+    assert has_passed and re.search(r"(?s)2 skipped.*could not be installed", table["torch"])
 
 
 def test_failed_seeds_are_tried_again(checkout):
