@@ -19,7 +19,7 @@ from dynamo_ray.errors import WrongTypeError
 
 
 def encode(value: Any) -> bytes:
-    """Return the pickle of `value`. Raises WrongTypeError if it holds a reference of Ray."""
+    """Return the pickle of `value`. Raises WrongTypeError if it holds an ObjectRef."""
     with io.BytesIO() as file:
         _Pickler(file).dump(value)
         return file.getvalue()

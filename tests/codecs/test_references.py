@@ -1,4 +1,4 @@
-"""No codec stores Ray's references, whose reader could wait for ever."""
+"""No codec stores Ray's references to objects, whose reader could wait for ever."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_own_class_with_the_name_of_a_reference_is_pickled():
 @pytest.mark.ray
 @pytest.mark.slow
 @pytest.mark.usefixtures("ray_here")
-def test_live_references_are_refused():
+def test_live_reference_is_refused_but_an_actors_handle_works():
     import ray
 
     @ray.remote(num_cpus=0)
@@ -42,12 +42,15 @@ def test_live_references_are_refused():
         def count(self):
             return 1
 
+    @ray.remote(num_cpus=0)
+    def use(stored):
+        return ray.get(codec("cloudpickle").decode(stored).count.remote(), timeout=30)
+
     actor = Counter.remote()
     try:
         assert_refused(ray.put(1), r"ray\.get\(\)")
         assert_refused(actor.count.remote(), r"ray\.get\(\)")
-        assert_refused(actor, r"ray\.get_actor\(\)")
-        with pytest.raises(WrongTypeError, match=r"ray\.get_actor\(\)"):
-            codec("cloudpickle").encode(actor.count)
+        stored = codec("cloudpickle").encode(actor)
+        assert ray.get(use.remote(stored), timeout=60) == 1
     finally:
         ray.kill(actor)
