@@ -29,6 +29,7 @@ UNSET = (
     "RAY_ADDRESS",
     encryption.ENVIRONMENT,
     encryption.AUTHORITY,
+    encryption.TLS_NAME,
     host.ENVIRONMENT,
 )
 TEMPORARY = tempfile.gettempdir()

@@ -89,11 +89,13 @@ class EncryptionInfo:
     """The encryption method for connecting to a member, and the CA certificate to trust, if any.
 
     `is_fixed` is True if the user configured the method. A server cannot override a fixed method.
+    Its certificate must then be for the dialled host, or for one of `names`.
     """
 
     how: str
     authority: bytes = b""
     is_fixed: bool = False
+    names: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)

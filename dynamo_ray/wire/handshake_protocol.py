@@ -43,6 +43,7 @@ from dynamo_ray.wire.tls.encryption import (
     REJECTED_HINT,
     TLS_ERRORS,
     channel_binding,
+    check_names,
     client_context,
     is_tls_error,
     known_encryption,
@@ -234,11 +235,13 @@ class _Attempt:
             tcp_socket = await runtime.connect(*self._address)
             self._on_reached()
             protocol = self._new_protocol(future, encryption)
-            if context is None:
+            if encryption is None or context is None:
                 transport = await open_transport(protocol, tcp_socket)
             else:
                 await TlsTransport(protocol, context, self._address[0]).start(tcp_socket)
                 transport = protocol.transport
+                if encryption.names:
+                    check_names(transport, self._address, encryption.names)
             connection = await future
             return connection
         except CertificateError as error:

@@ -6,11 +6,12 @@ import logging
 import os
 import ssl
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
 from hashlib import sha256
+from ipaddress import ip_address
 from math import inf
 from pathlib import Path
 
@@ -184,16 +185,29 @@ def key_warnings(path: str) -> Iterator[str]:
             yield f"every user of this machine can use the key {path} (mode {mode:o}); chmod 600 it"
 
 
-def trust_context(authority: bytes, where: str = SENT_CA) -> ssl.SSLContext:
+def trust_context(
+    authority: bytes, where: str = SENT_CA, checks_name: bool = False
+) -> ssl.SSLContext:
     """Return a client TLS context that trusts the CA certificate `authority`, given as PEM.
 
     Raises CertificateError if it is invalid. `where` names the certificate's source in that error.
     """
     context = _context(ssl.PROTOCOL_TLS_CLIENT, authority, where)
-    # A forwarded port has an address that no certificate names. The member must still prove that
-    # it holds the cluster's secret, and that proof covers its certificate.
-    context.check_hostname = False
+    context.check_hostname = checks_name
     return context
+
+
+def is_for(alt_names: Collection[tuple[str, str]], name: str) -> bool:
+    """Return whether a certificate with this subjectAltName is for a host name or IP address."""
+    try:
+        address = ip_address(name)
+    except ValueError:
+        name = name.lower().removesuffix(".")
+        label, _, domain = name.partition(".")
+        accepted = {name, f"*.{domain}"} if label and "." in domain else {name}
+        return any(kind == "DNS" and one.lower() in accepted for kind, one in alt_names)
+    addresses = (one for kind, one in alt_names if kind == "IP Address" and one != "<invalid>")
+    return address in map(ip_address, addresses)
 
 
 def _context(protocol: int, authority: bytes, where: str) -> ssl.SSLContext:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import ssl
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from hashlib import sha256
 from typing import Any
@@ -28,6 +28,7 @@ from dynamo_ray.wire.tls.certificates import (
     OTHER_ADDRESS,
     OTHER_AUTHORITY,
     OTHER_NAME,
+    is_for,
     load_certificates,
     read_file,
     ssl_reason,
@@ -39,6 +40,8 @@ SECRET = "secret"
 ENVIRONMENT = "DYNAMO_RAY_ENCRYPT"
 # The environment variable that gives a client the path of the cluster's CA certificate.
 AUTHORITY = "DYNAMO_RAY_AUTHORITY"
+# The one that lists the members' names for such a client, if it dials a tunnel or a load balancer.
+TLS_NAME = "DYNAMO_RAY_TLS_NAME"
 # Python 3.15 has a separate flag for TLS 1.3.
 HAS_TLS_PSK = getattr(ssl, "HAS_PSK_TLS13", getattr(ssl, "HAS_PSK", False))
 PSK_NEEDS = "needs Python 3.13 or newer with OpenSSL support for pre-shared keys"
@@ -53,7 +56,8 @@ _known: dict[bytes, EncryptionInfo] = {}
 
 def known_encryption(credentials: Credentials) -> EncryptionInfo | None:
     if credentials.role != PEER and (path := os.environ.get(AUTHORITY)):
-        return EncryptionInfo(path, is_fixed=True)
+        names = os.environ.get(TLS_NAME, "").replace(",", " ").split()
+        return EncryptionInfo(path, is_fixed=True, names=tuple(names))
     return _known.get(credentials.key)
 
 
@@ -90,13 +94,27 @@ def client_context(encryption: EncryptionInfo, credentials: Credentials) -> ssl.
     if credentials.role == PEER:
         return load_certificates(encryption.how).now().connecting
     if encryption.is_fixed:
-        return _trust_file(encryption.how)
+        # OpenSSL checks only one name, so `check_names` does it if there are more.
+        return _trust_file(encryption.how, checks_name=not encryption.names)
+    # A name would prove nothing here, because the server has chosen the authority itself.
     return _trust_context(encryption.authority)
 
 
-def _trust_file(path: str) -> ssl.SSLContext:
+def check_names(transport: Any, address: tuple[str, int], names: Sequence[str]) -> None:
+    """Raise CertificateError unless the server's certificate is for its host or one of `names`."""
+    host, port = address
+    alt_names = transport.get_extra_info("ssl_object").getpeercert().get("subjectAltName", ())
+    if not any(is_for(alt_names, name) for name in (host, *names)):
+        raise CertificateError(
+            f"the certificate of {host}:{port} is neither for that address nor for"
+            f" {TLS_NAME}={','.join(names)}; check that the address leads to a member, and that"
+            " the variable lists that member's own address"
+        )
+
+
+def _trust_file(path: str, checks_name: bool) -> ssl.SSLContext:
     try:
-        return _trust_context(read_file(path), path)
+        return _trust_context(read_file(path), path, checks_name)
     except CertificateError as error:
         raise CertificateError(f"{AUTHORITY}: {error}") from error
 
@@ -224,6 +242,11 @@ def _rejection_message(error: ssl.SSLCertVerificationError, where: str, advice: 
         return f"the certificate of {where} has expired; renew it there (no restart is needed)"
     if code == NOT_YET_VALID:
         return f"the certificate of {where} is not valid yet; check this machine's system clock"
+    if code in (OTHER_NAME, OTHER_ADDRESS) and advice:  # the authority is pinned
+        return (
+            f"the certificate of {where} is not for that address; if it is a tunnel or a load"
+            f" balancer, set {TLS_NAME} to the addresses of the members behind it"
+        )
     if code in (OTHER_NAME, OTHER_ADDRESS):
         return (
             f"the certificate of {where} is not for that address; add the address to the"

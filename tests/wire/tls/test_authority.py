@@ -12,7 +12,7 @@ import trustme
 from dynamo_ray.wire.errors import RefusedError
 from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import peer_credentials
-from dynamo_ray.wire.tls.encryption import AUTHORITY, known_encryption
+from dynamo_ray.wire.tls.encryption import AUTHORITY, TLS_NAME, ServerTls, known_encryption
 from tests.wire.conftest import SECRET as KEY
 from tests.wire.tls.conftest import write
 from tests.wire.tls.ways import CLIENT_S, speaking
@@ -57,6 +57,41 @@ def test_client_refuses_servers_not_signed_by_its_configured_ca(
         ):
             await net.connect(other, CLIENT_S)
         assert not clear.connections and not other.connections
+
+
+@pytest.mark.parametrize(
+    ("issued_for", "expected", "refusal"),
+    [
+        ("wiki.example", "", f"not for that address; if it is a tunnel.*set {TLS_NAME}"),
+        ("10.0.0.11", "", "not for that address"),
+        ("wiki.example", "carts.example", f"nor for {TLS_NAME}=carts.example"),
+        ("10.0.0.1", "10.0.0.11", "neither"),
+        ("*.example.org", "c1.carts.example.org", "neither"),
+        ("*.example.org", "example.org", "neither"),
+        ("10.0.0.11", "10.0.0.11", ""),
+        ("10.0.0.12", "10.0.0.11, 10.0.0.12", ""),
+        ("fd00::b", "FD00:0::B", ""),
+        ("carts.example", "Carts.Example.", ""),
+        ("*.example.org", "c1.example.org", ""),
+        ("127.0.0.1", "10.0.0.11", ""),  # another member, dialled at its own address
+    ],
+)
+def test_client_with_a_configured_ca_accepts_only_the_dialled_or_an_expected_name(
+    on_net, tmp_path, named, authority, monkeypatch, issued_for, expected, refusal
+):
+    monkeypatch.setenv(TLS_NAME, expected)
+    monkeypatch.setattr(ServerTls, "check_address", lambda *_: None)  # it listens behind a tunnel
+
+    @on_net
+    async def _(net):
+        own = write(tmp_path / "own", authority, issued_for)
+        listener = await net.listen(options=speaking(str(own)))
+        if refusal:
+            with pytest.raises(RefusedError, match=refusal):
+                await net.connect(listener, CLIENT_S)
+            assert not listener.connections
+        else:
+            assert (await net.connect(listener, CLIENT_S)).connected
 
 
 def test_server_that_hangs_up_as_tls_begins_is_refused(on_net: Any, named: Path) -> None:
