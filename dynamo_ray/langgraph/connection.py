@@ -41,6 +41,7 @@ Timer = tuple[Callable[[], Awaitable[object]], Callable[[], object]]
 
 RETRY_S = 30.0  # long enough for a cluster to get over the loss of a node or a coordinator
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.005, 1.0
+INTERRUPT_CHECK_S = 0.2  # `ray.cancel` wakes no thread, so it takes effect only between waits
 CALL_KEYS, CALL_BYTES = 1000, 4_000_000  # a call of this size fits in a short time-out
 
 
@@ -233,7 +234,8 @@ class BlockingLock:
         self._lock = threading.Lock()
 
     async def __aenter__(self) -> None:
-        self._lock.acquire()
+        while not self._lock.acquire(timeout=INTERRUPT_CHECK_S):
+            pass
 
     async def __aexit__(self, *_: object) -> None:
         self._lock.release()
@@ -317,7 +319,8 @@ class AsyncConnection(ExactConnection):
         return runtime.call_in_loop(work, loop)
 
     async def arun(self, work: Work[T], is_slow: bool = False) -> T:
-        self._loop = self._loop or asyncio.get_running_loop()
+        if self._loop is None or self._loop.is_closed():
+            self._loop = asyncio.get_running_loop()
         return await runtime.shielded(self._start(work))
 
     def repeat(self, work: Callable[[], Work[None]], interval_s: float) -> Callable[[], object]:

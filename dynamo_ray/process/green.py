@@ -16,10 +16,12 @@ from _queue import Empty, SimpleQueue  # unlike `queue`, never patched
 from collections import deque
 from collections.abc import Callable, Container
 from contextlib import suppress
+from math import inf
 from types import ModuleType
 from typing import Any
 
 FORK_CHECK_S = 1.0
+INTERRUPT_CHECK_S = 0.2
 
 
 class _Gevent:
@@ -169,11 +171,21 @@ class Completion:
             if self._done.empty():
                 waker.wait(semaphore, timeout_s)
             return not self._done.empty()
-        try:
-            self._done.get(timeout=timeout_s)
-        except Empty:
-            return False
-        return True
+        # `ray.cancel` only schedules a KeyboardInterrupt, as does a signal that reaches another
+        # thread. Neither wakes the main thread, which therefore waits in slices.
+        left_s, slice_s = inf if timeout_s is None else timeout_s, INTERRUPT_CHECK_S
+        while True:
+            wait_s = slice_s if slice_s < left_s else left_s
+            try:
+                self._done.get(timeout=None if wait_s == inf else wait_s)
+            except Empty:
+                if wait_s == left_s:
+                    return False
+            else:
+                return True
+            left_s -= wait_s
+            if threading.main_thread().ident != threading.get_ident():
+                slice_s = inf
 
 
 class _Waker:

@@ -66,7 +66,10 @@ def rng() -> Random:
 
 
 def call_in_loop(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> T:
-    return asyncio.run_coroutine_threadsafe(work, loop).result()
+    future, ended = asyncio.run_coroutine_threadsafe(work, loop), green.Completion()
+    future.add_done_callback(lambda _: ended.set())
+    ended.wait()
+    return future.result()
 
 
 async def shielded(work: asyncio.Future[T]) -> T:
