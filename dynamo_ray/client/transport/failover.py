@@ -116,6 +116,8 @@ class Request:
     def _on_reply(self, attempt: Attempt[Channel], reply: Any) -> None:
         traffic, channel = self.traffic, attempt.coordinator
         traffic.channels.ended(channel, len(attempt.rows))
+        if isinstance(reply, Refused) and reply.code == Code.NOT_READY:
+            traffic.session.redialling.on_not_ready(channel)
         effects = self.call.on_reply(attempt, reply, traffic.loop.time())
         if isinstance(reply, Refused):
             traffic.session.refresh_if_unhealthy(channel)
@@ -202,7 +204,10 @@ async def ask_channel(session: Session, channel: Channel, request: Any, left_s: 
                     break
     finally:
         channels.ended(channel, 1)
-    return ended.result() if ended.done() else None
+    reply = ended.result() if ended.done() else None
+    if isinstance(reply, Refused) and reply.code == Code.NOT_READY:
+        session.redialling.on_not_ready(channel)
+    return reply
 
 
 async def ask_preferred(

@@ -28,10 +28,13 @@ async def relay(
     request, refusal = (name, int(1000 * timeout_s), kind, *fields), None
     asked: list[Channel] = []
     failures = waits = 0
-    while failures < TRIES and waits < CONNECT_S / POLL_S:
+    while failures < TRIES:
         channel = next((one for one in session.connected_members() if one not in asked), None)
         if channel is None:
-            if refusal is not None:
+            most_s = CONNECT_S if refusal is None else 0.0
+            if session.redialling.is_active and not session.is_connected:
+                most_s = max(CONNECT_S, timeout_s)
+            if waits >= most_s / POLL_S:
                 break
             await runtime.sleep(POLL_S)  # another coordinator may be about to connect
             waits += 1
@@ -41,6 +44,8 @@ async def relay(
         if reply is None:
             session.channels.coordinators.on_failed(channel, session.channels.now())
             failures += 1
+            if session.redialling.is_active:  # its next connection may have another coordinator
+                asked.remove(channel)
         elif reply[0] != Refused.KIND:
             return reply
         refusal = reply or refusal

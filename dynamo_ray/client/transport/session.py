@@ -18,6 +18,7 @@ from dynamo_ray.client.transport.own_faults import (
     lack_of_descriptors,
     refused_token,
 )
+from dynamo_ray.client.transport.redialling import Redialling
 from dynamo_ray.client.transport.seeds import Seeds, sign_of
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.client.patience import Patience, Sign
@@ -109,6 +110,7 @@ class Session:
         turn, ring = runtime.rng().randrange(1 << 16), self._ring if self._is_remote else None
         self.channels = Channels(channels or {}, opens, turn, ring)
         self._seed_peers = Seeds(lambda address: self._peer(address, _text(address)))
+        self.redialling = Redialling(self.channels, lambda at: self._open_peer(at, _text(at)))
         self.name: ClientName | None = None  # for the coordinators' records of activity
         self._last_reached: set[Address] = set()
         self._second_peer: Peer | None = None
@@ -258,6 +260,7 @@ class Session:
         if self._second_peer is not None:
             self._second_peer.close()
         self.channels.close()
+        self.redialling.stop()
 
     async def is_answered(self) -> bool:
         """Return whether a member answers on an open connection, and so still accepts its token."""
@@ -296,11 +299,16 @@ class Session:
     async def request(self, kind: int, fields: Sequence[Any], timeout_s: float) -> list[Any]:
         if self.opening is not None:
             await asyncio.wait([self.opening], timeout=timeout_s)
-        for channel in self.ordered():
-            answer = await call_channel(channel, kind, fields, timeout_s)
-            if answer is not None:
-                return answer
-        raise self.own_fault() or ClusterNotFoundError(NO_ANSWER)
+        left_s, ends_at = timeout_s, self.channels.now() + timeout_s
+        while True:
+            for channel in self.ordered():
+                answer = await call_channel(channel, kind, fields, left_s)
+                if answer is not None:
+                    return answer
+            left_s = ends_at - self.channels.now() - CONNECT_WAIT_S
+            if left_s <= 0 or not self.redialling.is_active:
+                raise self.own_fault() or ClusterNotFoundError(NO_ANSWER)
+            await runtime.sleep(CONNECT_WAIT_S)
 
     def ordered(self, keys: Sequence[bytes] = ()) -> list[Channel]:
         ordered = self.channels.ordered(keys)
@@ -409,6 +417,8 @@ class Session:
         elif (is_refused or self.wanted_token_id) and _has_ended(self._renewing):
             work = self._renew_token(self.renew, b"" if is_refused else self.wanted_token_id)
             self._renewing = asyncio.get_running_loop().create_task(work)
+        if is_refused:
+            self.redialling.stop()
         self._is_refused = is_refused
         self._refusal.on_check(is_refused, runtime.monotonic())
 
@@ -526,7 +536,10 @@ class Session:
             self._config = error
 
     def _peer_of(self, record: MemberRecord) -> Peer:
-        peer = self._peer((record.host, record.port), record.name)
+        return self._open_peer((record.host, record.port), record.name)
+
+    def _open_peer(self, address: Address, name: str) -> Peer:
+        peer = self._peer(address, name)
         peer.start()
         return peer
 
@@ -548,6 +561,7 @@ class Session:
         self._deployment.on_down()
         if reason != CLOSED_HERE:
             self._lost.set()
+            self.redialling.on_lost()
         self.on_lost()
 
     def refresh_if_unhealthy(self, channel: Channel) -> None:

@@ -19,7 +19,8 @@ none. `_next` then acts on the most urgent reason:
 
 The last three begin anew: no coordinator counts as tried, and a default time-out starts again.
 OVERLOAD does not while a write that may have been applied is still to be resent. A lapse starts a
-default time-out again too, until the call has gained two of them.
+default time-out again too, until the call has gained two of them. While the client dials a load
+balancer again, FAILOVER goes on until the deadline.
 
 A success closes its row, unless it is itself a reason. Replies to closed rows only inform the
 record of the coordinators. A cancelled row is not resent, but nothing is recalled.
@@ -466,7 +467,8 @@ class Call(Generic[C]):
         )
         if reason is Reason.LAPSED:  # it may have waited for another attempt
             self._make_up_for_lapse(now)
-        pause_s, effects = resends.pause_s(reason, coordinator, self.timeout_s, now), Effects[C]()
+        pause_s = resends.pause_s(reason, coordinator, self.timeout_s, now)
+        effects: Effects[C] = []
         if self.state is not State.PAUSED:
             if not self._has_time(reason, is_anew, now + pause_s, now):
                 return None

@@ -74,11 +74,12 @@ class Coordinators(Generic[C]):
     def __init__(self, turn: int = 0) -> None:
         self.turn = turn  # rotates the choice among equals
         self.load: dict[C, int] = {}  # keys in progress, also at those that are no longer used
-        self.lateness = Lateness[C]()
+        self.lateness: Lateness[C] = Lateness()
         self.budget = HedgeBudget(BURST)
         self.avoided: frozenset[C] = frozenset()  # slow, cut off or unhealthy at the last look
         self.stays_until = -inf  # none counts as cut off before then, because none did better
         self.settled_until = -inf  # likewise, no degraded read is repeated
+        self.redials_until = -inf  # a load balancer may lead to another coordinator until then
         self._health: dict[C, Health] = {}  # the near ones first, then the far ones
         self._near: list[C] = []
         self._far: list[C] = []

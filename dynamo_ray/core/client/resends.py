@@ -54,6 +54,8 @@ class Resends(Generic[C]):
         if reason is Reason.TOO_FEW_OWNERS:
             others = all_.others(self.ended.coordinator, now) + free
             free = [one for one in others if one not in self.tried]
+        elif reason is Reason.FAILOVER and now < all_.redials_until:
+            pass  # each new connection may have a new coordinator, so there is no last round
         elif reason not in ANEW:
             free = [one for one in free if self.tried.count(one) < ROUNDS]
             free.sort(key=self.tried.count)
@@ -66,5 +68,5 @@ class Resends(Generic[C]):
             return 0.0
         if reason is Reason.OVERLOAD:
             return Backoff(PAUSE_S, max(PAUSE_S, timeout_s / 8)).nth_s(self.overloads)
-        turns = self.updates if reason is Reason.UPDATE else self.tried.count(coordinator)
-        return turns * PAUSE_S
+        rounds = min(ROUNDS, self.tried.count(coordinator))
+        return (self.updates if reason is Reason.UPDATE else rounds) * PAUSE_S

@@ -59,7 +59,7 @@ class _Key(Generic[W]):
 class Waits(Generic[W]):
     def __init__(self, subscriber: bytes) -> None:
         self._keys: dict[bytes, _Key[W]] = {}
-        self._due = Deadlines[bytes]()  # when to read each key that needs it
+        self._due: Deadlines[bytes] = Deadlines()  # when to read each key that needs it
         self._reads = 0
         self._subscription = Subscription(subscriber, ClientPoll)
         self._retry_at = 0.0  # after a poll has failed
