@@ -11,6 +11,7 @@ import ast
 import re
 import sys
 from collections.abc import Callable, Iterator
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -56,6 +57,11 @@ PRIVATE_RAY = re.compile(
     r"(^|import |from )ray(_data)?(\.\w+)*\.(_[a-z]|(core|experimental|scripts|state|worker)\b)"
     r"|(?<!^self)\.(core_worker|global_worker|_actor_id|_remote|_ray_\w+)$"
     r"|(^|context)\.worker$"
+)
+
+RUN_IN_CLIENTS = tuple(
+    f"dynamo_ray/{folder}/"
+    for folder in "client/blocking client/exact client/transport core/client crdt wire".split()
 )
 
 UNPICKLING = {"pickle", "cloudpickle", "marshal", "shelve", "dill"}
@@ -218,6 +224,19 @@ def no_todo_comment_is_left(module: Module) -> Complaints:
             yield number, "do it now, or write it where work is planned"
 
 
+@cache
+def _generic_classes() -> set[str]:
+    classes = (node for one in all_modules() if one.is_product for node in one.nodes(ast.ClassDef))
+    return {one.name for one in classes if "Generic[" in "".join(map(ast.unparse, one.bases))}
+
+
+def clients_work_at_exit(module: Module) -> Complaints:
+    """Newer Pythons import `typing` to subscript a generic class, which fails in a late __del__."""
+    for call in module.nodes(ast.Call) if module.path.startswith(RUN_IN_CLIENTS) else ():
+        if isinstance(call.func, ast.Subscript) and dotted(call.func.value) in _generic_classes():
+            yield call.lineno, f"annotate the variable instead of calling {ast.unparse(call.func)}"
+
+
 RULES: list[Rule] = [
     layers,
     add_ons_are_known_only_where_registered,
@@ -232,6 +251,7 @@ RULES: list[Rule] = [
     module_has_docstring,
     names_are_specific,
     no_todo_comment_is_left,
+    clients_work_at_exit,
 ]
 
 
@@ -259,6 +279,7 @@ LOGIC = "dynamo_ray/redis/logic/cell.py"
 
 # (rule, path, source). The path determines the layer of the sample module.
 BREAKS = [
+    (clients_work_at_exit, "dynamo_ray/wire/peers.py", "due = Deadlines[bytes]()"),
     (add_ons_are_known_only_where_registered, CORE, "import dynamo_ray.first_seen.logic.keys"),
     (add_ons_are_known_only_where_registered, CLI, "def f():\n    from dynamo_ray import redis"),
     (add_ons_are_known_only_where_registered, LOGIC, "from dynamo_ray.crdt.logic import header"),

@@ -116,7 +116,7 @@ class Batch:
         self._least_s = self._most_s = options.timeout_s  # of all that it has admitted
         self._loop = asyncio.get_running_loop()
         self._turn = scheduler_for(self._loop)
-        self._queue = BatchQueue[_Waiting](BatchPolicy(MAX_IN_FLIGHT))
+        self._queue: BatchQueue[_Waiting] = BatchQueue(BatchPolicy(MAX_IN_FLIGHT))
         self._waiting = self._queue.rows
         self._scheduled = False
         self._waking = 0  # answered batches whose callers have not run yet

@@ -80,7 +80,7 @@ class Channels:
         self._names = {channel: name for name, channel in first.items()}
         self._opens = opens
         self._ring = ring
-        self.coordinators = Coordinators[Channel](turn)
+        self.coordinators: Coordinators[Channel] = Coordinators(turn)
         self.coordinators.use(first.values())
         self._view: View | None = None
         self._records: dict[str, MemberRecord] = {}

@@ -24,7 +24,7 @@ class SharedTimer:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._due = Deadlines[Timed]()
+        self._due: Deadlines[Timed] = Deadlines()
         self._handle: asyncio.TimerHandle | None = None
         self._at = inf  # when `_handle` fires
         self._woken_at = -inf

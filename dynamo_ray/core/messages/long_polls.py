@@ -123,7 +123,8 @@ class Subscribers:
         self._begin, self._end = begin, end
         self._by_id: dict[bytes, _Subscriber] = {}
         self._by_watch: dict[Watch, dict[_Subscriber, None]] = {}
-        self._deadlines = Deadlines[_Subscriber]()  # to answer its poll, or else to drop it
+        # When to answer each one's poll, or else to drop it.
+        self._deadlines: Deadlines[_Subscriber] = Deadlines()
         self._dropped: list[_Subscriber] = []  # their watches are removed bit by bit
         self._ready: dict[_Subscriber, None] = {}
         self._replies: list[Reply] = []

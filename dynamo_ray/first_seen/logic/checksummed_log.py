@@ -65,7 +65,7 @@ class ChecksummedLog:
         self._start_over()
 
     def _start_over(self) -> None:
-        self._log = SeenLog[Waiter[Respond]](self._value_bytes, self._on_segment)
+        self._log: SeenLog[Waiter[Respond]] = SeenLog(self._value_bytes, self._on_segment)
         self._record = empty_record(self.prefix)
         self._record_version = 0
         self._knows_record = self._is_damaged = False

@@ -96,7 +96,7 @@ class SeenLog(Generic[To]):
         self._is_loading = False  # the last read made progress, so callers keep waiting
         self._is_reading = False
         self._page = 1
-        self._queue = BatchQueue[Waiter[To]](BatchPolicy(), Waiter.size)
+        self._queue: BatchQueue[Waiter[To]] = BatchQueue(BatchPolicy(), Waiter.size)
         self._round: _Round[To] | None = None
 
     @property
