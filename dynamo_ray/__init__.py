@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from dynamo_ray.client.results import CONCURRENT, ExactFound, ExactWritten, Found, Written
     from dynamo_ray.client.tracing.spans import as_spans
     from dynamo_ray.client.tracing.traces import Trace
-    from dynamo_ray.cluster.connecting import connect, connect_async
+    from dynamo_ray.cluster.connecting import async_client, connect, connect_async
     from dynamo_ray.cluster.datasets import read_dataset, write_dataset
     from dynamo_ray.cluster.deleting import delete_cluster
     from dynamo_ray.cluster.handle import Cluster
@@ -140,6 +140,7 @@ __all__ = [
     "Written",
     "WrongTypeError",
     "as_spans",
+    "async_client",
     "attach",
     "codec",
     "connect",
@@ -163,7 +164,7 @@ _HOMES = {
     "cluster.deleting": ("delete_cluster",),
     "redis.admin.urls": ("redis_url",),
     "codecs": ("Codec", "CodecLike", "codec"),
-    "cluster.connecting": ("connect", "connect_async"),
+    "cluster.connecting": ("async_client", "connect", "connect_async"),
     "core.settings": ("SettingsError",),
     "errors": [name for name in __all__ if name.endswith("Error") and name != "SettingsError"],
     "client.results": ("CONCURRENT", "ExactFound", "ExactWritten", "Found", "Written"),

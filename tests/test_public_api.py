@@ -78,6 +78,7 @@ def test_client_methods_made_private_still_work_under_their_old_names_which_dir_
 def test_connect_and_connect_async_have_same_parameters() -> None:
     one, other = (inspect.signature(f) for f in (dynamo_ray.connect, dynamo_ray.connect_async))
     assert one.parameters == other.parameters
+    assert one.parameters == inspect.signature(dynamo_ray.async_client).parameters
 
 
 QUESTION = (

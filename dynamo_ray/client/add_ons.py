@@ -6,6 +6,7 @@ view of the client that bypasses the codec.
 
 from dynamo_ray.crdt.async_types import AsyncSharedValues
 from dynamo_ray.crdt.blocking_types import SharedValues
+from dynamo_ray.crdt.key import LazyCrdtKey
 from dynamo_ray.first_seen.api import AsyncFirstSeen, FirstSeen
 
 
@@ -22,6 +23,12 @@ class AsyncClientAddOns(AsyncSharedValues):
     A plain put or delete that would destroy a CRDT raises WrongTypeError. This check costs a read,
     so it covers only the keys that this client has recently used as CRDTs.
     """
+
+
+class LazyClientAddOns(AsyncClientAddOns):
+    """Makes the CRDTs of an AsyncClient that has yet to connect do so at their first call."""
+
+    _key_class = LazyCrdtKey
 
 
 class ClientAddOns(SharedValues):

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, Unpack, overload
 
 from dynamo_ray.client.add_ons import AsyncClientAddOns
@@ -32,6 +32,7 @@ from dynamo_ray.client.coding import BYTES, Coding, coding_of
 from dynamo_ray.client.exact.api import AsyncExactKeys
 from dynamo_ray.client.old_names import with_old_names
 from dynamo_ray.client.options import Buffer, CopyOptions, TypedCodec
+from dynamo_ray.client.overrides import restored
 from dynamo_ray.client.ranges import AsyncRange, ScanCursor, ScanOptions
 from dynamo_ray.client.results import Found, Written, as_degraded, written_of
 from dynamo_ray.client.rewriting import RewriteReader
@@ -57,16 +58,19 @@ if TYPE_CHECKING:
     from dynamo_ray.client.transport.session import Session
 
 T = TypeVar("T")
+Restore = tuple[Callable[..., Any], Sequence[Any]]  # the call that unpickling makes
 
 
 @with_old_names("ask", "begin_update", "more_keys", "more_rows", "share", "write_back")
 class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
-    """An asyncio client of one cluster, bound to one event loop. Create it with `connect_async`.
+    """An asyncio client of one cluster. Create it with `async_client` or `connect_async`.
 
-    It has the methods, options and errors of Client. Those that send requests are coroutines.
+    It has the methods, options and errors of Client. Those that send requests are coroutines. It
+    can be pickled, and the copy connects at its first call.
     """
 
     _coding = BYTES
+    _restore: Restore | None = None
 
     def _share(self) -> AsyncClient[V]:
         """Reuse the connections of this event loop's other clients of the cluster. Return self."""
@@ -353,8 +357,11 @@ class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
         """
         return self._range(ScanCursor(prefix, after, limit, partial, r, timeout_s), values)
 
-    def _range(self, position: ScanCursor, values: bool) -> AsyncRange[Any]:
+    def _check_usable(self) -> None:
         self._options(self._get_options)
+
+    def _range(self, position: ScanCursor, values: bool) -> AsyncRange[Any]:
+        self._check_usable()
         if values:
             return AsyncRange(position, self._more_rows, self._coding.decode_row)
         return AsyncRange(position, self._more_keys)
@@ -447,6 +454,30 @@ class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
                 await self._shared.leave(0)
                 raise
             await self._shared.leave(wait_s)
+
+    def _own_options(self) -> dict[str, Any]:
+        """Return the arguments of `with_options` that give a new client this one's defaults."""
+        timeout_s, reads, _ = self._get_options
+        return {
+            "r": reads.quorum or None,
+            "w": self._put_options.request.quorum or None,
+            "strict": reads.strict,
+            "timeout_s": overall_s(timeout_s),
+            "resolver": self._resolver,
+            "trace": self._shared.on_trace,
+        }
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        if self._restore is None:
+            raise TypeError(
+                "this client cannot be pickled, because it does not know how to reconnect; create"
+                " the client with dynamo_ray.async_client instead"
+            )
+        codec = {"codec": self._coding.codec} if self._coding.codec else {}
+        return restored, (*self._restore, self._own_options() | codec)
+
+    def __copy__(self) -> AsyncClient[V]:
+        return self.with_options()
 
     def __repr__(self) -> str:
         return described("AsyncClient", self, self._coding, self._in_flight.closed)

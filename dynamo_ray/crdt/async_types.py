@@ -162,7 +162,7 @@ class AsyncSharedDict(_AsyncShared):
         self, other: Mapping[str, Any] | Iterable[tuple[str, Any]] = (), /, **fields: Any
     ) -> None:
         """Assign fields, given as for `dict.update`, in one atomic write."""
-        max_bytes = self._key.client.session.settings.limits.value_bytes
+        max_bytes = await self._key.max_bytes()
         if checked := checked_fields(read_fields(other) | fields, max_bytes):
             await self._key.apply(entries.assign(checked, runtime.wall_ms()))
 
@@ -213,6 +213,8 @@ class AsyncSharedFlag(_AsyncShared):
 class AsyncSharedValues:
     """A mixin that lets AsyncClient open CRDTs, and guards the opened ones from plain writes."""
 
+    _key_class = CrdtKey
+
     def __init__(self) -> None:
         self._opened = OpenedKeys()
         self._changes = ChangeQueue()
@@ -239,7 +241,7 @@ class AsyncSharedValues:
 
     def _open(self, key: Key, kind: Kind, ttl_s: float | None) -> CrdtKey:
         ttl_ms_of(ttl_s)
-        return CrdtKey(self._raw, key_bytes(key), kind, ttl_s, DegradedFlag())
+        return self._key_class(self._raw, key_bytes(key), kind, ttl_s, DegradedFlag())
 
     async def _check_plain(self, key: bytes, value: bytes | None, options: BatchOptions) -> bool:
         """Raise WrongTypeError if a put or delete would destroy a CRDT that this client opened.

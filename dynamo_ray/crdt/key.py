@@ -27,7 +27,7 @@ import warnings
 from collections.abc import Collection, Hashable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from dynamo_ray.client.arguments import Row, put_row
 from dynamo_ray.client.results import CONCURRENT, Found, Written, state_of
@@ -115,6 +115,13 @@ class CrdtKey(NamedTuple):
     ttl_s: float | None
     degraded: DegradedFlag
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return LazyCrdtKey, tuple(self)  # an unpickled client has yet to connect
+
+    async def max_bytes(self) -> int:
+        """Return the cluster's limit on the size of a value."""
+        return self.client.session.settings.limits.value_bytes
+
     async def read(self) -> Value:
         """Read the key's siblings, and return them merged into one CRDT.
 
@@ -147,6 +154,28 @@ class CrdtKey(NamedTuple):
     async def delete(self) -> None:
         found = self.degraded.note(await self.client.get(self.key))
         await Deletion(self.client, self.key, self.kind, TimeBudget(None), self.degraded).run(found)
+
+
+class LazyCrdtKey(CrdtKey):
+    """A CrdtKey whose client connects at its first call."""
+
+    __slots__ = ()
+
+    async def _connected(self) -> CrdtKey:
+        lazy: Any = self.client
+        return CrdtKey(await lazy._connected(), self.key, self.kind, self.ttl_s, self.degraded)
+
+    async def max_bytes(self) -> int:
+        return await (await self._connected()).max_bytes()
+
+    async def read(self) -> Value:
+        return await (await self._connected()).read()
+
+    async def apply(self, edit: Edit) -> Collection[Entry]:
+        return await (await self._connected()).apply(edit)
+
+    async def delete(self) -> None:
+        await (await self._connected()).delete()
 
 
 class _Change:

@@ -124,6 +124,26 @@ def test_client_behind_a_load_balancer_outlives_its_coordinator(fragile, monkeyp
         assert client.get("cart").value == b"tea"
 
 
+def test_pinned_authority_needs_the_name_behind_a_tunnel(tmp_path, monkeypatch, dr):
+    folder = write(tmp_path / "tls", trustme.CA())
+    monkeypatch.setenv(encryption.ENVIRONMENT, str(folder))
+    with (
+        Threaded(tmp_path / "data", nodes=3, settings=SETTINGS) as served,
+        forwarded(monkeypatch, served.address[:1]) as address,
+    ):
+        monkeypatch.setenv("DYNAMO_RAY_TOKEN", served.cluster.token)
+        monkeypatch.setenv("DYNAMO_RAY_AUTHORITY", str(folder / "ca.crt"))
+        for words in (["get", "k"], ["status"]):
+            ran = dr(*words, "--address", address)
+            assert ran.code and "set DYNAMO_RAY_TLS_NAME" in ran.err
+        with pytest.raises(dynamo_ray.AuthenticationError, match="DYNAMO_RAY_TLS_NAME"):
+            asyncio.run(dynamo_ray.async_client(address=address).get("k"))
+        monkeypatch.setenv("DYNAMO_RAY_TLS_NAME", "127.0.0.1")
+        assert dr("put", "k", "v", "--address", address).code == 0
+        with dynamo_ray.connect(address=address, timeout_s=10) as client:
+            assert client.get("k").value == b"v"
+
+
 def test_client_leaves_the_forwarded_port_once_it_can_connect_directly(fragile, monkeypatch):
     connect = runtime.connect
     with (

@@ -10,7 +10,7 @@ import pytest
 
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.transport.session import Session
-from dynamo_ray.cluster.connecting import connect, connect_async
+from dynamo_ray.cluster.connecting import async_client, connect, connect_async
 from dynamo_ray.core.settings import settings_from
 from dynamo_ray.server.coordinator.embedded import embedded_channel
 from tests.client.contract import LIMITS, Awaited
@@ -49,6 +49,12 @@ class ByAsyncClient(Made):
     async def make(self, **options: Any) -> Any:
         where = {"address": self.cluster.address, "token": self.cluster.cluster.token}
         return await connect_async(**where, **options)
+
+
+class ByLazyClient(Made):
+    async def make(self, **options: Any) -> Any:
+        where = {"address": self.cluster.address, "token": self.cluster.cluster.token}
+        return async_client(**where, **options)
 
 
 class ByClient(Made):

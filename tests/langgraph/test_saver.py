@@ -242,6 +242,12 @@ def test_branches_with_equal_channel_versions_keep_their_own_values(saver):
     assert firsts == ["l", "r", "l"]
 
 
+def test_checkpointer_with_an_unconnected_async_client_works_in_any_loop(address):
+    saver = DynamoRaySaver(dynamo_ray.async_client(**address), prefix=new_prefix())
+    for one in (saver, saver, pickle.loads(cloudpickle.dumps(saver))):
+        assert asyncio.run(one.aget_tuple(on())) is None
+
+
 def test_checkpointer_can_be_copied_and_pickled(saver):
     clone = copy.copy(saver)  # as `compile` does, with an allowlist
     assert clone._runs is saver._runs

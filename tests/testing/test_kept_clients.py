@@ -5,7 +5,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from dynamo_ray import ClosedError, ClusterNotFoundError, connect_async
+from dynamo_ray import ClosedError, ClusterNotFoundError, async_client, connect_async
 from dynamo_ray.testing import InProcessCluster
 from dynamo_ray.testing.isolation import isolate_until
 
@@ -68,3 +68,13 @@ def test_staleness_goes_by_the_settings_of_the_present_cluster():
                 assert (await client.staleness(0.5)).w == 3
 
     asyncio.run(story())
+
+
+@pytest.mark.extended
+def test_client_from_import_time_serves_each_test_in_its_own_loop_and_nothing_afterwards():
+    client = async_client("shop")
+    for _ in range(2):
+        with InProcessCluster():
+            assert asyncio.run(client.exact.add("n")) == 1
+    with pytest.raises(ClusterNotFoundError, match="test"):
+        asyncio.run(client.get("a"))

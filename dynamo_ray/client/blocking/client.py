@@ -15,7 +15,6 @@ from dynamo_ray.client.arguments import (
     Key,
     closing_s_of,
     explain_swap,
-    quorum_of,
     read_keys,
     timeout_of,
 )
@@ -34,6 +33,8 @@ from dynamo_ray.client.blocking.direct import DirectCalls
 from dynamo_ray.client.blocking.methods import documented_like, wraps_async
 from dynamo_ray.client.coding import BYTES, coding_of
 from dynamo_ray.client.exact.api import ExactKeys
+from dynamo_ray.client.lazy_connections import MIN_CONNECT_S as MIN_CONNECT_S
+from dynamo_ray.client.lazy_connections import Opener, not_connected_error
 from dynamo_ray.client.old_names import with_old_names
 from dynamo_ray.client.options import (
     Buffer,
@@ -44,25 +45,21 @@ from dynamo_ray.client.options import (
     T,
     TypedCodec,
 )
+from dynamo_ray.client.overrides import checked_overrides, restored
 from dynamo_ray.client.ranges import Range, ScanOptions
 from dynamo_ray.client.results import Found, Written
 from dynamo_ray.client.time_budget import TimeBudget
-from dynamo_ray.client.tracing.requests import check_trace
 from dynamo_ray.client.tracing.traces import Trace
 from dynamo_ray.client.update_queue import SyncUpdateLock
 from dynamo_ray.codecs import CodecName
 from dynamo_ray.errors import (
     ClosedError,
     InvalidContextError,
-    OperationTimeoutError,
     WrongTypeError,
 )
 from dynamo_ray.process import forks, runtime
 from dynamo_ray.resolvers import Resolver, V
 
-MIN_CONNECT_S = 1.0  # minimum time allowed for connecting, even if a call's time-out is shorter
-
-Opener = Callable[[], Coroutine[Any, Any, AsyncClient]]
 Operation = Callable[[AsyncClient], Coroutine[Any, Any, Any]]
 
 
@@ -91,14 +88,7 @@ class _InnerClient:
             async with asyncio.timeout(limit_s):
                 client = await runtime.shielded(self._opening)
         except TimeoutError:
-            after = "" if limit_s is None else f" after {limit_s:g} s"
-            raise OperationTimeoutError(
-                0,
-                0,
-                False,
-                f"the client timed out connecting to its cluster{after} (check with `dynamo-ray "
-                "status` that the cluster is running, or pass a longer timeout_s)",
-            ) from None
+            raise not_connected_error(limit_s) from None
         return await operation(client)
 
     async def _open(self) -> AsyncClient:
@@ -316,17 +306,9 @@ class Client(ClientAddOns, Generic[V]):
         trace: Callable[[Trace], Any] | None = None,
         codec: Any = None,
     ) -> Client[Any]:
-        overrides = {
-            "r": None if r is None else quorum_of("r", r),
-            "w": None if w is None else quorum_of("w", w),
-            "strict": strict,
-            "timeout_s": None if timeout_s is None else timeout_of(timeout_s),
-            "resolver": resolver,
-            "trace": None if trace is None else check_trace(trace),
-        }
         other = Client.__new__(Client)
         other.__dict__.update(self.__dict__)
-        other._options = self._options | {k: v for k, v in overrides.items() if v is not None}
+        other._options = self._options | checked_overrides(r, w, strict, timeout_s, resolver, trace)
         other._coding = self._coding if codec is None else coding_of(codec)
         return other
 
@@ -433,8 +415,7 @@ class Client(ClientAddOns, Generic[V]):
 def _restored(
     function: Callable[..., Client], args: tuple[Any, ...], options: dict[str, Any]
 ) -> Client:
-    client = function(*args)
-    return client.with_options(**options) if options else client
+    return restored(function, args, options)  # earlier releases unpickle it only by this name
 
 
 def _abandon(held: dict[int, _InnerClient]) -> None:

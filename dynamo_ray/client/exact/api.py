@@ -39,7 +39,8 @@ from dynamo_ray.client.exact.arguments import (
     version_of,
     wait_limit_of,
 )
-from dynamo_ray.client.exact.locks import CONNECT_S, AsyncLock, Lock
+from dynamo_ray.client.exact.lock_driver import CONNECT_S
+from dynamo_ray.client.exact.locks import AsyncLock, Lock
 from dynamo_ray.client.exact.operations import ExactResult, found_of
 from dynamo_ray.client.exact.writer import ExactWriter, refusal_of
 from dynamo_ray.client.old_names import with_old_names
@@ -74,6 +75,13 @@ class AsyncExactKeys(ExactWriter, AsyncExactAddOns, Generic[V]):
 
     def _with_timeout(self, timeout_s: float | None) -> AsyncExactKeys[V]:
         return AsyncExactKeys(lambda _: self._prepare(timeout_s), self._coding)
+
+    async def _connected(self, timeout_s: float | None = None) -> AsyncExactKeys[V]:
+        """Return this API once its client is connected."""
+        return self
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return getattr, (self._prepare.__self__, "exact")  # type: ignore[attr-defined]
 
     # ---- one key
 

@@ -29,6 +29,7 @@ from dynamo_ray.process import runtime
 CLOCK_CHECK_S = 1.0  # an event loop's timers stand still while the machine is suspended
 CANCEL_S = 1.0  # the most that a cancelled caller waits for its attempt to be undone
 RESTART_S = 0.1  # a loop that cancels all tasks because it ends is closed by then
+CONNECT_S = 60.0  # the most that a wait spends on connecting a client that was forked or unpickled
 MIN_TIMER_S = 0.001  # uvloop runs shorter timers at once
 
 
@@ -37,6 +38,7 @@ class LockKeys(Protocol):
 
     _prepare: Prepare
 
+    async def _connected(self, timeout_s: float | None) -> object: ...
     async def get(self, key: bytes, *, timeout_s: float) -> ExactFound: ...
     async def wait(self, key: bytes, *, after: int, timeout_s: float | None) -> ExactFound: ...
     async def delete(self, key: bytes, *, if_version: int, timeout_s: float) -> ExactWritten: ...
@@ -62,6 +64,11 @@ class LockDriver:
         self._sleepers: dict[asyncio.Future[None], None] = {}
         self._is_stopped = False
         self._on_outage: Callable[[DynamoError, float], None] = lambda error, failing_s: None
+
+    @property
+    def connect_s(self) -> float | None:
+        """How long a client may take to connect: as long as it would wait for the lock."""
+        return min(self.machine.terms.wait_s, CONNECT_S) or None
 
     @property
     def is_inherited(self) -> bool:
@@ -93,6 +100,7 @@ class LockDriver:
         return None
 
     async def acquire(self, exact: LockKeys) -> None:
+        await exact._connected(self.connect_s)
         machine, (shared, _, options) = self.machine, exact._prepare(None)
         self._on_outage = partial(shared.waits.on_outage, self.key, options.timeout_s)
         machine.acquire(options.timeout_s, runtime.uptime_s())

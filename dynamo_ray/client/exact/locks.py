@@ -18,7 +18,6 @@ from dynamo_ray.process import runtime
 
 MIN_TTL_S = 1.0
 YIELD_S = 0.001
-CONNECT_S = 60.0  # the most that a wait spends on connecting a client that was forked or unpickled
 
 
 class _BaseLock:
@@ -157,10 +156,8 @@ def acquire_blocking(driver: LockDriver, exact: BlockingMethods) -> None:
         if is_exiting():  # this event loop ends with the call
             driver.stop_renewing()
 
-    # As for `wait`, a client that was forked or unpickled may use the waiting time to connect.
-    wait_s = driver.machine.terms.wait_s
     try:
-        exact._run(acquire, min(wait_s, CONNECT_S) or None)
+        exact._run(acquire, driver.connect_s)
     except BaseException as error:
         if not isinstance(error, DynamoError):  # a signal may come just after the lock was taken
             release_blocking(driver, exact)

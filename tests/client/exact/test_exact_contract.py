@@ -8,7 +8,7 @@ import pytest
 
 from tests.client.contract import Clause
 from tests.client.exact.exact_contract import CLAUSES
-from tests.client.kinds import SETTINGS, ByAsyncClient, ByClient, ByItself, Made
+from tests.client.kinds import SETTINGS, ByAsyncClient, ByClient, ByItself, ByLazyClient, Made
 from tests.support.loopback import Threaded
 from tests.support.loopback import run_for_real as run
 
@@ -20,7 +20,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Threaded]:
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("kind", [ByAsyncClient, ByClient, ByItself])
+@pytest.mark.parametrize(
+    "kind", [ByAsyncClient, ByClient, ByItself, pytest.param(ByLazyClient, marks=pytest.mark.slow)]
+)
 @pytest.mark.parametrize("clause", CLAUSES, ids=lambda clause: clause.__name__)
 def test_each_kind_of_client_passes_the_contract_tests_for_linearizable_keys(
     cluster: Threaded, kind: type[Made], clause: Clause

@@ -26,7 +26,7 @@ class Faulty:
 
     def __init__(self, exact, **faults):
         self._exact, self._prepare, self.faults = exact, exact._prepare, faults
-        self.counts = Counter()
+        self._connected, self.counts = exact._connected, Counter()
 
     def __getattr__(self, name):
         def request(*args, **options):
