@@ -2,23 +2,29 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from dynamo_ray.cluster.finding.redirection import check_may_manage
+from dynamo_ray.errors import ClusterBusyError
 from dynamo_ray.profiles.files import data_dirs_of, load_profile
 from dynamo_ray.profiles.ray_addresses import other_ray
 
 from . import render
 from .exits import UsageError
-from .options import Target
+from .options import Target, TimedTarget
 
 if TYPE_CHECKING:
     from dynamo_ray.admin.status import Status
     from dynamo_ray.client.async_client import AsyncClient
     from dynamo_ray.cluster.connecting import ConnectArguments
     from dynamo_ray.cluster.finding.choice import Choice
+
+# What connecting may take beyond --timeout: for an address, and for a name that Ray may look up.
+SLACK_S, LOOKUP_S = 2.0, 15.0
 
 
 class ClusterAccess(NamedTuple):
@@ -93,8 +99,36 @@ async def connected(target: Target, members_only: bool = False) -> AsyncIterator
     """Yield a connection to the target cluster, and close it on exit."""
     from dynamo_ray.cluster.connecting import credentials_of, open_with_token
 
-    client, token = await open_with_token(connect_args(target), members_only)
+    arguments = connect_args(target)
+    if isinstance(target, TimedTarget):
+        client, token = await _open_within(target.timeout_s, arguments, members_only)
+    else:
+        client, token = await open_with_token(arguments, members_only)
     try:
         yield ClusterAccess(client, client.session.restricted(credentials_of(token)))
     finally:
         await client.close(0.2)
+
+
+async def _open_within(
+    timeout_s: float, arguments: ConnectArguments, members_only: bool
+) -> tuple[AsyncClient, str]:
+    """Connect within a command's --timeout, and return (client, token)."""
+    from dynamo_ray.client.async_client import AsyncClient
+    from dynamo_ray.client.lazy_connections import MIN_CONNECT_S
+    from dynamo_ray.cluster.connecting import connect_first
+
+    limit_s = max(MIN_CONNECT_S, timeout_s)
+    # The library takes the limit for each step and address, and extends it for a busy cluster.
+    whole_s = limit_s + (LOOKUP_S if arguments.name else SLACK_S)
+    timed = replace(arguments, defaults=(("timeout_s", limit_s),))
+    try:
+        async with asyncio.timeout(whole_s):
+            session, location = await connect_first(timed, members_only)
+    except TimeoutError:
+        which = repr(arguments.name) if arguments.name else f"at {arguments.address}"
+        raise ClusterBusyError(
+            f"connecting to the cluster {which} took over {whole_s:g} s; check it with"
+            " `dynamo-ray status`, or use a longer --timeout"
+        ) from None
+    return AsyncClient(session), location.token

@@ -89,6 +89,13 @@ class Target:
     )
 
 
+@dataclass(frozen=True, slots=True)
+class TimedTarget(Target):
+    """The target of a command that was given --timeout, which also limits its connecting."""
+
+    timeout_s: float = 0.0
+
+
 TIMEOUT = option(
     "How long to wait for an answer. Defaults to the cluster's times.timeout_s.",
     metavar="SECONDS",

@@ -6,7 +6,7 @@ import asyncio
 import inspect
 import re
 from collections.abc import Callable, Coroutine
-from dataclasses import fields, is_dataclass, replace
+from dataclasses import asdict, fields, is_dataclass, replace
 from functools import cache, wraps
 from pathlib import Path
 from typing import Any, get_type_hints
@@ -20,7 +20,7 @@ from .completion import completer_for
 from .exits import UsageError
 from .help import Command, Group
 from .interrupts import silent_interrupt
-from .options import Target, flag, known_names
+from .options import Target, TimedTarget, flag, known_names
 from .render import masked_error
 
 NEGATIVE = re.compile(r"^-\d*\.?\d+$")
@@ -130,8 +130,11 @@ def _expand_groups(function: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(function)
     def call(ctx: typer.Context, **kwargs: Any) -> Any:
         kwargs = {name: _expanded(value) for name, value in kwargs.items()}
+        timeout_s = kwargs["timeout"] if _was_typed(ctx, "timeout") else None
         for name, group in groups.items():
             kwargs[name] = _build_group(group, kwargs, ctx.obj)
+        if timeout_s is not None and "target" in groups:
+            kwargs["target"] = TimedTarget(**asdict(kwargs["target"]), timeout_s=timeout_s)
         if "target" not in groups and "ctx" not in hints:
             _refuse_target(ctx)
         elif ctx.invoked_subcommand is None and _typed_name(ctx) not in ONLY_READ:
@@ -147,6 +150,11 @@ def _expand_groups(function: Callable[..., Any]) -> Callable[..., Any]:
     vars(call)["__signature__"] = inspect.Signature(parameters)
     call.__annotations__ = {one.name: one.annotation for one in parameters}
     return call
+
+
+def _was_typed(ctx: typer.Context, name: str) -> bool:
+    source = ctx.get_parameter_source(name)
+    return source is not None and source.name == "COMMANDLINE"
 
 
 def _expanded(value: Any) -> Any:
