@@ -23,6 +23,7 @@ from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.base import _InFlight
 from dynamo_ray.client.blocking.client import Client, _Shared
 from dynamo_ray.client.blocking.kept_sessions import kept_sessions
+from dynamo_ray.client.lazy_client import LazyAsyncClient
 from dynamo_ray.client.moving import Mover
 from dynamo_ray.client.options import ConnectOptions, TypedCodec
 from dynamo_ray.client.transport.session import Session
@@ -127,15 +128,68 @@ async def connect_async(
     transport: str = "wire",
     **defaults: Any,
 ) -> AsyncClient[Any]:
-    """Connect to a cluster and return an AsyncClient. Takes the same arguments as `connect`."""
+    """Connect to a cluster and return an AsyncClient, which belongs to the running event loop.
+
+    Takes the same arguments as `connect`.
+    """
     arguments = connect_args(name, address, token, resolver, coordination, transport, defaults)
     chosen = codecs.codec(bytes if codec is None else codec)
+    return (await _connect_in_loop(arguments)).with_options(codec=chosen)
+
+
+@overload
+def async_client(
+    name: str | None = None, *, codec: None = None, **options: Unpack[ConnectOptions]
+) -> AsyncClient[bytes]: ...
+@overload
+def async_client(
+    name: str | None = None, *, codec: CodecName, **options: Unpack[ConnectOptions]
+) -> AsyncClient[Any]: ...
+@overload
+def async_client(
+    name: str | None = None, *, codec: TypedCodec[T], **options: Unpack[ConnectOptions]
+) -> AsyncClient[T]: ...
+def async_client(
+    name: str | None = None,
+    *,
+    address: str | Sequence[str] | None = None,
+    token: str | None = None,
+    resolver: Resolver[Any] | None = None,
+    codec: Any = None,
+    coordination: str = "server",
+    transport: str = "wire",
+    **defaults: Any,
+) -> AsyncClient[Any]:
+    """Return an AsyncClient that connects at its first call. Takes the arguments of `connect`.
+
+    It needs no event loop until then, and works in any loop, also after a fork. If a call cannot
+    connect, it raises the errors of `connect`, and the next call tries again.
+    """
+    arguments = connect_args(name, address, token, resolver, coordination, transport, defaults)
+    chosen = codecs.codec(bytes if codec is None else codec)
+    return async_client_of(arguments).with_options(codec=chosen)
+
+
+def async_client_of(arguments: ConnectArguments) -> AsyncClient:
+    """Return an AsyncClient that connects with `arguments` at its first call."""
+    kept = [replace(arguments, test=arguments.redirected)]
+
+    async def connected() -> AsyncClient:
+        kept[0] = replace(kept[0], test=kept[0].redirected)  # see ConnectArguments.test
+        return await _connect_in_loop(kept[0])
+
+    timeout_s = dict(arguments.defaults).get("timeout_s")
+    return LazyAsyncClient(connected, (async_client_of, kept), timeout_s)
+
+
+async def _connect_in_loop(arguments: ConnectArguments) -> AsyncClient:
     if arguments.redirected:
         client = await _moving_client(arguments)
     else:
         client = await open_async(arguments)
         _async_clients[client._in_flight] = arguments
-    return client._share().with_options(codec=chosen)
+    client._restore = async_client_of, (replace(arguments, test=arguments.redirected),)
+    return client._share()
 
 
 def connect_found(
