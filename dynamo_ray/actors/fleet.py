@@ -28,7 +28,7 @@ from dynamo_ray.actors.keeper import roster
 from dynamo_ray.actors.ray_cluster import attaching, log_filter
 from dynamo_ray.actors.ray_cluster.job_environment import members_environment
 from dynamo_ray.actors.release_check import installed
-from dynamo_ray.actors.replies import replies
+from dynamo_ray.actors.replies import replies, result_of
 from dynamo_ray.actors.scheduling import NAMESPACE, Environment, Where
 from dynamo_ray.core.cluster_state import InRay, State, refusal
 from dynamo_ray.core.keeper.observation import KEEPER_ACTOR
@@ -370,7 +370,7 @@ def locate(cluster: str, first: Collection[str] = ()) -> ClusterInfo:
         done, calls = ray.wait(calls, timeout=wait_s) if calls else ([], [])
         for call in done:
             with contextlib.suppress(ray.exceptions.RayError):
-                info = info_from(ray.get(call))
+                info = info_from(result_of(call))
                 # While a cluster spreads, only the members that have restarted know `spread_dir`.
                 if info.has_machines or not any(one.machine for one in info.view.nodes().values()):
                     return info

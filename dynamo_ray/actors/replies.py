@@ -8,6 +8,8 @@ from typing import Any, TypeVar
 
 import ray
 
+from dynamo_ray.ray_compat import ray_internals
+
 Name = TypeVar("Name")
 
 
@@ -17,5 +19,17 @@ def replies(calls: Mapping[Name, Any], timeout_s: float) -> dict[Name, Any]:
     found = {}
     for name, call in calls.items():
         with suppress(ray.exceptions.RayError, TimeoutError):
-            found[name] = ray.get(call, timeout=0)
+            found[name] = result_of(call, 0)
     return found
+
+
+def result_of(call: Any, timeout_s: float | None = None) -> Any:
+    """Return the result of a call as `ray.get` does, but without its warning in an async actor.
+
+    Ray warns that the actor's event loop is blocked, even if the caller is another thread.
+    """
+    if not ray_internals.in_async_actor():
+        return ray.get(call, timeout=timeout_s)
+    if not ray.wait([call], timeout=timeout_s)[0]:
+        raise TimeoutError
+    return call.future().result()

@@ -573,6 +573,13 @@ def job_and_actor() -> tuple[str, str, bool]:
     return job, context.get_actor_name() or f"{kind} {actor_id[:8]}", True
 
 
+@_falls_back(False)
+def in_async_actor() -> bool:
+    """Return whether this process is an actor with an event loop."""
+    worker = sys.modules["ray._private.worker"].global_worker
+    return bool(worker.connected and worker.core_worker.current_actor_is_asyncio())
+
+
 @_falls_back(None)
 def tell_driver(worker: Any, text: str, wall_s: float) -> None:
     """Print `text` in the output of this job's Ray driver. `worker` is Ray's internal Worker."""

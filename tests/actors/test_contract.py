@@ -82,3 +82,51 @@ def test_process_forked_from_a_ray_task_can_import_the_library_and_connect_by_cl
     assert ray.get(task.remote(cluster.name, key), timeout=120) == 0
     with cluster.connect() as client:
         assert client.get(key).value == b"forked"
+
+
+@pytest.mark.parametrize("transport", ["wire", "ray"])
+def test_async_client_is_an_actors_argument_and_connects_without_a_warning(
+    cluster: dynamo_ray.Cluster, transport: str, tmp_path
+) -> None:
+    @ray.remote(num_cpus=0)
+    class Counter:
+        def __init__(self, client):
+            self.client = client
+
+        async def count(self, key):
+            import logging.handlers
+
+            logging.getLogger("ray").addHandler(seen := logging.handlers.BufferingHandler(1000))
+            sums = await asyncio.gather(*(self.client.exact.add(key) for _ in range(3)))
+            warnings = [one.getMessage() for one in seen.buffer if one.levelno >= logging.WARNING]
+            return sorted(sums), [text for text in warnings if "blocking" in text]
+
+    # The lookup must ask Ray, which it does not if it finds a profile.
+    home = {"env_vars": {"DYNAMO_RAY_HOME": str(tmp_path)}}
+    client = dynamo_ray.async_client(cluster.name, transport=transport, timeout_s=10)
+    counter = Counter.options(runtime_env=home).remote(client)
+    try:
+        assert ray.get(counter.count.remote(fresh()), timeout=120) == ([1, 2, 3], [])
+    finally:
+        ray.kill(counter)
+
+
+@pytest.mark.parametrize("what", ["key", "lock"])
+def test_ray_cancel_ends_a_task_that_waits(cluster: dynamo_ray.Cluster, what: str) -> None:
+    @ray.remote(num_cpus=0)
+    def wait(exact, began, key):
+        exact.put(began, b"")
+        if what == "key":
+            exact.wait(f"{key} is never written", after=0, timeout_s=200)
+        else:
+            with exact.lock(key, wait_s=200):
+                pass
+
+    began, key = fresh(), fresh()
+    with cluster.connect(timeout_s=10) as client, client.exact.lock(key, ttl_s=600):
+        task = wait.remote(client.exact, began, key)
+        client.exact.wait(began, after=0, timeout_s=100)
+        assert not ray.wait([task], timeout=1)[0]
+        ray.cancel(task)
+        with pytest.raises(ray.exceptions.TaskCancelledError):
+            ray.get(task, timeout=60)

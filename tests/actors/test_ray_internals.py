@@ -39,6 +39,7 @@ FALLBACKS = {
     "autoscaler_reads_labels": True,
     "session_dir": "",
     "job_and_actor": ("", "", False),
+    "in_async_actor": False,
 } | dict.fromkeys(
     "skip_uv_upload uses_token reread_token_settings other_versions connected_worker"
     " create_in keep_output_from_drivers filter_messages task_worker tell_driver"
