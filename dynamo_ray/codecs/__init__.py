@@ -13,6 +13,8 @@ import json
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import cache
+from importlib import import_module
 from numbers import Number
 from types import UnionType
 from typing import Any, Generic, Literal, NamedTuple, Protocol, TypeVar, get_origin, overload
@@ -41,6 +43,12 @@ class Codec(NamedTuple, Generic[T]):
     name: str
     encode: Callable[[T], bytes]
     decode: Callable[[bytes], T]
+
+
+@cache
+def _module(codec: str) -> Any:
+    """Return the module of the codec "objects" or "msgpack"."""
+    return import_module("dynamo_ray.codecs.objects" if codec == "objects" else "msgpack")
 
 
 def _bytes_encode(value: Any) -> bytes:
@@ -86,9 +94,7 @@ def _json_key(key: Any) -> str:
 
 
 def _msgpack_encode(value: Any) -> bytes:
-    import msgpack
-
-    data = bytes(msgpack.packb(value, use_bin_type=True))
+    data = bytes(_module("msgpack").packb(value, use_bin_type=True))
     if any(isinstance(key, tuple) for inner in _dicts(value) for key in inner):
         raise WrongTypeError(
             "msgpack cannot encode a tuple as a dict key, because it would be decoded as a list;"
@@ -98,9 +104,7 @@ def _msgpack_encode(value: Any) -> bytes:
 
 
 def _msgpack_decode(data: bytes) -> Any:
-    import msgpack
-
-    return msgpack.unpackb(data, raw=False, strict_map_key=False)
+    return _module("msgpack").unpackb(data, raw=False, strict_map_key=False)
 
 
 def _arrow_encode(value: Any) -> bytes:
@@ -122,15 +126,11 @@ def _arrow_decode(data: bytes) -> Any:
 
 
 def _objects_encode(value: Any) -> bytes:
-    from dynamo_ray.codecs import objects
-
-    return objects.encode(value)
+    return bytes(_module("objects").encode(value))
 
 
 def _objects_decode(data: bytes) -> Any:
-    from dynamo_ray.codecs import objects
-
-    return objects.decode(data)
+    return _module("objects").decode(data)
 
 
 def _cloudpickle_encode(value: Any) -> bytes:
@@ -250,6 +250,8 @@ def codec(name: Any) -> Codec[Any]:
     BadRequestError if the name is unknown or the type is not supported.
     """
     if isinstance(name, str) and name in _CODECS:
+        if name in ("objects", "msgpack"):
+            _module(name)  # a write in `__del__` at exit can import nothing
         return _CODECS[name]
     if name is str or name is bytes:
         return _CODECS["utf8" if name is str else "bytes"]

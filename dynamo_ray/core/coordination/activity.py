@@ -46,9 +46,9 @@ class Sampling:
 
     def __init__(self) -> None:
         self.operations = 0
-        self._keys = Heaviest[tuple[bool, bytes]]()
-        self._clients = Heaviest[ClientName]()
-        self._pairs = Heaviest[tuple[bool, bytes, ClientName]]()
+        self._keys: Heaviest[tuple[bool, bytes]] = Heaviest()
+        self._clients: Heaviest[ClientName] = Heaviest()
+        self._pairs: Heaviest[tuple[bool, bytes, ClientName]] = Heaviest()
 
     def add(self, client: ClientName, key: bytes, is_exact: bool, writes: bool, count: int) -> None:
         amounts = count, count * writes

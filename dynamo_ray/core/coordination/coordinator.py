@@ -93,7 +93,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         self.delayed_repairs = DelayedRepairs(self._limits.batch_bytes)
         self._removed: frozenset[bytes] = frozenset()
         self._awaited: set[RowResults] = set()
-        self._held = Deadlines[tuple[QueuedRequest, PutRequest]]()
+        self._held: Deadlines[tuple[QueuedRequest, PutRequest]] = Deadlines()
         self._fast_load: Callable[[], int] = lambda: 0
 
     @property

@@ -62,7 +62,7 @@ class Speculation:
         self._behind: frozenset[bytes] = frozenset()
         self.overdue: list[bytes] = []
         self._writes: dict[int, _Call] = {}
-        self.lateness = Lateness[bytes]()
+        self.lateness: Lateness[bytes] = Lateness()
         self.budget = HedgeBudget(BURST)
         self.speculated = 0
         self._open: dict[int, _Call] = {}

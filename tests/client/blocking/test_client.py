@@ -543,6 +543,17 @@ class Owner:
         self.client.put("from the end", b"written")
 owner = Owner(client)
 """,
+    "a __del__ that is the first to use a codec": """
+class Owner:
+    def __init__(self, client):
+        self.clients = [client.with_options(codec=name) for name in ("objects", "msgpack")]
+    def __del__(self):
+        for one in self.clients:
+            one.put("encoded", [1])
+            one.exact.put("encoded", [1])
+        self.clients[0].with_options(codec=bytes).put("from the end", b"written")
+owner = Owner(client)
+""",
     "an exit handler that was there before": """
 """,
     "a cycle that the collector ends": """
