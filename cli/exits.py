@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from enum import IntEnum
 from typing import NamedTuple
 
-from dynamo_ray import errors
+from dynamo_ray import errors, steps
 
 
 class Exit(IntEnum):
@@ -51,7 +51,8 @@ class UsageError(CommandError):
 def explaining(interrupted: str, timed_out: str = "") -> Iterator[None]:
     """Turn Ctrl-C or a timeout in the block into a CommandError with the given advice."""
     try:
-        yield
+        with steps.reported():
+            yield
     except KeyboardInterrupt as error:
         raise CommandError(Exit.INTERRUPTED, f"interrupted; {interrupted}") from error
     except TimeoutError as error:
@@ -67,11 +68,15 @@ def exit_status_of(error: BaseException) -> ExitStatus | None:
         return ExitStatus(Exit.INTERRUPTED, "interrupted")
     if type(error).__module__.partition(".")[0] == "ray":
         first_line = (str(error).strip().splitlines() or [type(error).__name__])[0]
-        return ExitStatus(Exit.CANNOT_CONNECT, f"Ray: {first_line}")
+        return ExitStatus(Exit.CANNOT_CONNECT, _with_notes(f"Ray: {first_line}", error))
     code = _code_of(error)
     if code is not None and type(error).__module__ == "builtins" and isinstance(error, OSError):
-        return ExitStatus(code, _format_os_error(error))
-    return None if code is None else ExitStatus(code, str(error))
+        return ExitStatus(code, _with_notes(_format_os_error(error), error))
+    return None if code is None else ExitStatus(code, _with_notes(str(error), error))
+
+
+def _with_notes(text: str, error: BaseException) -> str:
+    return "; ".join([text, *getattr(error, "__notes__", ())])
 
 
 def _code_of(error: BaseException) -> Exit | None:

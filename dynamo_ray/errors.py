@@ -3,7 +3,8 @@
 All derive from DynamoError, and most also from the matching built-in exception, such as
 TimeoutError, ConnectionError, ValueError or TypeError. An error's `retryable` is True if the same
 call may succeed later. A timeout's `maybe_applied` is True if the write may have taken effect;
-repeating the `put` or `delete` then makes a second, independent write.
+repeating the `put` or `delete` then makes a second, independent write. If an operation of several
+steps fails midway, its error lists those that are already done.
 """
 
 from __future__ import annotations
@@ -12,12 +13,13 @@ import re
 import reprlib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeVar
 
 from dynamo_ray.uris import masked
 
 # Matches the decimal values that `exact.add` can increment.
 NUMBER = re.compile(rb"-?[0-9]{1,19}")
+E = TypeVar("E", bound=BaseException)
 
 
 class DynamoError(Exception):
@@ -37,16 +39,44 @@ def _rebuild(cls: type[DynamoError], args: tuple[Any, ...], state: dict[str, Any
     return error
 
 
+def parts_of(error: BaseException) -> tuple[str, str]:
+    """Return what an error says has happened, and its advice, without a claim about the outcome.
+
+    If the error was made from a single text, all of that counts as the first part.
+    """
+    return vars(error).get("_parts") or (str(error), "")
+
+
+def reword(error: E, happened: str, advice: str = "", details: str = "") -> E:
+    """Give an error the message of these parts, and return it. `parts_of` omits the `details`."""
+    first = f"{happened} ({details})" if details else happened
+    error.args = (f"{first}; {advice}" if advice else first,)
+    vars(error)["_parts"] = happened, advice
+    return error
+
+
 class UnavailableError(DynamoError, ConnectionError):
-    """The operation was not applied: it needs `required` nodes, but only `alive` were reachable."""
+    """A request was not applied: it needs `required` nodes, but only `alive` were reachable."""
 
     retryable = True
 
     def __init__(self, required: int, alive: int, text: str = "") -> None:
         reason = text or f"{required} nodes are needed but only {alive} can be reached"
         super().__init__(f"{reason}; nothing was applied, try again later")
+        self._parts = reason, "try again later"
         self.required = required
         self.alive = alive
+
+
+class StepFailedError(UnavailableError):
+    """A step of starting, changing or deleting a cluster failed at a member, a machine or Ray.
+
+    It or earlier steps may have taken effect, which the message then says.
+    """
+
+    def __init__(self, text: str, required: int = 1, alive: int = 0) -> None:
+        super().__init__(required, alive)
+        reword(self, text)
 
 
 class ClusterFullError(UnavailableError):
@@ -65,6 +95,7 @@ class ClusterFullError(UnavailableError):
             " `dynamo-ray status` advises"
         )
         self.args = (f"{reason}; nothing was applied: {advice}",)
+        self._parts = reason, advice
 
 
 class RestoreStoppedError(UnavailableError):
@@ -72,10 +103,11 @@ class RestoreStoppedError(UnavailableError):
 
     def __init__(self, required: int, alive: int, behind: Sequence[str]) -> None:
         super().__init__(required, alive)
-        self.args = (
+        reason = (
             f"the restore stopped: some keys reached only {alive} of the {required} required owners"
-            f" ({', '.join(behind)} failed); the keys restored so far are kept, so retry later",
+            f" ({', '.join(behind)} failed)"
         )
+        reword(self, reason, "retry later")
 
 
 class UnsafeChangeError(DynamoError):
@@ -112,6 +144,7 @@ class OperationTimeoutError(DynamoError, TimeoutError):
         )
         reason = text or f"timed out with {received} of {required} required replies"
         super().__init__(f"{reason}; {next_step}")
+        self._parts = reason, next_step if maybe_applied else "repeat the call"
         self.required = required
         self.received = received
         self.maybe_applied = maybe_applied
@@ -286,9 +319,8 @@ class OverloadedError(DynamoError):
 
     def __init__(self, retry_after_s: float, text: str = "") -> None:
         reason = text or "the cluster has too many requests in flight"
-        super().__init__(
-            f"{reason}; try again in {retry_after_s:g} s (`dynamo-ray activity` shows who calls)"
-        )
+        advice = f"try again in {retry_after_s:g} s (`dynamo-ray activity` shows who calls)"
+        reword(self, reason, advice)
         self.retry_after_s = retry_after_s
 
 

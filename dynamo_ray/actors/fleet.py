@@ -22,6 +22,7 @@ from typing import Any
 
 import ray
 
+from dynamo_ray import steps
 from dynamo_ray.actors import briefing, placement, pool_setting, scheduling
 from dynamo_ray.actors.actor_stub import KEEPER, restartable
 from dynamo_ray.actors.keeper import roster
@@ -46,8 +47,9 @@ from dynamo_ray.errors import (
     ClusterExistsError,
     ClusterNotFoundError,
     DynamoError,
-    UnavailableError,
+    StepFailedError,
 )
+from dynamo_ray.profiles.lookup import SilentClusterError
 from dynamo_ray.ray_compat import ray_internals
 from dynamo_ray.server.node.recovery_progress import describe_recovery
 from dynamo_ray.wire.keys import client_token
@@ -379,7 +381,7 @@ def locate(cluster: str, first: Collection[str] = ()) -> ClusterInfo:
     if (found := presence(cluster)) is not InRay.NOTHING:
         state = State.ABANDONED if found is InRay.REMAINS else State.RESTARTING
         why = next((f"{name}: {why}" for name, why in why_down(cluster).items()), "")
-        raise ClusterNotFoundError(refusal(cluster, state, why))
+        raise SilentClusterError(refusal(cluster, state, why))
     raise ClusterNotFoundError(
         f"no cluster {cluster!r} answers in the Ray cluster at "
         f"{attaching.ray_address()}; start it, or check RAY_ADDRESS"
@@ -472,9 +474,7 @@ def dir_for_new_node(
 ) -> Path:
     """Return the data directory for a new node. Raises if the release on `machine` is too old."""
     if not (folders := data_dirs(statuses)):
-        raise UnavailableError(
-            1,
-            0,
+        raise StepFailedError(
             "cannot choose a directory for the new node, because no storage node of cluster"
             f" {cluster!r} answers; check the nodes with `dynamo-ray status`",
         )
@@ -522,6 +522,7 @@ def join(
             if member.node in survey(cluster)[0].view.nodes():
                 remove(cluster, NODE, [member.name])
                 create_node(place, member, data_dir, host)
+                steps.note("added node", member.name)
         raise
 
 
@@ -531,19 +532,16 @@ def set_weight(cluster: str, node: str, weight: float, if_record: bytes = b"") -
     try:
         is_saved = ray.get(find(cluster, NODE, node).weigh.remote(*given), timeout=CALL_S)
     except (ray.exceptions.RayError, TimeoutError) as error:
-        raise UnavailableError(
-            1,
-            0,
+        raise StepFailedError(
             f"cannot set the weight of node {node!r} in cluster {cluster!r}, because the node does"
             " not answer; check its state with `dynamo-ray status`",
         ) from error
     if is_saved is False:  # older releases return None
-        raise UnavailableError(
-            1,
-            0,
+        raise StepFailedError(
             f"node {node!r} of cluster {cluster!r} uses its new weight but could not save it, so a"
             " restart would undo it; check its disk with `dynamo-ray status`, and try again",
         )
+    steps.note(f"gave the weight {weight:g} to", node)
 
 
 def end(cluster: str, *names: str) -> None:
@@ -599,8 +597,8 @@ def wait_until_up(handles: dict[str, Any], timeout_s: float = START_S) -> dict[s
             try:
                 now = described[name] = dict(ray.get(call))
             except ray.exceptions.RayError as error:
-                why = f"the actors did not start: {error}"
-                raise UnavailableError(len(handles), 0, why) from error
+                why = f"the actors did not start ({error}); fix that, and try again"
+                raise StepFailedError(why, len(handles)) from error
             if now["state"] != before["state"]:
                 deadline = max(deadline, time.monotonic() + timeout_s)
             if now["state"] not in STARTING_STATES:
@@ -617,7 +615,8 @@ def wait_until_up(handles: dict[str, Any], timeout_s: float = START_S) -> dict[s
     }
     if failed:
         reasons = "; ".join(f"{name}: {why}" for name, why in sorted(failed.items()))
-        raise UnavailableError(len(handles), len(handles) - len(failed), reasons)
+        why = f"{reasons}; fix that, and try again"
+        raise StepFailedError(why, len(handles), len(handles) - len(failed))
     if full := [name for name, one in sorted(described.items()) if one["state"] == READ_ONLY]:
         _log.warning("%s: the disk is full, so only reads are served", ", ".join(full))
     log_filter.expect_members(one["pid"] for one in described.values() if "pid" in one)

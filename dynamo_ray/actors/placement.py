@@ -44,7 +44,7 @@ from dynamo_ray.core.membership.machines import (
     machines_on_disks,
 )
 from dynamo_ray.core.settings import SettingsError
-from dynamo_ray.errors import DataDirectoryError, DynamoError, UnavailableError
+from dynamo_ray.errors import DataDirectoryError, DynamoError, StepFailedError
 from dynamo_ray.ray_compat import ray_internals
 from dynamo_ray.ray_compat.ray_internals import FALLBACK_STRATEGY, ActorRecord, has
 from dynamo_ray.server.host import cores
@@ -458,15 +458,13 @@ def do_on(machine: str, func: Callable[..., Any], *args: Any, is_slow: bool = Fa
     except ray.exceptions.RayTaskError as error:
         if isinstance(error.cause, DynamoError):
             raise error.cause from None
-        raise UnavailableError(
-            1,
-            0,
+        raise StepFailedError(
             f"a Ray task on {place} failed with {error.cause!r}; fix the problem on"
             " that machine and try again",
         ) from error
     except (ray.exceptions.RayError, TimeoutError) as error:
-        raise UnavailableError(
-            1, 0, f"{place} does not answer ({error}); check that Ray is running on it"
+        raise StepFailedError(
+            f"{place} does not answer ({error}); check that Ray is running on it"
         ) from error
 
 

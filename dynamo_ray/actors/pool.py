@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
+from dynamo_ray import steps
 from dynamo_ray.actors import fleet, pool_setting
 from dynamo_ray.actors.fleet import COORDINATOR, ClusterInfo
 from dynamo_ray.actors.keeper import roster
@@ -95,6 +96,7 @@ def scale(place: ClusterInfo, change: Scaling, host: str, exist_ok: bool = True)
         _, view = begin(
             place, {name: homes.get(name, "") for name in change.starts}, host, exist_ok
         )
+        steps.note("started coordinator", *change.starts)
         fleet.publish(cluster, view)
     # Taken now, so that a coordinator started after this overrides its final record.
     leaving_ms = time.time_ns() // 1_000_000
@@ -116,3 +118,5 @@ def _stop_coordinators(cluster: str, names: Collection[str]) -> None:
         how = "has left" if name in left else "does not answer and will be killed"
         _log.info("%s %s", name, how)
     fleet.remove(cluster, COORDINATOR, names)
+    if names:
+        steps.note("stopped coordinator", *names)

@@ -38,7 +38,7 @@ from dynamo_ray.core.membership.rolling import (
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.core.setting_changes import rate_limits_of, with_values
 from dynamo_ray.core.settings import settings_from
-from dynamo_ray.errors import ClusterNotFoundError, UnavailableError
+from dynamo_ray.errors import ClusterNotFoundError, StepFailedError
 from dynamo_ray.ray_compat import ray_internals
 
 ANSWER_S = 5.0
@@ -203,7 +203,7 @@ def upgrade_lock(cluster: str) -> Iterator[None]:
     while (lock := scheduling.create_actor(release_check.UpgradeLock, options, (), own)) is None:
         if time.monotonic() > deadline:
             why = "no member may be stopped now: another upgrade or restart is under way"
-            raise UnavailableError(1, 0, why)
+            raise StepFailedError(f"{why}; try again when it has ended")
         time.sleep(fleet.GONE_POLL_S)
     try:
         yield
@@ -295,9 +295,7 @@ def restart_keeper_actor(cluster: str) -> None:
 def folder_of(observed: ObservedCluster) -> Path:
     """Return the cluster's data directory. Raises UnavailableError if no node has reported it."""
     if not (folders := fleet.data_dirs(observed.described)):
-        raise UnavailableError(
-            1,
-            0,
+        raise StepFailedError(
             "the upgrade cannot find the data directory of cluster"
             f" {observed.place.config.name!r}, because no storage node answers; check the nodes"
             " with `dynamo-ray status`",

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from dynamo_ray.errors import UnavailableError
+from dynamo_ray.errors import StepFailedError
 from dynamo_ray.ray_compat import ray_internals
 
 T = TypeVar("T")
@@ -86,7 +86,7 @@ def head_id() -> str:
     nodes = ray.nodes()  # type: ignore[no-untyped-call]
     for node in (one for one in nodes if one["Alive"] and HEAD in one["Resources"]):
         return str(node["NodeID"])
-    raise UnavailableError(1, 0, "Ray's head runs no task; check that it is up")
+    raise StepFailedError("Ray's head runs no task; check that it is up")
 
 
 def on_new_machine(present: Collection[str], labels: Mapping[str, str]) -> Where:
@@ -154,5 +154,5 @@ def in_ray(function: Callable[..., T], *args: Any) -> T:
     except (ray.exceptions.RayError, TimeoutError) as error:
         cause = getattr(error, "cause", error)
         why = f"a Ray task failed with {cause!r}; check that all machines of Ray have dynamo-ray"
-        raise UnavailableError(1, 0, why) from error
+        raise StepFailedError(why) from error
     return result

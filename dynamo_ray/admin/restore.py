@@ -12,7 +12,6 @@ A restore of missing keys does the same, but only for keys in which it has read 
 from __future__ import annotations
 
 import asyncio
-import re
 from bisect import bisect_left
 from collections.abc import (
     AsyncIterator,
@@ -23,13 +22,14 @@ from collections.abc import (
     Iterator,
     Sequence,
 )
-from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, closing
 from dataclasses import replace
 from functools import partial
 from itertools import accumulate, compress, groupby, repeat
 from operator import add, not_
 from typing import Any, NamedTuple
 
+from dynamo_ray import steps
 from dynamo_ray.add_ons import composite_of_root
 from dynamo_ray.admin.backup import OnProgress, accessing, verify
 from dynamo_ray.admin.backup_settings import (
@@ -155,7 +155,8 @@ async def restore(
         if undoes or backup.exact_files:
             session, reader = await stack.enter_async_context(_as_client(cluster, backup))
         if not dry_run:
-            stack.enter_context(_writing())
+            stack.enter_context(steps.reported())
+            steps.note("began the restore, and the keys restored so far are kept")
         done = await restorer.run(reader if undoes and database is None else None, only_missing)
         done.keys += len(source.omitted)
         done.ordinary.without_value += len(source.omitted)
@@ -185,17 +186,6 @@ async def restore(
             # Earlier releases did not record --no-exact.
             done.lacking = ". Also, ".join(filter(None, [done.lacking, NO_EXACT_KEYS]))
         return done
-
-
-@contextmanager
-def _writing() -> Iterator[None]:
-    """Reword a request's "nothing was applied", because earlier requests have restored keys."""
-    try:
-        yield
-    except UnavailableError as error:
-        kept = "the keys restored so far are kept; to restore the rest,"
-        error.args = (re.sub("nothing was applied[:,]", kept, str(error)),)
-        raise
 
 
 async def _check(

@@ -10,6 +10,7 @@ from typing import Any
 
 import pyarrow as pa
 
+from dynamo_ray import steps
 from dynamo_ray.client.arguments import value_bytes
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.bulk_write import (
@@ -98,12 +99,14 @@ async def _write_rows(client: AsyncClient, writing: WriteSpec, given: Iterable[p
                     yield [Failure(one if type(one) is bytes else None, error) for one in keys]
             else:
                 inner = await catalog.nested(client, prefix)
+                steps.note("began to write rows")
                 yield map(partial(_unless_within, inner), row_items(table, key, prefix, encode))
 
-    tally = await write_all(client, parts(), writing.options, lambda tally: None)
-    # Another job may have deleted the types, if it found no rows yet.
-    for types in recorded if tally.stopped is None else ():
-        await catalog.record(client, prefix, types, is_json)
+    with steps.reported():
+        tally = await write_all(client, parts(), writing.options, lambda tally: None)
+        # Another job may have deleted the types, if it found no rows yet.
+        for types in recorded if tally.stopped is None else ():
+            await catalog.record(client, prefix, types, is_json)
     return tally
 
 

@@ -22,7 +22,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
-from dynamo_ray import actors
+from dynamo_ray import actors, steps
 from dynamo_ray.actors.disk_names import delete_name
 from dynamo_ray.actors.ray_cluster import ray_selection
 from dynamo_ray.cluster import directory, set_aside
@@ -87,7 +87,7 @@ def delete_cluster(
             if half_deleted(name, data_dir):  # it may have been started since
                 return _delete_traces(name, folder)
     stopped = _find(name, data_dir, ray_address)
-    with starting(name, name), starting(str(stopped.folder), name):
+    with starting(name, name), starting(str(stopped.folder), name), steps.reported():
         find_stopped(name, data_dir, ray_address)  # it may have been started since
         if stopped.machines:
             _delete_on_machines(stopped, ray_address)
@@ -220,6 +220,7 @@ def _delete_on_machines(stopped: StoredCluster, ray_address: str | None) -> None
     for machine in machines:
         for node in do_on(machine, delete_nodes, folder, cluster_id, left[machine] or []):
             _log.warning("%s on machine %s is kept, as it may be another cluster's", node, machine)
+        steps.note("deleted the data on", machine)
         left[machine] = None
         _save_progress(stopped, left)
     for machine in machines if stopped.spread else ():
@@ -282,6 +283,7 @@ def delete_nodes(folder: Path, cluster_id: bytes, names: Collection[str] = ()) -
                     f"{error.filename or node} cannot be deleted ({error.strerror or error}); check"
                     " its permissions and the disk, then delete the cluster again"
                 ) from error
+            steps.note("deleted the data of", node.name)
     _delete_set_aside(folder)
     delete_copy(folder, cluster_id)
     with suppress(OSError):  # CLUSTER.json is still there on the machine that started it

@@ -34,7 +34,7 @@ from dynamo_ray.core.membership.membership import View, merge_views, view_from
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import Placement, placed
 from dynamo_ray.core.setting_changes import with_values
-from dynamo_ray.errors import DataDirectoryError, UnavailableError
+from dynamo_ray.errors import DataDirectoryError, UnavailableError, parts_of, reword
 from dynamo_ray.leftovers import is_leftover
 from dynamo_ray.profiles import copies, stop_marks
 from dynamo_ray.profiles.copies import Content
@@ -207,7 +207,7 @@ def save_anywhere(folders: Iterable[Path], keep: Callable[..., bool], *args: Any
         try:
             here = saved_after(folder, keep, *args)
         except DataDirectoryError as error:
-            why = str(error).partition(";")[0]
+            why = parts_of(error)[0]
         if here and not here.has_machines:
             return ""
         do_on_each = actors.placement.do_on_each
@@ -522,10 +522,9 @@ def _writing(path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise DataDirectoryError(
-            f"{path} cannot be written ({error.strerror}); check the permissions and free space of"
-            " the data directory"
-        ) from error
+        why = f"{path} cannot be written ({error.strerror})"
+        advice = "check the permissions and free space of the data directory"
+        raise reword(DataDirectoryError(), why, advice) from error
 
 
 def read_file(path: Path, name: str = "", given: Content | None = None) -> StoredCluster:
@@ -580,6 +579,5 @@ def read_file(path: Path, name: str = "", given: Content | None = None) -> Store
         advice = "restore it from a copy, or choose another data directory"
         if isinstance(error, OSError) and not isinstance(error, FileNotFoundError):
             advice = advice_for(error)
-        raise DataDirectoryError(
-            f"the cluster's settings file {path} cannot be read ({error}); {advice}"
-        ) from error
+        why = f"the cluster's settings file {path} cannot be read ({error})"
+        raise reword(DataDirectoryError(), why, advice) from error

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any, Unpack, overload
 
-from dynamo_ray import actors
+from dynamo_ray import actors, steps
 from dynamo_ray.actors import pool_setting
 from dynamo_ray.actors.ray_cluster import log_filter
 from dynamo_ray.admin.restore import ClusterInternals
@@ -229,6 +229,8 @@ class Cluster(NodeChanges, ClusterAddOns):
             folders = directory.folders_of(self.name, actors.fleet.survey(self.name)[1])
             directory.note_in_use(folders, place.config.cluster_id)
         pool_setting.set_automatic(place.config.cluster_id, place.has_machines and not names)
+        if place.has_machines:
+            steps.note(f"made the number of coordinators {'fixed' if names else 'automatic'}")
         self.addresses = actors.pool.scale(place, plan, host or place.host).addresses
         files.save_addresses(self.name, self.config.cluster_id, self.addresses)
         return plan

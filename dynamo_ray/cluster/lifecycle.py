@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import cache, partial
 from typing import Any, Literal, Unpack
 
-from dynamo_ray import actors
+from dynamo_ray import actors, steps
 from dynamo_ray.actors import rate_limits
 from dynamo_ray.actors.ray_cluster import address_lookup, failed_starts, ray_selection
 from dynamo_ray.actors.ray_cluster.process_state import is_connected
@@ -162,7 +162,7 @@ def start(
     check_names(Times, "times", arguments.settings["times"])
     folder, was_connected = str(choice.data_dir().absolute()), is_connected()
     request = Request(choice, arguments, host, exist_ok)
-    with each_warning_once():
+    with each_warning_once(), steps.reported():
         with locks.starting(folder, name, wait=exist_ok), files.keeping_data_dir(name):
             cluster, plan = _start(request, ray_address, ray_options)
         for option in options_that_are(REFUSED):
@@ -202,8 +202,9 @@ def log_warnings(plan: Plan) -> None:
 def adjust(plan: Plan) -> None:
     """Carry out the plan for a running cluster, except for spreading it."""
     log_warnings(plan)
-    for adjustment in plan.adjustments:
-        adjustment.apply()
+    with steps.reported():
+        for adjustment in plan.adjustments:
+            adjustment.apply()
 
 
 def _start(
@@ -227,6 +228,7 @@ def _start(
     if plan.clears:
         _log.warning("ending what is left of the last run of cluster %r", name)
         actors.fleet.end_remains(name)
+        steps.note("ended the remains of the last run")
         plan = plan_start(request, running)
     if plan.clears:
         raise ClusterExistsError(refusal(name, State.ABANDONED))
@@ -309,6 +311,7 @@ def _start_members(plan: Plan, owns_ray: bool) -> Cluster:
         if temp_dir and (logs := failed_starts.keep_logs(temp_dir)):
             _log.warning("the logs of Ray and of the members are kept in %s", logs)
         raise
+    steps.note("started the members")
     files.save_profile(replace(profile, addresses=cluster.addresses, token=cluster.token))
     cluster._owns_ray = owns_ray
     return cluster
@@ -342,7 +345,7 @@ def attach(
     except ClusterNotFoundError as error:
         profile = files.load_profile(name)
         if profile is None or profile.ray_address == attaching.ray_address():
-            raise ClusterNotFoundError(lookup.missing(name, str(error))) from error
+            raise ClusterNotFoundError(lookup.missing(name, error)) from error
         raise ClusterNotFoundError(
             f"cannot attach: cluster {name!r} is in the Ray cluster at {profile.ray_address}, but"
             f" this process is connected to the one at {attaching.ray_address()}; to only read and"

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from dynamo_ray import actors
+from dynamo_ray import actors, steps
 from dynamo_ray.actors import rate_limits
 from dynamo_ray.client.arguments import bool_of, seconds_of
 from dynamo_ray.cluster.arguments import plain_list, plain_number, plain_text, short_repr
@@ -37,7 +37,7 @@ from dynamo_ray.core.membership.plan import Plan
 from dynamo_ray.core.membership.replacement import machine_for_replacement
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import Placement, placed
-from dynamo_ray.errors import BadRequestError, UnavailableError, WrongTypeError
+from dynamo_ray.errors import BadRequestError, StepFailedError, UnavailableError, WrongTypeError
 from dynamo_ray.profiles import files
 
 # Polling queries every member and competes with clients, so it slows down during a long wait.
@@ -104,6 +104,7 @@ def commit(name: str, forced: bool = False, known: Plan | None = None) -> int:
         # The timestamp orders concurrent commands, as far as system clocks agree.
         stamp = (time.time_ns() // 1_000_000).to_bytes(6, "big") + os.urandom(8)
         actors.fleet.publish(name, placement.with_transfer_requests(plan.targets.items(), stamp))
+        steps.note("began to move data")
     return len(plan.moves)
 
 
@@ -235,6 +236,7 @@ def join(
         actors.fleet.known_machines(actors.fleet.locate(name))
     with actors.additions.noted(name, site.given, site.member, site.folder):
         actors.fleet.join(name, site.member, site.folder, View(), site.is_repeated)
+        steps.note("added node", site.member.name)
         others = [one for one in plan.after.members if one.node != site.member.node]
         following.on_resize(name, others, plan.after.members)
         _adjust_pool(name)
@@ -269,7 +271,9 @@ def replace(
     member = member_of(plan.after, site.member.name)
     _name_disk(site)
     actors.fleet.end(name, old)
+    steps.note("stopped", old)
     actors.fleet.join(name, member, site.folder, View(removals={gone: member.node}))
+    steps.note(f"replaced {old} by {member.name}")
     actors.fleet.end(name, old)  # the keeper may have recreated it while it was in the ring
     _adjust_pool(name)
 
@@ -350,9 +354,7 @@ def _may_leave_unasked(name: str, node: str, forced: bool) -> bool:
     if node_id not in placement.ring.drained or described.get(node, {}).get("state") == "up":
         return False
     if node_id not in placement.empty and not forced:
-        raise UnavailableError(
-            1,
-            0,
+        raise StepFailedError(
             f"node {node!r} is not up, and may still hold copies for other nodes; start it, or give"
             " them up with --force (force=True)",
         )
@@ -487,6 +489,7 @@ class NodeChanges:
         # Send the whole view, because only the leaving node may know its slots' new owners yet.
         end = removal_by_operator(member_of(placement.ring, name))
         actors.fleet.publish(self.name, placement.learn(end).view)
+        steps.note("removed node", name)
         time.sleep(1.0)  # let the node redirect late requests to the new owners
         actors.fleet.end(self.name, name)
         _adjust_pool(self.name)

@@ -21,6 +21,7 @@ from dynamo_ray.errors import (
     DataDirectoryError,
 )
 from dynamo_ray.profiles.files import CONFIG_FILE, load_profile, save_profile
+from dynamo_ray.steps import note
 from dynamo_ray.wire.keys import SECRET_BYTES, client_token, token_id
 
 MEMBERS_S = 30.0
@@ -94,6 +95,7 @@ def _hand_out(config: ClusterConfig, secrets: list[bytes]) -> None:
             f"the change of the secret stopped because {CONFIG_FILE} could not be saved ({why});"
             " repeat the command on the machine where the cluster was started"
         )
+    note("saved the new secret" if secrets[1:] else "deleted the old secret")
     current_secrets.write(config.cluster_id, secrets)
     actors.fleet.announce_settings(config.name)
     _wait_for_members(config, secrets)

@@ -140,8 +140,3 @@ def advice(name: str, state: State) -> str:
 def refusal(name: str, state: State, why: str = "") -> str:
     """Return the error of a command that cannot run in `state`. `why` may add its cause."""
     return f"cluster {name!r} {state.value}{f' ({why})' if why else ''}; {advice(name, state)}"
-
-
-def shows_members(error: str) -> bool:
-    """Return whether an error is the `refusal` for a cluster that has members in Ray."""
-    return State.RESTARTING.value in error or State.ABANDONED.value in error

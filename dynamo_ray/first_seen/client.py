@@ -28,6 +28,8 @@ from dynamo_ray.errors import (
     OverloadedError,
     UnavailableError,
     WrongTypeError,
+    parts_of,
+    reword,
 )
 from dynamo_ray.first_seen.logic.callers import CALL_BYTES, PROCESS_BYTES, caller, named_caller
 from dynamo_ray.first_seen.logic.keys import ID_PREFIX
@@ -204,10 +206,10 @@ class SeenSet:
         ) as error:
             if not self._may_have_added or isinstance(error, DamagedSetError):
                 raise
+            cause, advice = parts_of(error)
             if error.retryable or isinstance(error, AuthenticationError):
-                cause = str(error).partition("; ")[0]  # its advice would deny that
                 raise OperationTimeoutError(0, 0, True, cause, REPEAT) from None
-            error.args = (f"{str(error).replace('nothing was applied: ', '')}; {REPEAT}",)
+            reword(error, cause, f"{advice}; {REPEAT}" if advice else REPEAT)
             raise
         if len(distinct) == len(call.digests):
             return list(map(bool, flags))

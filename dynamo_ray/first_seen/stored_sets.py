@@ -13,6 +13,7 @@ from collections.abc import AsyncIterable, AsyncIterator
 from contextlib import suppress
 from typing import Protocol
 
+from dynamo_ray import steps
 from dynamo_ray.client.results import ExactFound, ExactWritten
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.core.exact.version_floors import has_jumped
@@ -105,13 +106,16 @@ class StoredSet:
         return True
 
     async def forget(self) -> None:
-        while (id_ := await self._get(self._id_key)).value is not None:
-            if keys.is_id(id_.value):
-                await self._exact.put(self.log_of(id_) + VOID, b"")
-            with suppress(ConditionFailedError):
-                await self._exact.delete(self._id_key, if_version=id_.version)
-                break
-        await self.delete_old_logs()
+        with steps.reported():
+            while (id_ := await self._get(self._id_key)).value is not None:
+                if keys.is_id(id_.value):
+                    await self._exact.put(self.log_of(id_) + VOID, b"")
+                    steps.note("marked the set as forgotten")
+                with suppress(ConditionFailedError):
+                    await self._exact.delete(self._id_key, if_version=id_.version)
+                    steps.note("emptied the set")
+                    break
+            await self.delete_old_logs()
 
     async def delete_old_logs(self) -> None:
         async for log in self._each_log():

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from langgraph.store.base import Item, PutOp, SearchItem
 
+from dynamo_ray import steps
 from dynamo_ray.client.results import ExactFound
 from dynamo_ray.errors import BadRequestError, KeyTooLargeError, OverloadedError, WrongTypeError
 from dynamo_ray.langgraph import item_values, layout
@@ -103,6 +104,8 @@ class Items:
             written: set[bytes] = set()
             for stored_s, items in by_lifetime.items():
                 written |= await self._connection.put_many(items, stored_s, versions)
+            if written:
+                steps.note("wrote the new values")
             for key, (_, pieces) in new.items():
                 if ours := [*pieces, *(old[key].pieces if key in old else ())]:
                     await self._collect_garbage(key, ours)
@@ -113,6 +116,7 @@ class Items:
     async def delete(self, keys: list[bytes]) -> None:
         old = await self.read_without_values(keys)
         await self._connection.delete_many(old)
+        steps.note("deleted the items")
         for key, item in old.items():
             if item.pieces:
                 await self._collect_garbage(key, item.pieces)

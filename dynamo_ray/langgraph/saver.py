@@ -22,6 +22,7 @@ from langgraph.checkpoint.base import (
 )
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
+from dynamo_ray import steps
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.blocking.client import Client
 from dynamo_ray.errors import BadRequestError
@@ -391,20 +392,24 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
 
     def prune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
         """Keep the latest checkpoint of each namespace ("keep_latest"), or nothing ("delete")."""
-        for thread_id in _ids_to_prune(thread_ids, strategy):
-            if strategy == "delete":
-                self.delete_thread(thread_id)
-            else:
-                activity.settle(thread := self._threads.named(thread_id))
-                self._connection.run(rewriting.prune(thread, _latest_only))
+        with steps.reported():
+            for thread_id in _ids_to_prune(thread_ids, strategy):
+                if strategy == "delete":
+                    self.delete_thread(thread_id)
+                else:
+                    activity.settle(thread := self._threads.named(thread_id))
+                    self._connection.run(rewriting.prune(thread, _latest_only))
+                steps.note("pruned the thread", repr(thread_id))
 
     async def aprune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
-        for thread_id in _ids_to_prune(thread_ids, strategy):
-            if strategy == "delete":
-                await self.adelete_thread(thread_id)
-            else:
-                await activity.asettle(thread := self._threads.named(thread_id))
-                await self._connection.arun(rewriting.prune(thread, _latest_only))
+        with steps.reported():
+            for thread_id in _ids_to_prune(thread_ids, strategy):
+                if strategy == "delete":
+                    await self.adelete_thread(thread_id)
+                else:
+                    await activity.asettle(thread := self._threads.named(thread_id))
+                    await self._connection.arun(rewriting.prune(thread, _latest_only))
+                steps.note("pruned the thread", repr(thread_id))
 
     def delete_for_runs(self, run_ids: Sequence[str]) -> None:
         """Delete the checkpoints whose metadata has one of these run ids. Reads all threads."""
@@ -429,13 +434,14 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
 
         threads = await self._threads.after(None) if doomed else []
         busy = None
-        while threads:
-            for thread in threads:
-                try:
-                    await rewriting.prune(thread, others)
-                except ThreadBusyError as error:  # the other threads need not wait for it
-                    busy = error
-            threads = await self._threads.after(threads[-1])
+        with steps.reported():
+            while threads:
+                for thread in threads:
+                    try:
+                        await rewriting.prune(thread, others)
+                    except ThreadBusyError as error:  # the other threads need not wait for it
+                        busy = error
+                threads = await self._threads.after(threads[-1])
         if busy is not None:
             raise busy
 

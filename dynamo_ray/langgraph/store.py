@@ -21,6 +21,7 @@ from langgraph.store.base import (
     validate_op_namespace,
 )
 
+from dynamo_ray import steps
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.blocking.client import Client
 from dynamo_ray.errors import BadRequestError, WrongTypeError
@@ -120,8 +121,11 @@ class DynamoRayStore(BaseStore):
             else:
                 raise WrongTypeError(f"{op!r} is not an operation of LangGraph's stores")
         await self._items.refresh(refreshed)
-        await self._items.write({key: op for key, op in puts.items() if op.value is not None})
-        await self._items.delete([key for key, op in puts.items() if op.value is None])
+        with steps.reported():
+            if len(puts) > 1:  # one request can succeed for some of them
+                steps.note("began to change the items")
+            await self._items.write({key: op for key, op in puts.items() if op.value is not None})
+            await self._items.delete([key for key, op in puts.items() if op.value is None])
         return results
 
     async def _key(self, op: GetOp | PutOp) -> bytes:

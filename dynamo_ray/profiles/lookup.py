@@ -9,8 +9,8 @@ from contextlib import suppress
 from difflib import get_close_matches
 from pathlib import Path
 
-from dynamo_ray.core.cluster_state import State, advice, refusal, shows_members
-from dynamo_ray.errors import DataDirectoryError
+from dynamo_ray.core.cluster_state import State, advice, refusal
+from dynamo_ray.errors import ClusterNotFoundError, DataDirectoryError
 from dynamo_ray.profiles.files import (
     CONFIG_FILE,
     NAME_PATTERN,
@@ -27,6 +27,10 @@ from dynamo_ray.profiles.files import (
 )
 from dynamo_ray.profiles.locks import holder_of
 from dynamo_ray.profiles.other_machines import other_machine, runs_on
+
+
+class SilentClusterError(ClusterNotFoundError):
+    """Ray has members of the cluster, but none of them answers."""
 
 
 def default_data_dir(name: str) -> Path:
@@ -123,18 +127,18 @@ def is_kept(name: str) -> bool:
     return cluster_in(data_dir_of(name)) == name
 
 
-def missing(name: str, otherwise: str = "") -> str:
+def missing(name: str, otherwise: str | Exception = "") -> str:
     """Return an error message that explains why no running cluster called `name` was found.
 
-    `otherwise` is the message to use if this machine has no record of the cluster.
+    `otherwise` is the message or error to use if this machine has no record of the cluster.
     """
     holder = holder_of(name)
     if holder is not None and not (holder.is_stop and holder.process == str(os.getpid())):
         return f"{holder}; {advice(name, State.STARTING)}"
     if host := other_machine(name):
         return runs_on(name, host)
-    if shows_members(otherwise):
-        return otherwise
+    if isinstance(otherwise, SilentClusterError):
+        return str(otherwise)
     if is_kept(name):
         return refusal(name, State.STOPPED)
     if mount := mount_missing(name):
@@ -142,7 +146,7 @@ def missing(name: str, otherwise: str = "") -> str:
     unknown = f"no cluster {name!r} is known here"
     if matches := similar(name, known_clusters()):
         return f"{otherwise or unknown}; {matches}"
-    return otherwise or f"{unknown}; start it, or connect by address and token"
+    return str(otherwise) or f"{unknown}; start it, or connect by address and token"
 
 
 def nothing_runs() -> str:

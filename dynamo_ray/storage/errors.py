@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dynamo_ray.errors import reword
+
 
 class StorageError(Exception):
     """Base class of the storage package's exceptions."""
@@ -16,12 +18,13 @@ class MissingFileError(StorageError):
 
 
 def missing_file(path: str) -> MissingFileError:
-    return MissingFileError(f"{path} does not exist; check whether the file was moved or deleted")
+    advice = "check whether the file was moved or deleted"
+    return reword(MissingFileError(), f"{path} does not exist", advice)
 
 
 class ReadFailedError(StorageError):
     def __init__(self, path: str, reason: str, advice: str = "check the disk") -> None:
-        super().__init__(f"cannot read {path} ({reason}); {advice}")
+        reword(self, f"cannot read {path} ({reason})", advice)
 
 
 class OutageError(StorageError):
@@ -42,7 +45,7 @@ class WriteFailedError(StorageError):
         reason: str,
         advice: str = "free some space, or check the disk",
     ) -> None:
-        super().__init__(f"cannot write {path} ({reason}, after {written} bytes); {advice}")
+        reword(self, f"cannot write {path} ({reason}, after {written} bytes)", advice)
         self.written = written
 
 
@@ -50,9 +53,8 @@ class SyncFailedError(StorageError):
     """An fsync failed. This is fatal, because the OS may have dropped the unsynced data."""
 
     def __init__(self, path: str, reason: str) -> None:
-        super().__init__(
-            f"fsync of {path} failed ({reason}); check the disk and start the node again"
-        )
+        advice = "check the disk and start the node again"
+        reword(self, f"fsync of {path} failed ({reason})", advice)
 
 
 class AppendFailedError(StorageError):

@@ -212,6 +212,7 @@ def test_restore_needs_w_owners_and_names_nodes_that_missed_it(
                 await restored(cluster, where)
             assert (caught.value.required, caught.value.alive) == (2, 1)
             assert "nothing was applied" not in str(caught.value)
+            assert str(caught.value).count("the keys restored so far are kept") == 1
             with pytest.raises(UnavailableError):
                 await restored(cluster, where, dry_run=True)
 

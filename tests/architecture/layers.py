@@ -24,7 +24,7 @@ LAYERS["core.client"] = LAYERS["core.scan"] = LAYERS["core.coordination"]
 LAYERS["core.metrics"] = {"core"}
 LAYERS["add_ons"] = set()
 PURE = set(LAYERS)
-BASE = PURE | {"errors", "leftovers", "uris"}
+BASE = PURE | {"errors", "leftovers", "steps", "uris"}
 
 GREEN, WORKER_THREAD, MEMORY = "process.green", "process.worker_thread", "process.memory"
 RUNTIME, LAZY_IMPORTS = "process.runtime", "process.lazy_imports"
@@ -49,6 +49,7 @@ LAYERS |= {
     "uris": set(),
     "leftovers": set(),
     "errors": {"uris"} | PURE,
+    "steps": {"errors"} | PURE,
     "resolvers": BASE,
     "codecs": BASE,
     "codecs.add_ons": {"resolvers"} | BASE,

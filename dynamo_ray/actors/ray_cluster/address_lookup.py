@@ -21,7 +21,7 @@ from dynamo_ray.core.cluster_state import InRay
 from dynamo_ray.errors import AuthenticationError, ClusterNotFoundError, DynamoError
 from dynamo_ray.process import subprocesses
 from dynamo_ray.profiles.files import Profile, existing_ray, load_profile, update_profile
-from dynamo_ray.profiles.lookup import similar
+from dynamo_ray.profiles.lookup import SilentClusterError, similar
 from dynamo_ray.ray_compat import ray_options
 
 if TYPE_CHECKING:
@@ -103,7 +103,9 @@ def ask(cluster: str, ray_address: str) -> dict[str, Any]:
     """
     result = _call(cluster, ray_address)
     if "problem" in result:
-        kind = AuthenticationError if result["refused"] else ClusterNotFoundError
+        if result["refused"]:
+            raise AuthenticationError(result["problem"])
+        kind = SilentClusterError if result.get("has_actors") else ClusterNotFoundError
         raise kind(result["problem"])
     return result
 

@@ -29,7 +29,7 @@ from dynamo_ray.actors.ray_cluster import failed_starts, ray_processes
 from dynamo_ray.actors.ray_cluster.log_filter import protect_stdout
 from dynamo_ray.actors.ray_cluster.offline_ray import RAY_COMMAND, offline
 from dynamo_ray.actors.ray_cluster.ray_processes import command_of as command_of
-from dynamo_ray.errors import UnavailableError
+from dynamo_ray.errors import StepFailedError
 from dynamo_ray.profiles.files import write_private
 from dynamo_ray.ray_compat import ray_internals
 from dynamo_ray.ray_compat.ray_options import QUIET, with_defaults
@@ -80,8 +80,8 @@ def _with_retry(start: Callable[P, T]) -> Callable[P, T]:
     def start_with_retry(*args: P.args, **options: P.kwargs) -> T:
         try:
             return start(*args, **options)
-        except UnavailableError as error:
-            if STARTUP_TIMEOUT not in str(error):
+        except StepFailedError as error:
+            if not getattr(error, "has_timed_out", False):
                 raise
             return start(*args, **options)  # faster now, as its files are in the page cache
 
@@ -142,14 +142,11 @@ def _new_temp_dir(parent: str) -> str:
         raise _not_started(reason, "free space there, or get write permission") from error
 
 
-def _not_started(reason: str, advice: str) -> UnavailableError:
-    error = UnavailableError(1, 0)
-    # Without the usual advice to try again later, which would not help.
-    error.args = (f"could not start a local Ray cluster ({reason}); {advice}",)
-    return error
+def _not_started(reason: str, advice: str) -> StepFailedError:
+    return StepFailedError(f"could not start a local Ray cluster ({reason}); {advice}")
 
 
-def _failure(temp_dir: str, output: str, is_slow: bool = False) -> UnavailableError:
+def _failure(temp_dir: str, output: str, is_slow: bool = False) -> StepFailedError:
     """Keep the logs of a Ray that has failed with `output`, and return the error for the user."""
     reason = (output.strip().splitlines() or ["no reason"])[-1]
     if STARTUP_TIMEOUT in output:  # the rest of that message is a guess
@@ -161,7 +158,9 @@ def _failure(temp_dir: str, output: str, is_slow: bool = False) -> UnavailableEr
         advice = "check whether this machine is overloaded"
     if logs := failed_starts.keep_logs(temp_dir):
         advice += f", or read Ray's logs in {logs}"
-    return _not_started(reason, advice)
+    error = _not_started(reason, advice)
+    vars(error)["has_timed_out"] = STARTUP_TIMEOUT in output
+    return error
 
 
 @contextmanager

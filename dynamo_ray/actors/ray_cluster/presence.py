@@ -25,7 +25,7 @@ from dynamo_ray.core.following.checks import Shutdown
 from dynamo_ray.core.membership.machines import ADDRESS, MACHINE, Machine
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
-from dynamo_ray.errors import ClusterNotFoundError, UnavailableError
+from dynamo_ray.errors import ClusterNotFoundError, StepFailedError
 from dynamo_ray.ray_compat import ray_internals
 
 REPROBE_S = 15.0
@@ -209,4 +209,4 @@ def probe_from_head(alive: RayNodes, ids: Sequence[str]) -> dict[str, bool]:
     with suppress(ray.exceptions.RayError, TimeoutError):
         return dict(zip(ids, ray.get(call, timeout=TASK_S), strict=True))
     ray.cancel(call, force=True)
-    raise UnavailableError(1, 0, "Ray's head runs no task; check that it is up")
+    raise StepFailedError("Ray's head runs no task; check that it is up")

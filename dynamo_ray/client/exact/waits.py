@@ -28,7 +28,13 @@ from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
 from dynamo_ray.core.messages.long_polls import POLL_TIMEOUT_S
 from dynamo_ray.core.messages.watches import SUBSCRIBER_BYTES, ClientPoll, Notices
-from dynamo_ray.errors import ClosedError, DynamoError, OperationTimeoutError, UnavailableError
+from dynamo_ray.errors import (
+    ClosedError,
+    DynamoError,
+    OperationTimeoutError,
+    UnavailableError,
+    parts_of,
+)
 from dynamo_ray.process import runtime
 from dynamo_ray.wire.peers import Peer
 
@@ -95,7 +101,7 @@ class SessionWaits:
     def on_outage(self, key: bytes, timeout_s: float, error: DynamoError, failing_s: float) -> None:
         """Log, if a warning is due, that a wait or lock goes on waiting despite `error`."""
         if self._warnings.on_failure(failing_s, timeout_s, self._loop.time()):
-            cause = str(error).partition("; ")[0]  # its advice is for a call that has ended
+            cause = parts_of(error)[0]  # its advice is for a call that has ended
             _log.warning(STILL_WAITING, key[:100], failing_s, cause)
 
     def end_closed(self) -> None:

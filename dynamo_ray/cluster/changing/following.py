@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import asdict, replace
 from typing import Any
 
-from dynamo_ray import actors
+from dynamo_ray import actors, steps
 from dynamo_ray.actors.following_store import read_setting, write_setting
 from dynamo_ray.cluster import directory
 from dynamo_ray.cluster.directory import StoredCluster
@@ -99,6 +99,7 @@ def on_resize(cluster: str, before: Collection[Member], after: Collection[Member
 
 def _save(config: ClusterConfig, nodes: Mapping[str, Mapping[str, Any]], new: Following) -> None:
     write_setting(config.cluster_id, new)
+    steps.note("changed how the cluster follows Ray's machines")
     folders, values = directory.folders_of(config.name, nodes), asdict(new)
     if directory.save_anywhere(folders, directory.keep_machines, config.cluster_id, values):
         _log.warning(

@@ -18,7 +18,12 @@ from dynamo_ray.core.membership.plan import Plan, plan, plan_rebalance
 from dynamo_ray.core.membership.replacement import crowded_by, possible_spread
 from dynamo_ray.core.membership.ring import Member, Ring
 from dynamo_ray.core.membership.slots import Placement
-from dynamo_ray.errors import BadRequestError, UnavailableError, UnsafeChangeError, WrongTypeError
+from dynamo_ray.errors import (
+    BadRequestError,
+    StepFailedError,
+    UnsafeChangeError,
+    WrongTypeError,
+)
 from dynamo_ray.profiles.files import check_name
 
 T = TypeVar("T")
@@ -72,16 +77,12 @@ def weight_planner(name: str, weight: float) -> Planner:
         known = member_of(ring, name)
         state = states.get(name, "down")
         if not _is_responsive(state) and known.node in ring.drained:
-            raise UnavailableError(
-                1,
-                0,
+            raise StepFailedError(
                 f"node {name!r} is drained and {state}; start it, or remove it with `dynamo-ray"
                 f" node remove {name}`",
             )
         if not _is_responsive(state):
-            raise UnavailableError(
-                1,
-                0,
+            raise StepFailedError(
                 f"node {name!r} is {state} and cannot hand over its data; if it does not come"
                 f" back, replace it with `dynamo-ray node replace {name}`",
             )

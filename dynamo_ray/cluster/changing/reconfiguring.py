@@ -39,8 +39,9 @@ from dynamo_ray.core.setting_changes import (
     with_values,
 )
 from dynamo_ray.core.settings import Settings, SettingsError
-from dynamo_ray.errors import BadRequestError, DataDirectoryError, UnavailableError
+from dynamo_ray.errors import BadRequestError, DataDirectoryError, StepFailedError
 from dynamo_ray.profiles.files import CONFIG_FILE
+from dynamo_ray.steps import note
 
 if TYPE_CHECKING:
     from dynamo_ray.actors.rolling_restart import ObservedCluster
@@ -173,6 +174,7 @@ def _save(observed: ObservedCluster, keep: Callable[..., bool], *values: Any) ->
             f"the settings cannot be saved in {folder / CONFIG_FILE}, because {why};"
             " run the command on the machine where the cluster was started"
         )
+    note("saved the new settings for later starts")
 
 
 def _change_rate_limits(
@@ -184,6 +186,7 @@ def _change_rate_limits(
     if dry_run:
         return changes
     rate_limits.write(config.cluster_id, rates)
+    note("changed", *rates)
     actors.fleet.announce_settings(cluster)
     folders = folders_of(cluster, actors.fleet.survey(cluster)[1])
     if why := save_anywhere(folders, keep_rate_limits, config.cluster_id, rates):
@@ -223,7 +226,7 @@ def _plan(
     if silent := sorted(existing - observed.configs.keys()):
         which = ", ".join(fixed) or "settings"
         why = f"no answer from {', '.join(silent)}; change {which} when all members are up"
-        raise UnavailableError(len(existing), len(existing) - len(silent), why)
+        raise StepFailedError(why, len(existing), len(existing) - len(silent))
     rounds = steps([one.settings for one in observed.configs.values()], wanted)
     rates = rate_limits_of(config.settings)  # their change alone restarts nobody
     after = observed.aiming_at(config.with_settings(with_values(wanted, rates)))

@@ -19,6 +19,7 @@ from dataclasses import asdict, replace
 from math import inf
 from pathlib import Path
 
+from dynamo_ray import steps
 from dynamo_ray.actors import disk_names, fleet, placement, pool, pool_setting, rolling_restart
 from dynamo_ray.actors.following_store import write_setting
 from dynamo_ray.actors.rolling_restart import ObservedCluster
@@ -90,6 +91,7 @@ def _begin(folder: Path, first: Machine, arguments: StartArguments) -> None:
     # Saved together, or after an interruption the members could leave loopback without TLS.
     stored = preparing.with_options(stored, arguments)
     directory.write_stored(replace(stored, spread=True, first_machine=first.name, spreading=True))
+    steps.note("began to spread the cluster")
 
 
 def _restart_members(stored: StoredCluster, to: Destination, arguments: StartArguments) -> None:
@@ -191,6 +193,7 @@ def _add_node(name: str, folder: Path, machine: Machine) -> Member:
     node = node_plans.name_for(None, node_changes.observe(name)[0], taken)
     member = node_plans.new_member(node, machine.zone, machine=machine.name)
     fleet.join(name, member, str(folder / node), View())
+    steps.note("added node", node)
     _log.info("%s has joined on %s", node, machine.address)
     return member
 
@@ -200,6 +203,7 @@ def _start_coordinators(name: str, homes: Mapping[str, str]) -> None:
     info, running = fleet.survey(name)[0], fleet.member_names(name, fleet.COORDINATOR)
     if missing := {one: home for one, home in homes.items() if one not in running}:
         info = replace(info, view=pool.begin(info, missing, "")[1])
+        steps.note("started coordinator", *missing)
         fleet.publish(name, info.view)
         time.sleep(upgrading.DETECT_S)
     if (profile := files.load_profile(name)) and profile.token:

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
-from dynamo_ray import actors
+from dynamo_ray import actors, steps
 from dynamo_ray.actors.ray_cluster.signal_shield import uninterrupted
 from dynamo_ray.cluster.add_ons import PORTS
 from dynamo_ray.cluster.directory import keep_all, keep_encryption, save_anywhere
@@ -37,7 +37,7 @@ from dynamo_ray.core.membership.rolling import (
 )
 from dynamo_ray.core.release import VERSION
 from dynamo_ray.core.settings import SettingsError
-from dynamo_ray.errors import BadRequestError, UnavailableError
+from dynamo_ray.errors import BadRequestError, StepFailedError
 from dynamo_ray.profiles.files import CONFIG_FILE, save_addresses
 from dynamo_ray.wire.tls.encryption import SECRET
 
@@ -256,6 +256,7 @@ class Rollout:
             return self.run([name])
         _log.info("%s does not answer, and is killed", name)
         actors.rolling_restart.kill_frozen(observed, name)
+        steps.note("killed", name)
         self._wait_for(member := observed.member(name), member.encrypt, None)
         _log.info("%s is back", name)
 
@@ -289,8 +290,8 @@ class Rollout:
                     return observed, waiting, broken
                 why = "; ".join(reasons)
                 if not self._done:
-                    why = f"no member may be stopped now: {why}"
-                    raise UnavailableError(len(observed.members), 0, why)
+                    why = f"no member may be stopped now: {why}; fix that, and try again"
+                    raise StepFailedError(why, len(observed.members))
                 raise TimeoutError(
                     f"the {self._task} stopped because cluster {self._cluster!r} is still"
                     f" unhealthy after {limit_s:g} s ({why}); fix that, then run the same"
@@ -316,13 +317,18 @@ class Rollout:
         for member in group:
             _log.info("%s is restarting with %s", member.name, self._target)
         began = time.monotonic()
-        # Defer Ctrl-C, which could otherwise leave members stopped.
-        uninterrupted(_restart_together, observed, modes)
-        for member, encrypt in modes.items():
-            self._wait_for(member, encrypt, observed.described[member.name].get("pid"))
-            self._done += 1
-            self._forced.discard(member.name)
-            self._proven.add(member.role)
+        pending = [member.name for member in group]
+        try:
+            uninterrupted(_restart_together, observed, modes)  # Ctrl-C could leave members stopped
+            for member, encrypt in modes.items():
+                self._wait_for(member, encrypt, observed.described[member.name].get("pid"))
+                steps.note("restarted", pending.pop(0))
+                self._done += 1
+                self._forced.discard(member.name)
+                self._proven.add(member.role)
+        except Exception:
+            steps.note("began to restart", *pending)
+            raise
         return time.monotonic() - began
 
     def _wait_for(self, member: MemberState, encrypt: str, old_pid: int | None) -> None:
@@ -359,7 +365,7 @@ def _restart_together(observed: ObservedCluster, modes: dict[MemberState, str]) 
 def _save_encryption(observed: ObservedCluster, encrypt: str) -> None:
     folder = actors.rolling_restart.folder_of(observed)
     if not save_anywhere([folder], keep_encryption, observed.place.config.cluster_id, encrypt):
-        return
+        return steps.note("saved the encryption mode for later starts")
     _log.warning(
         "%s was not found on any Ray node; give --encrypt %s when you start the cluster again",
         folder / CONFIG_FILE,

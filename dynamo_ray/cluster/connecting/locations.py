@@ -9,7 +9,6 @@ from typing import Any
 from dynamo_ray.actors.ray_cluster import address_lookup
 from dynamo_ray.actors.ray_cluster.process_state import is_connected, parents_ray
 from dynamo_ray.cluster.connecting.arguments import ConnectArguments
-from dynamo_ray.core.cluster_state import shows_members
 from dynamo_ray.errors import (
     AuthenticationError,
     ClusterNotFoundError,
@@ -90,7 +89,7 @@ def locations_of(
     elif problem is not None and (local_profile or isinstance(problem, AuthenticationError)):
         raise problem
     elif not is_found:
-        raise ClusterNotFoundError(missing(name, str(problem or ""))) from problem
+        raise ClusterNotFoundError(missing(name, problem or "")) from problem
 
 
 def moved_locations(arguments: ConnectArguments) -> Iterator[Location]:
@@ -101,7 +100,7 @@ def moved_locations(arguments: ConnectArguments) -> Iterator[Location]:
     search = address_lookup.search(saved)
     if found := search.profile:
         yield Location(found.addresses, found.token, cluster_id=found.cluster_id)
-    elif shows_members(search.problem):
+    elif search.problem:
         raise ClusterNotFoundError(search.problem)
 
 

@@ -31,6 +31,7 @@ from dynamo_ray.errors import (
     ClusterBusyError,
     ClusterNotFoundError,
     DynamoError,
+    parts_of,
 )
 from dynamo_ray.process import green
 from dynamo_ray.process.worker_thread import in_daemon_thread
@@ -98,10 +99,10 @@ async def connect_first(
     is_refused = given and isinstance(problem, AuthenticationError)
     if arguments.name and not is_refused and not is_tls_error:
         if host := await in_daemon_thread(partial(other_machine, arguments.name)):
-            what, _, _ = str(problem).partition(" (")
+            what = parts_of(problem)[0]
             raise type(problem)(f"{what}; {runs_on(arguments.name, host)}") from problem
     if arguments.name and not is_refused and is_kept(arguments.name) and not is_tls_error:
-        what, _, _ = str(problem).partition(" (")
+        what = parts_of(problem)[0]
         raise type(problem)(
             f"{what}; if cluster {arguments.name!r} is stopped, `dynamo-ray start {arguments.name}`"
             " serves its data again"

@@ -35,7 +35,7 @@ from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import View, view_from
 from dynamo_ray.core.membership.pool import with_leave_records
 from dynamo_ray.core.settings import SettingsError
-from dynamo_ray.errors import DynamoError
+from dynamo_ray.errors import DynamoError, parts_of
 from dynamo_ray.profiles import files
 
 # How long `start` waits for a new cluster to be healthy, and for one that may have much to compare.
@@ -122,7 +122,7 @@ def default_host(arguments: StartArguments, folder: Path) -> str | None:
         preparing.check_host(address, placement.do_on)
         preparing.check_encryption(folder, arguments, address)
     except (DynamoError, SettingsError) as error:
-        why = str(error).partition(";")[0]
+        why = parts_of(error)[0]
     if why:
         _log.warning(
             "Ray's other machines cannot reach the members, which listen at %s because %s; to"

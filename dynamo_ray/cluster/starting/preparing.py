@@ -37,7 +37,7 @@ from dynamo_ray.core.membership.machines import MACHINE, Machine
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.setting_changes import differences
 from dynamo_ray.core.settings import SettingsError
-from dynamo_ray.errors import BadRequestError, ClusterExistsError, DataDirectoryError
+from dynamo_ray.errors import BadRequestError, ClusterExistsError, DataDirectoryError, reword
 from dynamo_ray.profiles.files import (
     CONFIG_FILE,
     LOCAL_ADDRESS,
@@ -276,7 +276,5 @@ def check_not_running(folder: Path, name: str) -> None:
 def check_host(host: str, do_on: Callable[..., Any] = do_here) -> None:
     """Raise BadRequestError if the machine on which `do_on` runs cannot listen at `host`."""
     if error := do_on("", bind_error, host, 0):
-        raise BadRequestError(
-            f"members cannot listen at {host} ({error.strerror or error});"
-            " give an address of this machine"
-        ) from error
+        why = f"members cannot listen at {host} ({error.strerror or error})"
+        raise reword(BadRequestError(), why, "give an address of this machine") from error

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 
+from dynamo_ray import steps
 from dynamo_ray.langgraph.admission import position_of
 from dynamo_ray.langgraph.connection import CALL_BYTES
 from dynamo_ray.langgraph.errors import ThreadConflictError
@@ -27,7 +28,10 @@ async def delete(thread: Thread) -> None:
     while state.version and state.head.value_area == area:
         await attempts.next()
         state = await thread.commit(state, lambda head: _emptied(thread, head))
-    await thread.finish_removal()
+    with steps.reported():
+        if state.head.value_area != area:
+            steps.note("emptied the thread", repr(thread.id))
+        await thread.finish_removal()
 
 
 async def prune(thread: Thread, select: Selection) -> None:
@@ -114,7 +118,10 @@ class Rewrite:
         except ThreadConflictError:
             await self._clean_up()
             raise
-        await self._clean_up()
+        with steps.reported():
+            if self.areas:
+                steps.note("rewrote the thread", repr(self._thread.id))
+            await self._clean_up()
 
     async def stage(self, state: State, head: Head, pages: Mapping[bytes, bytes]) -> State:
         """Store a LangGraph thread's new history. Readers do not see it until `switch` is called.

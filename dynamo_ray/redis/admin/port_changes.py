@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
-from dynamo_ray import actors
+from dynamo_ray import actors, steps
 from dynamo_ray.actors.ports import bind_error
 from dynamo_ray.admin.status import Status
 from dynamo_ray.client.arguments import bool_of
@@ -122,6 +122,7 @@ def change(cluster: str, port: int | None, dry_run: bool = False) -> RedisStatus
     if dry_run:
         return redis_status([one for one in described.values() if "redis" in one])
     port_setting.write(cluster_id, port)
+    steps.note(f"set the Redis port to {port or OFF}")
     actors.fleet.announce_settings(cluster)
     unsaved = [*_save(cluster, cluster_id, port, described)]
     status = _applied(cluster, port)

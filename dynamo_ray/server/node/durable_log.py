@@ -15,6 +15,7 @@ from dynamo_ray.core.membership.failing_writes import FailingWrites
 from dynamo_ray.core.messages.effects import Persist, PersistVotes
 from dynamo_ray.core.metrics.histogram import Histogram
 from dynamo_ray.core.node.space import DiskSpace, is_scheduled
+from dynamo_ray.errors import parts_of
 from dynamo_ray.process import runtime
 from dynamo_ray.storage import quarantine
 from dynamo_ray.storage.codec import Columns
@@ -126,7 +127,7 @@ class DurableLog:
         """Count a failed write of this `kind` for the node's status."""
         while isinstance(error.__cause__, StorageError):
             error = error.__cause__
-        cause = (str(error) or repr(error)).partition("; ")[0]  # the status has its own advice
+        cause = parts_of(error)[0] or repr(error)  # the status has its own advice
         self.failing.on_failed(kind, cause, runtime.monotonic(), stays_due)
 
     def check_files(self) -> str:
