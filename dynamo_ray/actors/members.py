@@ -44,7 +44,7 @@ from dynamo_ray.actors.keeper.memory_kills import MemoryKills
 from dynamo_ray.actors.placement import at_ray_node, own_machine
 from dynamo_ray.actors.pods.node import NodeInPod
 from dynamo_ray.actors.ports import bind_error, port_range
-from dynamo_ray.actors.ray_cluster import head, temporary_files
+from dynamo_ray.actors.ray_cluster import head, interpreter, temporary_files
 from dynamo_ray.actors.rejoining import introduce_members, tell_head
 from dynamo_ray.actors.replies import replies
 from dynamo_ray.core.membership.cluster_config import config_from
@@ -246,7 +246,11 @@ class MemberActor:
             data_dir = self.data_dir if isinstance(self, NodeActor) else ""
             _in_background(temporary_files.protect, data_dir, self._stopping)
             server.on_unknown_process = partial(self._ask_ray_soon, server)
-            server.actor_advice = lambda: self._memory.advice() + self._keeper.notices
+            server.actor_advice = lambda: [
+                *self._memory.advice(),
+                *self._keeper.notices,
+                *interpreter.advice(),
+            ]
             self._keeper.on_serving(server, fleet.info_from(self.founding), self._changes_nodes)
         return server
 

@@ -25,7 +25,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 
-from dynamo_ray.actors.ray_cluster import failed_starts, ray_processes
+from dynamo_ray.actors.ray_cluster import failed_starts, interpreter, ray_processes
 from dynamo_ray.actors.ray_cluster.log_filter import protect_stdout
 from dynamo_ray.actors.ray_cluster.offline_ray import RAY_COMMAND, offline
 from dynamo_ray.actors.ray_cluster.ray_processes import command_of as command_of
@@ -97,7 +97,7 @@ def start_here(options: Mapping[str, Any] = QUIET) -> None:
 
     if not ray_internals.uses_token():  # Ray's own default only since 2.61
         os.environ.setdefault("RAY_AUTH_MODE", "token")
-        _apply_settings()
+        apply_settings()
     temp_dir = _new_temp_dir(options.get("_temp_dir") or PARENT)
     settings: dict[str, Any] = {
         "num_cpus": cores(),
@@ -230,6 +230,7 @@ def launch() -> dict[str, Any]:
     The dict has `address`, `temp_dir`, `token_path` and `pids`. Raises UnavailableError with Ray's
     own message if Ray does not start.
     """
+    interpreter.check_packages_last()
     temp_dir = Path(_new_temp_dir(PARENT))
     ports = [
         "port",
@@ -241,8 +242,7 @@ def launch() -> dict[str, Any]:
     if find_spec("grpc") is not None:
         # If `ray[client]` is installed, Ray starts its server, by default on a fixed port.
         ports.append("ray-client-server-port")
-    command = [
-        *RAY_COMMAND,
+    arguments = [
         "start",
         "--head",
         f"--temp-dir={temp_dir}",
@@ -257,7 +257,8 @@ def launch() -> dict[str, Any]:
     instance = {"temp_dir": str(temp_dir)}
     try:
         instance["token_path"] = str(_new_token(temp_dir))
-        _run(command, instance)
+        python = interpreter.lasting_copy(temp_dir) or RAY_COMMAND[0]
+        _run([python, *RAY_COMMAND[1:], *arguments], instance)
         address = reachable((temp_dir / "ray_current_cluster").read_text().strip())
         return {**instance, "address": address, "pids": sorted(_pids_of(instance["temp_dir"]))}
     except BaseException:
@@ -306,10 +307,11 @@ def use(instance: dict[str, Any]) -> None:
     os.environ.pop(TOKEN, None)
     os.environ.update(_settings_of(instance))
     os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")
-    _apply_settings()
+    apply_settings()
 
 
-def _apply_settings() -> None:
+def apply_settings() -> None:
+    """Make Ray reread its variables, if it is imported and not connected."""
     ray = sys.modules.get("ray")
     if ray is not None and not ray.is_initialized():
         ray_internals.reread_token_settings()

@@ -14,6 +14,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from dynamo_ray.actors.ray_cluster.interpreter import COPY
 from dynamo_ray.ray_compat import ray_internals
 from dynamo_ray.wire.tls import encryption
 
@@ -45,7 +46,7 @@ def protect(data_dir: str, stopping: threading.Event) -> None:
 def _needed(data_dir: str) -> Iterator[Path]:
     if session := ray_internals.session_dir():
         yield Path(session)
-        yield from map(Path(session).with_name, ("session_latest", "ray_current_cluster"))
+        yield from map(Path(session).with_name, ("session_latest", "ray_current_cluster", COPY))
     for name in VARIABLES:
         if (path := Path(os.environ.get(name, ""))).is_absolute():
             yield from filter(os.path.isfile, path.glob("*")) if os.path.isdir(path) else [path]
