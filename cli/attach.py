@@ -72,10 +72,16 @@ def _check_token(choice: Choice) -> None:
 
 
 def attached(target: Target, changes: bool = True) -> Cluster:
-    """Return the handle of the target cluster. If the command `changes` it, say which it is."""
+    """Return the handle of the target cluster. If the command `changes` it, say which it is.
+
+    For the rest of the command, such as after a confirmation, its name means no other cluster.
+    """
+    from dynamo_ray.cluster.finding.ownership import require
+
     name = managed(target, changes=changes).name
     profile = load_profile(name)
     cluster = attached_to(name, profile)
+    require(name, cluster.config.cluster_id.hex())
     if changes:
         announce_managed(name, profile)
     return cluster

@@ -81,6 +81,7 @@ def _with_notes(text: str, error: BaseException) -> str:
 
 def _code_of(error: BaseException) -> Exit | None:
     from dynamo_ray.core.settings import SettingsError
+    from dynamo_ray.profiles.lookup import OtherClusterError
 
     if isinstance(error, errors.OperationTimeoutError):
         # A read that timed out changed nothing, so its outcome is known.
@@ -93,6 +94,7 @@ def _code_of(error: BaseException) -> Exit | None:
         (errors.ConditionFailedError, Exit.NOT_MET),
         (errors.LockBusyError, Exit.NOT_MET),
         (errors.LockLostError, Exit.DEGRADED),
+        (OtherClusterError, Exit.REFUSED),
         (errors.ClusterNotFoundError, Exit.CANNOT_CONNECT),
         (errors.AuthenticationError, Exit.CANNOT_CONNECT),
         (errors.ClusterExistsError, Exit.REFUSED),

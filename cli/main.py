@@ -10,6 +10,7 @@ from .interrupts import silent_interrupt
 with silent_interrupt():
     from collections.abc import Sequence
     from contextlib import suppress
+    from contextvars import copy_context
     from itertools import takewhile
     from typing import Any, NoReturn
 
@@ -121,7 +122,8 @@ def run(arguments: Sequence[str] | None = None) -> NoReturn:
         from dynamo_ray.ray_compat.ray_options import keep_quiet
 
         keep_quiet()
-        _application(*args[:1])(args, prog_name="dynamo-ray")
+        # A command ties its context to the cluster that it has found.
+        copy_context().run(_application(*args[:1]), args, prog_name="dynamo-ray")
     except SystemExit as ending:
         if ending.code == Exit.INTERRUPTED:  # Typer exits silently on Ctrl-C
             _report_error(KeyboardInterrupt())

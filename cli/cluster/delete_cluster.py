@@ -30,6 +30,7 @@ def delete_cluster(
     """Permanently delete a stopped cluster and all its data. Backups are kept."""
     from dynamo_ray.cluster import deleting
     from dynamo_ray.cluster.finding.choice import token_variable
+    from dynamo_ray.cluster.finding.ownership import require
 
     choice = chosen_by_name(ctx.obj, name)
     machines: Sequence[str] = ()
@@ -37,6 +38,7 @@ def delete_cluster(
         with token_variable(None):
             stopped = deleting.find_stopped(name, data_dir, ray_address)
         choice.check_full_access(stopped.secrets)
+        require(name, stopped.config.cluster_id.hex())
         folder, machines = stopped.folder, stopped.machines
     where = f" on {', '.join(machines)} and any added machines" if machines else ""
     size = render.size(size_of(folder))

@@ -102,7 +102,7 @@ def _start(request: Request, ray_address: str | None, change: Change, as_json: b
 
     name, old = request.choice.name, load_profile(request.choice.name)
     if request.arguments.adjusts or request.to_spread():
-        request = replace(request, exist_ok=True)
+        request = replace(request, exist_ok=True, only_own=not request.exist_ok)
     request = start_plan.located(request, old, ray_address)
     with_token = token_variable(request.choice.token)  # only Ray may know the cluster
     attach, address = with_token(partial(dynamo_ray.attach, name)), request.ray_address

@@ -14,10 +14,18 @@ from dynamo_ray.profiles import stop_marks
 from dynamo_ray.profiles.files import (
     Profile,
     existing_ray,
+    last_record,
     remove_profile,
 )
 from dynamo_ray.profiles.locks import is_held, stopping, under_way
-from dynamo_ray.profiles.lookup import data_dir_of, is_kept, known_clusters, missing, nothing_runs
+from dynamo_ray.profiles.lookup import (
+    OtherClusterError,
+    data_dir_of,
+    is_kept,
+    known_clusters,
+    missing,
+    nothing_runs,
+)
 from dynamo_ray.profiles.other_machines import check_not_elsewhere, is_out_of_reach, silent_machine
 from dynamo_ray.profiles.ray_addresses import other_ray
 
@@ -38,9 +46,10 @@ def stop(target: Target, change: Change, name: str | None = NAME, as_json: bool 
     from dynamo_ray.cluster.finding.signs import look
 
     try:
-        name = managed(target, name, default_name=_name_to_stop).name
+        choice = managed(target, name, default_name=_name_to_stop)
     except _NothingToStopError:
         return _report_stopped("", nothing_runs(), as_json)
+    name = choice.name
     # With RAY_ADDRESS, this process joins that Ray below, and need not ask it before.
     seen = look(name) if existing_ray() else look(name).confirmed()
     profile, is_stopped = seen.profile, seen.does.stop is Act.NOTHING and not existing_ray()
@@ -55,7 +64,7 @@ def stop(target: Target, change: Change, name: str | None = NAME, as_json: bool 
     check_known(name, profile)  # before the user is asked
     if profile is None:
         try:
-            _attached_or_silent(name, None)
+            _find_without_profile(name, bool(choice.token))
         except ClusterNotFoundError:
             if not is_connected() or (seen := seen.confirmed()).does.stop is not Act.NOTHING:
                 raise
@@ -75,6 +84,12 @@ def stop(target: Target, change: Change, name: str | None = NAME, as_json: bool 
     if not confirmed(change, plan):
         return None
     with stopping(name):
+        if profile and _has_started_since(profile):
+            raise CommandError(
+                Exit.REFUSED,
+                f"a cluster {name!r} was started while you were asked, and is left alone; repeat"
+                " the command to stop that one",
+            )
         _stop(name, profile, instance, others)
     clear_abandoned()
     if losses and not as_json:
@@ -174,6 +189,33 @@ def _keep_stopped(profile: Profile) -> None:
         )
 
 
+def _find_without_profile(name: str, has_token: bool) -> None:
+    """Tie the command to the cluster in Ray. Refuse another user's, unless no member answers."""
+    from dynamo_ray.cluster.finding.ownership import own_ids, require
+    from dynamo_ray.cluster.finding.running import roster_ids
+
+    try:
+        cluster_id = attached_to(name, None).config.cluster_id.hex()
+    except ClusterNotFoundError:
+        if not (ids := roster_ids(name)):
+            raise
+        return require(name, min(ids))  # no member could check a token
+    if not (has_token or cluster_id in own_ids(name)):
+        raise CommandError(
+            Exit.REFUSED,
+            f"you did not start the cluster {name!r} on Ray at {existing_ray()}, so it is left"
+            " alone; stop it where it was started, or give its token (--token or DYNAMO_RAY_TOKEN)",
+        )
+    return require(name, cluster_id)
+
+
+def _has_started_since(profile: Profile) -> bool:
+    """Return whether the name's record is now that of another cluster, or of another Ray."""
+    now = last_record(profile.name) or profile
+    is_other = now.cluster_id not in ("", profile.cluster_id)
+    return is_other or now.ray.get("temp_dir") not in (None, profile.ray.get("temp_dir"))
+
+
 def _attached_or_silent(name: str, profile: Profile | None) -> Callable[[], None]:
     """Find the cluster in its Ray, even if no member answers; return the call that stops it."""
     from dynamo_ray.cluster.finding.running import end_silent, is_on_roster
@@ -213,7 +255,9 @@ def _stop(name: str, profile: Profile | None, instance: dict[str, Any], others: 
             is_over = (
                 profile is not None and not (instance or is_connected()) and has_exited(profile)
             )
-            if others or (is_ray_mismatch(error) and not is_over):
+            if others or isinstance(error, OtherClusterError):
+                raise
+            if is_ray_mismatch(error) and not is_over:
                 raise
             _check_is_here(name, profile)
             is_gone = is_over or isinstance(error, ClusterNotFoundError)

@@ -23,7 +23,7 @@ from typing import Any
 import ray
 
 from dynamo_ray import steps
-from dynamo_ray.actors import briefing, placement, pool_setting, scheduling
+from dynamo_ray.actors import briefing, identity, placement, pool_setting, scheduling
 from dynamo_ray.actors.actor_stub import KEEPER, restartable
 from dynamo_ray.actors.keeper import roster
 from dynamo_ray.actors.ray_cluster import attaching, log_filter
@@ -373,6 +373,7 @@ def locate(cluster: str, first: Collection[str] = ()) -> ClusterInfo:
         for call in done:
             with contextlib.suppress(ray.exceptions.RayError):
                 info = info_from(result_of(call))
+                identity.check(cluster, [info.config.cluster_id.hex()])
                 # While a cluster spreads, only the members that have restarted know `spread_dir`.
                 if info.has_machines or not any(one.machine for one in info.view.nodes().values()):
                     return info
@@ -546,6 +547,7 @@ def set_weight(cluster: str, node: str, weight: float, if_record: bytes = b"") -
 
 def end(cluster: str, *names: str) -> None:
     """Stop these members for good, gracefully if they answer."""
+    identity.check(cluster, ids_on_roster(cluster))
     roster.remove(cluster, names)
     stop([handle for name, handle in members(cluster).items() if name in names])
     roster.remove(cluster, names)  # one that was just starting may have entered itself
@@ -574,6 +576,15 @@ def ids_on_roster(cluster: str) -> set[str]:
     """Return the id of the cluster that has this name on the roster, in hex, if any has."""
     found = next(filter(None, map(roster.arguments, roster.entries(cluster))), None)
     return {info_from(found[0]).config.cluster_id.hex()} if found else set()
+
+
+def check_identity(cluster: str) -> None:
+    """Raise OtherClusterError if the name is tied to an id, and Ray has another cluster by it."""
+    if ids := ids_on_roster(cluster):
+        identity.check(cluster, ids)
+    elif actor_names(cluster):  # the members of the first releases are on no roster
+        with contextlib.suppress(SilentClusterError):
+            locate(cluster)
 
 
 def row_of(member: Member) -> list[Any]:

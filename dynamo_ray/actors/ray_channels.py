@@ -12,7 +12,8 @@ from typing import Any
 import msgpack
 import ray
 
-from dynamo_ray.actors.fleet import COORDINATOR, find, member_names, members
+from dynamo_ray.actors import identity
+from dynamo_ray.actors.fleet import COORDINATOR, check_identity, find, member_names, members
 from dynamo_ray.actors.replies import replies
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.membership.membership import MemberRecord
@@ -155,7 +156,16 @@ def _fail_if_cancelled(on_failure: OnFailure, task: asyncio.Task[None]) -> None:
         on_failure(Failure.LOST)
 
 
-def ray_channels(name: str) -> dict[str, Any]:
+def _find_own(name: str, cluster_id: str, coordinator: str) -> Any:
+    """Return a coordinator's actor, unless the name has passed to another cluster."""
+    handle = find(name, COORDINATOR, coordinator)
+    if cluster_id:
+        with identity.only(name, cluster_id):
+            check_identity(name)
+    return handle
+
+
+def ray_channels(name: str, cluster_id: str = "") -> dict[str, Any]:
     """Return {coordinator name: channel} for the cluster `name`, which must be running in Ray."""
     names = member_names(name, COORDINATOR)
     if not names:
@@ -163,7 +173,7 @@ def ray_channels(name: str) -> dict[str, Any]:
             f"cluster {name!r} is not running in the Ray cluster that this process is connected"
             " to; check the name, or start the cluster"
         )
-    lookups = {one: partial(find, name, COORDINATOR, one) for one in names}
+    lookups = {one: partial(_find_own, name, cluster_id, one) for one in names}
     handles = members(name, COORDINATOR)
     channels = {one: RayChannel(handles.get(one), lookups[one]) for one in names}
     clocks = {one: handle.reading.remote() for one, handle in handles.items() if one in channels}
@@ -172,7 +182,7 @@ def ray_channels(name: str) -> dict[str, Any]:
     return channels
 
 
-def ray_channel(name: str, record: MemberRecord) -> RayChannel:
-    channel = RayChannel(None, partial(find, name, COORDINATOR, record.name))
+def ray_channel(name: str, record: MemberRecord, cluster_id: str = "") -> RayChannel:
+    channel = RayChannel(None, partial(_find_own, name, cluster_id, record.name))
     channel.start()
     return channel

@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from dynamo_ray import actors, steps
+from dynamo_ray.actors import identity
 from dynamo_ray.actors.disk_names import delete_name
 from dynamo_ray.actors.ray_cluster import ray_selection
 from dynamo_ray.cluster import directory, set_aside
@@ -55,7 +56,13 @@ from dynamo_ray.profiles.files import (
     user_path,
 )
 from dynamo_ray.profiles.locks import is_held, starting
-from dynamo_ray.profiles.lookup import is_kept, missing, mount_missing, unused_default
+from dynamo_ray.profiles.lookup import (
+    is_kept,
+    missing,
+    mount_missing,
+    other_cluster,
+    unused_default,
+)
 from dynamo_ray.profiles.other_machines import check_not_elsewhere
 from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage.disk import RealDisk
@@ -87,8 +94,12 @@ def delete_cluster(
             if half_deleted(name, data_dir):  # it may have been started since
                 return _delete_traces(name, folder)
     stopped = _find(name, data_dir, ray_address)
+    own_id = stopped.config.cluster_id.hex()
     with starting(name, name), starting(str(stopped.folder), name), steps.reported():
-        find_stopped(name, data_dir, ray_address)  # it may have been started since
+        again = find_stopped(name, data_dir, ray_address)  # it may have been started since
+        identity.check(name, [own_id])
+        if again.config.cluster_id != stopped.config.cluster_id:
+            raise other_cluster(name)
         if stopped.machines:
             _delete_on_machines(stopped, ray_address)
             if stopped.first_machine:  # the emptied nodes are on a disk that has no name any more
@@ -107,7 +118,8 @@ def delete_cluster(
                     "%s had no nodes; if they ran on another machine, delete that folder there",
                     stopped.folder,
                 )
-        remove_profile(name, ray_goes_on=True)  # after a reboot, Ray's folder and token are left
+        if not (saved := last_record(name)) or saved.cluster_id in ("", own_id):
+            remove_profile(name, ray_goes_on=True)  # a reboot leaves Ray's folder and token
         note_deleted(name, stopped.folder)
         _delete_set_aside(stopped.folder)
         for path in directory.record_files(stopped.folder):

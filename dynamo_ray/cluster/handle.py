@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import logging
 import os
 import signal
 from collections.abc import Iterator, Sequence
@@ -18,7 +19,7 @@ from dynamo_ray.admin.status import Status
 from dynamo_ray.client.arguments import Key, bool_of, key_bytes, seconds_of
 from dynamo_ray.client.blocking.client import Client
 from dynamo_ray.client.options import ClientOptions, T, TypedCodec
-from dynamo_ray.cluster import directory, rotating
+from dynamo_ray.cluster import directory, pickled_tokens, rotating
 from dynamo_ray.cluster.add_ons import ClusterAddOns
 from dynamo_ray.cluster.arguments import plain_list, plain_text
 from dynamo_ray.cluster.connecting import ConnectArguments, connect_found, run_in_thread
@@ -28,6 +29,8 @@ from dynamo_ray.cluster.connecting.by_address import (
     scan_pages,
     status_and_token,
 )
+from dynamo_ray.cluster.finding import in_ray
+from dynamo_ray.cluster.finding.ownership import acting_on
 from dynamo_ray.cluster.finding.redirection import check_may_manage
 from dynamo_ray.cluster.finding.running import end_leftover_ray, kill_error
 from dynamo_ray.cluster.maintenance import backups
@@ -38,12 +41,18 @@ from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.pool import AUTO, Scaling, serving
 from dynamo_ray.errors import BadRequestError, ClusterNotFoundError, DynamoError
 from dynamo_ray.profiles import files
+from dynamo_ray.profiles.lookup import OtherClusterError
 from dynamo_ray.profiles.other_machines import is_out_of_reach, other_machine
 from dynamo_ray.wire.keys import read_only_token
 
+_log = logging.getLogger("dynamo_ray.start")
+
 
 class Cluster(NodeChanges, ClusterAddOns):
-    """A handle for managing a running cluster, as returned by `start` and `attach`."""
+    """A handle for managing a running cluster, as returned by `start` and `attach`.
+
+    It acts only on that cluster. If another takes the name, methods raise ClusterNotFoundError.
+    """
 
     def __init__(
         self,
@@ -67,6 +76,17 @@ class Cluster(NodeChanges, ClusterAddOns):
     def charter(self) -> ClusterConfig:
         """An alias of `config`: the cluster's id, name, settings and initial nodes."""
         return self.config
+
+    @property
+    def token(self) -> str:
+        """The client token, which gives full access to the data."""
+        if vars(self)["token"] == pickled_tokens.LEFT_OUT:
+            self.token = pickled_tokens.look_up(self.name, self.config.cluster_id.hex())
+        return str(vars(self)["token"])
+
+    @token.setter
+    def token(self, token: str) -> None:
+        vars(self)["token"] = token  # where the pickles of all releases have it
 
     @property
     def read_only_token(self) -> str:
@@ -108,7 +128,8 @@ class Cluster(NodeChanges, ClusterAddOns):
         Raises TimeoutError if a member is not up, and BadRequestError if its release is too old.
         """
         check_may_manage()
-        self.token = rotating.rotate(self.config)
+        with acting_on(self.config):
+            self.token = rotating.rotate(self.config)
 
     def revoke_old_secret(self, *, force: bool = False, wait_s: float = 60.0) -> None:
         """Refuse the tokens and contexts from before `rotate_secret`.
@@ -120,7 +141,8 @@ class Cluster(NodeChanges, ClusterAddOns):
         force, wait_s = bool_of("force", force), seconds_of("wait_s", wait_s)
         if not wait_s >= 0:
             raise BadRequestError(f"wait_s is {wait_s:g}; it must be at least 0")
-        self.token = rotating.revoke(self.config, force, wait_s)
+        with acting_on(self.config):
+            self.token = rotating.revoke(self.config, force, wait_s)
 
     def scan(self, *, exact: bool = False) -> Iterator[list[bytes]]:
         """Yield all keys in pages, each key once, including deleted keys.
@@ -170,11 +192,8 @@ class Cluster(NodeChanges, ClusterAddOns):
                 "overwrite replaces the values that only_missing keeps; pass one of the two"
             )
         start, db = key_bytes(prefix), backups.database_number(db)
-        found = internals(self.name)
-        if found.config.cluster_id != self.config.cluster_id:
-            raise ClusterNotFoundError(
-                f"the name {self.name!r} now belongs to another cluster; attach to it again"
-            )
+        with acting_on(self.config):
+            found = internals(self.name)
         return backups.restore(found, backup, overwrite, start, dry_run, only_missing, db)
 
     def snapshot(
@@ -194,13 +213,15 @@ class Cluster(NodeChanges, ClusterAddOns):
             raise BadRequestError(
                 f"timeout_s is {timeout_s:g}; it must be above 0 and at most 86400"
             )
-        known = actors.fleet.member_names(self.name, actors.fleet.NODE)
-        for name in wanted:
-            if name not in known:
-                raise BadRequestError(
-                    f"cluster {self.name!r} has no node {name!r}; its nodes are {', '.join(known)}"
-                )
-        return actors.fleet.snapshot(self.name, known if nodes is None else wanted, timeout_s)
+        with acting_on(self.config):
+            known = actors.fleet.member_names(self.name, actors.fleet.NODE)
+            for name in wanted:
+                if name not in known:
+                    raise BadRequestError(
+                        f"cluster {self.name!r} has no node {name!r}; its nodes are"
+                        f" {', '.join(known)}"
+                    )
+            return actors.fleet.snapshot(self.name, known if nodes is None else wanted, timeout_s)
 
     def scale_coordinators(
         self, count: int | str, *, host: str | None = None, dry_run: bool = False
@@ -220,18 +241,19 @@ class Cluster(NodeChanges, ClusterAddOns):
         check_may_manage()
         names = () if isinstance(count, str) and count == AUTO else coordinator_pool(count)
         dry_run = bool_of("dry_run", dry_run)
-        place = actors.fleet.locate(self.name)
-        plan = actors.pool.plan(place, names or [*actors.fleet.default_homes(place)])
-        if dry_run:
-            return plan
-        check_no_host(host, place.has_machines)
-        if not serving(place.view):  # its first start may have been interrupted
-            folders = directory.folders_of(self.name, actors.fleet.survey(self.name)[1])
-            directory.note_in_use(folders, place.config.cluster_id)
-        pool_setting.set_automatic(place.config.cluster_id, place.has_machines and not names)
-        if place.has_machines:
-            steps.note(f"made the number of coordinators {'fixed' if names else 'automatic'}")
-        self.addresses = actors.pool.scale(place, plan, host or place.host).addresses
+        with acting_on(self.config):
+            place = actors.fleet.locate(self.name)
+            plan = actors.pool.plan(place, names or [*actors.fleet.default_homes(place)])
+            if dry_run:
+                return plan
+            check_no_host(host, place.has_machines)
+            if not serving(place.view):  # its first start may have been interrupted
+                folders = directory.folders_of(self.name, actors.fleet.survey(self.name)[1])
+                directory.note_in_use(folders, place.config.cluster_id)
+            pool_setting.set_automatic(place.config.cluster_id, place.has_machines and not names)
+            if place.has_machines:
+                steps.note(f"made the number of coordinators {'fixed' if names else 'automatic'}")
+            self.addresses = actors.pool.scale(place, plan, host or place.host).addresses
         files.save_addresses(self.name, self.config.cluster_id, self.addresses)
         return plan
 
@@ -257,18 +279,22 @@ class Cluster(NodeChanges, ClusterAddOns):
         """Stop all members, keeping their data. Calling it again does nothing.
 
         If a local Ray cluster was launched for this cluster and no other cluster uses it, Ray is
-        shut down too, at the latest when this process exits.
+        shut down too, at the latest when this process exits. Raises ClusterNotFoundError if
+        another cluster has the name by now; the end of a `with` block then only logs that.
         """
         if self._is_stopped:
             return
         check_may_manage()
         from dynamo_ray.actors.ray_cluster import attaching
 
-        actors.fleet.end_all(self.name)
+        own_id = self.config.cluster_id.hex()
+        with acting_on(self.config):
+            self._check_runs_in_this_ray()
+            actors.fleet.end_all(self.name)
         # The profile may be that of a cluster with the same name in another Ray cluster, or of
         # a machine that took over the directory while this one was paused.
         saved = next(files.load_all(self.name), None)
-        is_own = saved is None or saved.cluster_id in ("", self.config.cluster_id.hex())
+        is_own = saved is None or saved.cluster_id in ("", own_id)
         if is_own and not (is_out_of_reach(self.name) and other_machine(self.name)):
             files.remove_profile(self.name, ray_goes_on=True)
         self._is_stopped = True
@@ -277,7 +303,22 @@ class Cluster(NodeChanges, ClusterAddOns):
         if self._owns_ray:
             attaching.detach_ray()
         else:  # this process may still have tasks in a Ray cluster that the command line launched
-            atexit.register(end_leftover_ray, self.name)
+            atexit.register(end_leftover_ray, self.name, own_id)
+
+    def _check_runs_in_this_ray(self) -> None:
+        """Raise ClusterNotFoundError if the cluster runs in another Ray than this process's."""
+        from dynamo_ray.actors.ray_cluster import attaching
+
+        saved = next(files.load_all(self.name), None)
+        if not saved or saved.cluster_id != self.config.cluster_id.hex() or not saved.addresses:
+            return
+        if self.name in actors.fleet.clusters():
+            return
+        if saved.ray_address != (joined := attaching.ray_address()) and in_ray.is_answering(saved):
+            raise ClusterNotFoundError(
+                f"cluster {self.name!r} runs on Ray at {saved.ray_address}, but this process is"
+                f" connected to the one at {joined}; stop it with `dynamo-ray stop {self.name}`"
+            )
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update({"config": state.pop("charter", None)} | state)  # its name in old pickles
@@ -286,7 +327,10 @@ class Cluster(NodeChanges, ClusterAddOns):
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.stop()
+        try:
+            self.stop()
+        except OtherClusterError as error:  # the block's work is done, or has an error of its own
+            _log.warning("%s", error)
 
     def __repr__(self) -> str:
         if self._is_stopped:
@@ -296,6 +340,9 @@ class Cluster(NodeChanges, ClusterAddOns):
         except DynamoError:
             return f"Cluster({self.name!r}, not answering)"
         return f"Cluster({self.name!r}, {count} node{'s' * (count != 1)})"
+
+
+pickled_tokens.leave_out(Cluster)
 
 
 def internals(name: str, ray_address: str | None = None) -> ClusterInternals:

@@ -20,7 +20,7 @@ from dynamo_ray.cluster import directory
 from dynamo_ray.cluster.add_ons import PORTS
 from dynamo_ray.cluster.arguments import wrong_type_text
 from dynamo_ray.cluster.changing import following
-from dynamo_ray.cluster.finding import on_disks, originals
+from dynamo_ray.cluster.finding import on_disks, originals, ownership
 from dynamo_ray.cluster.finding.choice import choose
 from dynamo_ray.cluster.finding.redirection import check_may_manage
 from dynamo_ray.cluster.finding.running import clear_abandoned, end_leftover_ray
@@ -130,7 +130,8 @@ def start(
     limit. Spot workers get data only with `spot`. All three are kept and applied like `redis_port`.
 
     Raises ClusterExistsError if the cluster is already running and `exist_ok` is false. With it,
-    each option is applied to that cluster or must match it (docs/reference/cli.md). Raises
+    each option is applied to that cluster or must match it (docs/reference/cli.md). Also raises
+    that if another of your running clusters has the name, even in another Ray. Raises
     SettingsError, BadRequestError or DataDirectoryError for unusable arguments or directories.
     """
     ray_selection.check_options(start, ray_options)
@@ -163,7 +164,12 @@ def start(
     folder, was_connected = str(choice.data_dir().absolute()), is_connected()
     request = Request(choice, arguments, host, exist_ok)
     with each_warning_once(), steps.reported():
-        with locks.starting(folder, name, wait=exist_ok), files.keeping_data_dir(name):
+        with (
+            # Starts in different directories would both write the name's profile.
+            nullcontext() if locks.is_starting_here(name) else locks.starting(name, name, exist_ok),
+            locks.starting(folder, name, wait=exist_ok),
+            files.keeping_data_dir(name),
+        ):
             cluster, plan = _start(request, ray_address, ray_options)
         for option in options_that_are(REFUSED):
             if ray_options.get(option) is not None and not (was_connected or cluster._owns_ray):
@@ -172,7 +178,8 @@ def start(
         if plan.spreads:
             from dynamo_ray.cluster.changing import spreading  # loads Ray
 
-            spreading.run(cluster, plan.spreads, arguments, arguments.coordinators)
+            with ownership.acting_on(cluster.config):
+                spreading.run(cluster, plan.spreads, arguments, arguments.coordinators)
     return cluster
 
 

@@ -23,6 +23,7 @@ from dynamo_ray.cluster.changing import following, node_plans, reconfiguring, up
 from dynamo_ray.cluster.changing.node_plans import Planner, member_of
 from dynamo_ray.cluster.changing.reconfiguring import Restart
 from dynamo_ray.cluster.changing.upgrading import Upgrade
+from dynamo_ray.cluster.finding.ownership import acting_on
 from dynamo_ray.cluster.finding.redirection import check_may_manage
 from dynamo_ray.cluster.starting.preparing import unfinished_spread
 from dynamo_ray.cluster.starting.start_arguments import plain_settings
@@ -411,7 +412,8 @@ class NodeChanges:
         """
         check_may_manage()
         force, timeout_s = _checked_arguments(force, timeout_s, moved)
-        return join(self.name, site_for(self.name, name, zone, weight), force, timeout_s, moved)
+        with acting_on(self.config):
+            return join(self.name, site_for(self.name, name, zone, weight), force, timeout_s, moved)
 
     def drain_node(
         self,
@@ -432,9 +434,10 @@ class NodeChanges:
         check_may_manage()
         force, timeout_s = _checked_arguments(force, timeout_s, moved)
         weight, began = float(plain_number("weight", weight)), time.monotonic()
-        self._move_surplus(name, weight, force, timeout_s, moved)
-        if not weight:
-            _wait_until_empty(self.name, name, timeout_s - (time.monotonic() - began))
+        with acting_on(self.config):
+            self._move_surplus(name, weight, force, timeout_s, moved)
+            if not weight:
+                _wait_until_empty(self.name, name, timeout_s - (time.monotonic() - began))
 
     def _move_surplus(
         self, name: str, weight: float, force: bool, timeout_s: float, moved: OnTransfers
@@ -472,27 +475,28 @@ class NodeChanges:
         check_may_manage()
         force, timeout_s = _checked_arguments(force, timeout_s, moved)
         began = time.monotonic()
-        if not (is_absent := _may_leave_unasked(self.name, name, force)):
-            self._move_surplus(name, 0.0, force, timeout_s, moved)
+        with acting_on(self.config):
+            if not (is_absent := _may_leave_unasked(self.name, name, force)):
+                self._move_surplus(name, 0.0, force, timeout_s, moved)
 
-        def remaining() -> str:
-            placement, _, described = observe(self.name)
-            is_empty = is_absent or holds_nothing(described.get(name, {}))
-            if is_empty and not placement.owned(member_of(placement.ring, name).node):
-                return ""
-            return f"{name} still holds copies for other nodes"
+            def remaining() -> str:
+                placement, _, described = observe(self.name)
+                is_empty = is_absent or holds_nothing(described.get(name, {}))
+                if is_empty and not placement.owned(member_of(placement.ring, name).node):
+                    return ""
+                return f"{name} still holds copies for other nodes"
 
-        _wait_while(remaining, timeout_s, spent_s=time.monotonic() - began)
-        placement = observe(self.name)[0]
-        nodes = placement.ring.members
-        following.on_resize(self.name, nodes, [one for one in nodes if one.name != name])
-        # Send the whole view, because only the leaving node may know its slots' new owners yet.
-        end = removal_by_operator(member_of(placement.ring, name))
-        actors.fleet.publish(self.name, placement.learn(end).view)
-        steps.note("removed node", name)
-        time.sleep(1.0)  # let the node redirect late requests to the new owners
-        actors.fleet.end(self.name, name)
-        _adjust_pool(self.name)
+            _wait_while(remaining, timeout_s, spent_s=time.monotonic() - began)
+            placement = observe(self.name)[0]
+            nodes = placement.ring.members
+            following.on_resize(self.name, nodes, [one for one in nodes if one.name != name])
+            # Send the whole view, because only the leaving node may know its slots' new owners yet.
+            end = removal_by_operator(member_of(placement.ring, name))
+            actors.fleet.publish(self.name, placement.learn(end).view)
+            steps.note("removed node", name)
+            time.sleep(1.0)  # let the node redirect late requests to the new owners
+            actors.fleet.end(self.name, name)
+            _adjust_pool(self.name)
 
     def replace_node(
         self,
@@ -514,8 +518,9 @@ class NodeChanges:
         """
         check_may_manage()
         force, timeout_s = _checked_arguments(force, timeout_s, moved)
-        site = site_for(self.name, new, old=old)
-        return replace(self.name, old, site, force, timeout_s, moved)
+        with acting_on(self.config):
+            site = site_for(self.name, new, old=old)
+            return replace(self.name, old, site, force, timeout_s, moved)
 
     def rebalance(
         self, *, force: bool = False, timeout_s: float = 600.0, moved: OnTransfers = no_progress
@@ -527,11 +532,12 @@ class NodeChanges:
         """
         check_may_manage()
         force, timeout_s = _checked_arguments(force, timeout_s, moved)
-        settle(self.name, timeout_s, moved, force)
+        with acting_on(self.config):
+            settle(self.name, timeout_s, moved, force)
 
-        for node, status in observe(self.name)[2].items():
-            if status["state"] == "removed":
-                actors.fleet.end(self.name, node)
+            for node, status in observe(self.name)[2].items():
+                if status["state"] == "removed":
+                    actors.fleet.end(self.name, node)
 
     def upgrade(
         self,
@@ -560,7 +566,8 @@ class NodeChanges:
         check_may_manage()
         timeout_s = seconds_of("timeout_s", timeout_s)
         everybody, dry_run = bool_of("everybody", everybody), bool_of("dry_run", dry_run)
-        plan = upgrading.upgrade(self.name, dry_run, timeout_s, everybody, encrypt)
+        with acting_on(self.config):
+            plan = upgrading.upgrade(self.name, dry_run, timeout_s, everybody, encrypt)
         if plan.encrypt is not None and not dry_run:
             self.encrypt = plan.encrypt
         return plan
@@ -580,12 +587,14 @@ class NodeChanges:
         if members is not None:
             members = plain_list("members", members, 'a list of names, as ["n1"]', plain_text)
         dry_run, wait_s = bool_of("dry_run", dry_run), seconds_of("wait_s", wait_s)
-        return reconfiguring.restart(self.name, members, dry_run, wait_s)
+        with acting_on(self.config):
+            return reconfiguring.restart(self.name, members, dry_run, wait_s)
 
     def settings(self) -> dict[str, Any]:
         """Return the cluster's newest settings by name, such as "r" and "limits.value_bytes"."""
         check_may_manage()
-        return reconfiguring.current(self.name)[0]
+        with acting_on(self.config):
+            return reconfiguring.current(self.name)[0]
 
     def change_settings(
         self,
@@ -614,8 +623,10 @@ class NodeChanges:
         if node_memory is not None:
             given["node_memory"] = node_memory
         force, dry_run = bool_of("force", force), bool_of("dry_run", dry_run)
-        plan = reconfiguring.change(self.name, given, force, dry_run, seconds_of("wait_s", wait_s))
-        if node_memory and not dry_run:
-            self.node_memory = node_memory
-        self.config = rate_limits.applied_to(actors.fleet.locate(self.name).config)
+        wait_s = seconds_of("wait_s", wait_s)
+        with acting_on(self.config):
+            plan = reconfiguring.change(self.name, given, force, dry_run, wait_s)
+            if node_memory and not dry_run:
+                self.node_memory = node_memory
+            self.config = rate_limits.applied_to(actors.fleet.locate(self.name).config)
         return plan

@@ -17,7 +17,6 @@ from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.secret_rotation import is_announced, steps_to_new
 from dynamo_ray.errors import (
     BadRequestError,
-    ClusterNotFoundError,
     DataDirectoryError,
 )
 from dynamo_ray.profiles.files import CONFIG_FILE, load_profile, save_profile
@@ -80,10 +79,6 @@ def _save_token(config: ClusterConfig, secret: bytes) -> str:
 
 def _current(config: ClusterConfig) -> list[bytes]:
     place = actors.fleet.locate(config.name)
-    if place.config.cluster_id != config.cluster_id:
-        raise ClusterNotFoundError(
-            f"the name {config.name!r} now belongs to another cluster; attach to it again"
-        )
     return current_secrets.read(config.cluster_id) or place.secrets
 
 

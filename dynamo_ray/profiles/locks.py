@@ -8,6 +8,7 @@ import os
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from contextvars import ContextVar
 from hashlib import sha256
 from pathlib import Path
 from typing import NamedTuple, TextIO
@@ -18,6 +19,7 @@ from dynamo_ray.process import leases
 from dynamo_ray.profiles.files import NAME_PATTERN, NO_SPACE, advice_for, home
 
 TRIES, RETRY_S = 10, 0.01
+_held: ContextVar[frozenset[str]] = ContextVar("held", default=frozenset())
 
 
 def is_held(folder: str | os.PathLike[str]) -> bool:
@@ -79,12 +81,21 @@ def starting(what: str, name: str, wait: bool = False) -> Iterator[None]:
             # start over with a new file.
             if _is_at(path, file):
                 with _leased(path, name, wait), _record_holder(file, name):
-                    yield
+                    before = _held.set(_held.get() | {what})
+                    try:
+                        yield
+                    finally:
+                        _held.reset(before)
             else:
                 with starting(what, name, wait):
                     yield
     finally:
         _remove_unlocked()
+
+
+def is_starting_here(what: str) -> bool:
+    """Return whether the caller is inside `starting(what, ...)`."""
+    return what in _held.get()
 
 
 @contextmanager

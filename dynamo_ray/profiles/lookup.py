@@ -33,6 +33,17 @@ class SilentClusterError(ClusterNotFoundError):
     """Ray has members of the cluster, but none of them answers."""
 
 
+class OtherClusterError(ClusterNotFoundError):
+    """A name leads to another cluster than the one that a handle, profile or command is for."""
+
+
+def other_cluster(name: str) -> OtherClusterError:
+    return OtherClusterError(
+        f"the name {name!r} now belongs to another cluster, which is left alone; to use that one,"
+        " attach or connect to it anew"
+    )
+
+
 def default_data_dir(name: str) -> Path:
     return home() / "data" / check_name(name)
 

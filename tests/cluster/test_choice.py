@@ -218,6 +218,7 @@ def test_tilde_means_the_home_folder_unless_data_lies_under_that_name(run, home,
 
 @pytest.mark.extended
 def test_running_cluster_must_have_the_given_directory_and_host(carts, run, home, monkeypatch):
+    monkeypatch.setenv("RAY_ADDRESS", "127.0.0.1:1")
     monkeypatch.setattr(fleet, "presence", lambda _: InRay.SERVING)
     monkeypatch.setattr(
         "dynamo_ray.cluster.finding.running.data_dirs_in_ray", lambda _: [home / "used"]

@@ -137,7 +137,7 @@ def test_drain_fails_if_concurrent_drains_leave_too_few_nodes_for_its_data(
         fleet, "set_weight", lambda *given: mock_observation(monkeypatch, placed(CONFIG, drained))
     )
     cluster = NodeChanges()
-    cluster.name = "carts"
+    cluster.name, cluster.config = "carts", CONFIG
     with pytest.raises(BadRequestError, match="'n1' still owns"):
         change(cluster, "n1", timeout_s=0.1)
     assert sent_views == []
@@ -155,7 +155,7 @@ def test_node_replacement_publishes_view_to_members(
     monkeypatch.setattr(fleet, "end", lambda *given: None)
     monkeypatch.setattr(changing, "doubted", lambda *given: 0)
     cluster = NodeChanges()
-    cluster.name = "carts"
+    cluster.name, cluster.config = "carts", CONFIG
     assert cluster.replace_node("n1", force=True) == "n7"
     assert sent_views[-1] == placement.view
 
@@ -171,7 +171,7 @@ def test_node_removal_is_published_together_with_the_full_membership_and_ring_st
     monkeypatch.setattr(NodeChanges, "_move_surplus", lambda *given, **more: None)
     monkeypatch.setattr(fleet, "end", lambda *given: None)
     cluster = NodeChanges()
-    cluster.name = "carts"
+    cluster.name, cluster.config = "carts", CONFIG
     cluster.remove_node("n6")
     assert sent_views == [placement.learn(View(removals={b"\x06" * 8: b""})).view]
 
@@ -200,7 +200,7 @@ def test_node_change_refuses_options_of_wrong_type(
 ) -> None:
     """Options are validated first: there is no Ray here, so any later step would fail."""
     cluster = NodeChanges()
-    cluster.name = "carts"
+    cluster.name, cluster.config = "carts", CONFIG
     with pytest.raises(WrongTypeError, match=words):
         call(cluster, **given)
 
@@ -242,7 +242,7 @@ def test_drained_node_that_is_down_is_removed_if_it_was_empty_or_by_force(
     for module, name in (fleet, "end"), (changing.following, "on_resize"), (changing.time, "sleep"):
         monkeypatch.setattr(module, name, Mock())
     cluster = NodeChanges()
-    cluster.name = "carts"
+    cluster.name, cluster.config = "carts", CONFIG
     if needs_force:
         with pytest.raises(UnavailableError, match="may still hold copies"):
             cluster.remove_node("n6")
@@ -257,6 +257,6 @@ def test_drain_warns_if_an_absent_node_cannot_learn_that_the_node_is_empty(
     mock_observation(monkeypatch, placed(CONFIG, View().with_records([record])), ("n1",))
     monkeypatch.setattr(NodeChanges, "_move_surplus", Mock())
     cluster = NodeChanges()
-    cluster.name = "carts"
+    cluster.name, cluster.config = "carts", CONFIG
     with pytest.warns(RuntimeWarning, match="deleted keys would stay"):
         cluster.drain_node("n6")

@@ -38,7 +38,7 @@ class Fake(NodeChanges):
         self.known = placed(
             ClusterConfig(b"c" * 16, "carts", Settings(partitions=64), members), View()
         )
-        self.moved = 0
+        self.config, self.moved = self.known.config, 0
         self.installed = {"installed": "0.6.0", "installed_level": LATEST}
         patch.setattr(fleet, "locate", lambda name: None)
         patch.setattr(

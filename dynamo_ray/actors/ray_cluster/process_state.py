@@ -6,6 +6,7 @@ import os
 import sys
 from contextlib import suppress
 
+from dynamo_ray.actors.ray_cluster import joining
 from dynamo_ray.actors.ray_cluster.local_ray import reachable
 from dynamo_ray.errors import BadRequestError, ClusterNotFoundError
 from dynamo_ray.process import forks, green
@@ -24,7 +25,8 @@ class _Forked:
 
 def is_connected() -> bool:
     ray = sys.modules.get("ray")
-    return bool(not _inherited_address() and ray is not None and ray.is_initialized())
+    is_joined = not _inherited_address() and ray is not None and ray.is_initialized()
+    return bool(is_joined and not joining.has_ended())
 
 
 def is_worker() -> bool:
@@ -38,7 +40,10 @@ def parents_ray() -> str:
 
 
 def check_process() -> None:
-    """Raise an error if Ray calls would hang: after a fork, or under gevent or eventlet."""
+    """Raise an error if Ray calls would hang: after a fork, or under gevent or eventlet.
+
+    Also disconnects from a launched Ray that has been stopped.
+    """
     if green.has_green_threads() and not is_connected():  # `ray.init` would never return
         raise BadRequestError(
             "Ray cannot be joined once gevent or eventlet has patched threads; use"
@@ -50,6 +55,7 @@ def check_process() -> None:
             "this process cannot use Ray, because it was forked from a process that is connected"
             " to Ray; start it with multiprocessing.get_context('spawn') instead"
         )
+    joining.leave_ended()
 
 
 def _inherited_address() -> str:

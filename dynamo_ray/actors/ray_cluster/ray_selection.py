@@ -6,14 +6,15 @@ import inspect
 import os
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
-from dynamo_ray.actors.ray_cluster import local_ray
+from dynamo_ray.actors import identity
+from dynamo_ray.actors.ray_cluster import joining, local_ray
 from dynamo_ray.actors.ray_cluster.process_state import check_process, is_connected, wanted_address
 from dynamo_ray.errors import BadRequestError, ClusterNotFoundError, WrongTypeError
 from dynamo_ray.profiles.files import LOCAL_ADDRESS, load_profile
-from dynamo_ray.profiles.lookup import is_kept, missing, mount_missing, similar
+from dynamo_ray.profiles.lookup import OtherClusterError, is_kept, missing, mount_missing, similar
 from dynamo_ray.profiles.other_machines import is_out_of_reach, other_machine
 from dynamo_ray.ray_compat.ray_options import IMPLICIT, StartOptions
 
@@ -97,17 +98,29 @@ def ensure(ray_address: str | None, options: Mapping[str, Any] = IMPLICIT) -> bo
 def attach_to_ray_of(
     cluster: str, ray_address: str | None, options: Mapping[str, Any] = IMPLICIT
 ) -> None:
-    """Connect to the Ray cluster in which `cluster` runs, unless already connected to Ray."""
+    """Connect to the Ray cluster in which `cluster` runs, unless already connected to Ray.
+
+    A profile leads only to its own cluster, so this raises OtherClusterError for a successor.
+    """
     check_process()
+    profile = None
     if not is_chosen(ray_address):
         profile = load_profile(cluster)
         is_stopped = profile is None and (is_kept(cluster) or mount_missing(cluster))
         if is_stopped or (is_out_of_reach(cluster) and other_machine(cluster)):
             raise ClusterNotFoundError(missing(cluster))
-        if profile and "token_path" in profile.ray:
-            local_ray.use(profile.ray)  # before Ray is imported and reads its token
+        identity.check(cluster, [profile.cluster_id] if profile else [])
         ray_address = profile.ray_address if profile else None
-    from dynamo_ray.actors.ray_cluster import attaching
+    instance = profile.ray if profile else {}
+    with joining.launched(instance) if "token_path" in instance else nullcontext():
+        from dynamo_ray.actors import fleet  # only now, because Ray reads its token on import
+        from dynamo_ray.actors.ray_cluster import attaching
 
-    with _applying(options):
-        attaching.attach_ray(ray_address, options)
+        with _applying(options):
+            attaching.attach_ray(ray_address, options)
+        if profile and profile.cluster_id and fleet.ids_on_roster(cluster) - {profile.cluster_id}:
+            attaching.detach_ray()  # or the next call would take this Ray for the user's choice
+            raise OtherClusterError(
+                f"your cluster {cluster!r} has stopped, and another has its name on Ray at"
+                f" {ray_address}; to use that one, give this address as ray_address or RAY_ADDRESS"
+            )

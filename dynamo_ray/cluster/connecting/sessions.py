@@ -38,7 +38,7 @@ from dynamo_ray.process.worker_thread import in_daemon_thread
 from dynamo_ray.profiles.files import (
     load_all,
 )
-from dynamo_ray.profiles.lookup import is_kept
+from dynamo_ray.profiles.lookup import is_kept, other_cluster
 from dynamo_ray.profiles.other_machines import other_machine, runs_on
 from dynamo_ray.wire.errors import RefusalCode, RefusedError
 from dynamo_ray.wire.keys import Credentials, token_id
@@ -82,10 +82,14 @@ async def connect_first(
     if known is not None:
         locations = chain([known], locations)
     problem: DynamoError = ClusterNotFoundError(NO_ADDRESS.format(arguments.name))
+    is_taken = False  # whether the name has led to another cluster than the wanted one
     while (found := await in_daemon_thread(lambda: next(locations, None))) is not None:
         if known is not None and found is not known and found.token == known.token:
             if {*found.addresses} <= {*known.addresses}:
                 continue  # these addresses have just been tried
+        if arguments.origin and _are_different(found.cluster_id, arguments.origin[1]):
+            is_taken = True
+            continue
         try:
             return await _with_current_token(arguments, found, members_only)
         except (ClusterNotFoundError, AuthenticationError) as error:
@@ -96,6 +100,10 @@ async def connect_first(
         raise wrong_token(arguments.name, given) from problem
     if isinstance(problem, ClusterBusyError) or AT_LIMIT in str(problem):  # so the cluster runs
         raise problem
+    if (origin := arguments.origin) and not is_tls_error:
+        saved = next(load_all(origin[0]), None)
+        if is_taken or (saved and _are_different(saved.cluster_id, origin[1])):
+            raise other_cluster(origin[0]) from problem
     is_refused = given and isinstance(problem, AuthenticationError)
     if arguments.name and not is_refused and not is_tls_error:
         if host := await in_daemon_thread(partial(other_machine, arguments.name)):
@@ -108,6 +116,10 @@ async def connect_first(
             " serves its data again"
         ) from problem
     raise problem
+
+
+def _are_different(one_id: str, other_id: str) -> bool:
+    return "" != one_id != other_id != ""
 
 
 async def _with_current_token(
@@ -146,7 +158,8 @@ async def _session(arguments: ConnectArguments, location: Location, members_only
     if arguments.transport == "ray":
         from dynamo_ray.actors.ray_channels import ray_channel, ray_channels
 
-        channels, opens = ray_channels(name), partial(ray_channel, name)
+        channels = ray_channels(name, location.cluster_id)
+        opens = partial(ray_channel, name, cluster_id=location.cluster_id)
     elif arguments.coordination == "client":
         from dynamo_ray.server.coordinator.embedded_restarts import EmbeddedCoordinator
 

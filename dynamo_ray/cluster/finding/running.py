@@ -90,13 +90,18 @@ def transfer_ray(name: str, instance: dict[str, Any]) -> bool:
     return bool(others)
 
 
-def end_leftover_ray(name: str) -> None:
-    """Shut down the Ray cluster launched for the stopped cluster `name`, unless others use it."""
+def end_leftover_ray(name: str, cluster_id: str = "") -> None:
+    """Shut down the Ray cluster launched for the stopped cluster `name`, unless others use it.
+
+    With `cluster_id`, it leaves alone the Ray of a later start under that name.
+    """
     if parents_ray():  # a forked child runs its parent's exit handlers, while the parent uses Ray
         return
     with suppress(BadRequestError):
         left = load_stopped(name)
         if left is None or load_profile(name) is not None or not left.ray.get("started_here"):
+            return
+        if cluster_id and (left.cluster_id != cluster_id or left.is_unfinished):
             return
         if other_machine(name):  # it is starting there
             return
@@ -124,14 +129,20 @@ def _clusters_in_ray() -> list[str]:
     return actors.fleet.clusters() if is_connected() else []
 
 
+def roster_ids(name: str) -> set[str]:
+    """Return the id of the cluster that has this name in this process's Ray, if any has."""
+    return actors.fleet.ids_on_roster(name) if is_connected() else set()
+
+
 def is_on_roster(name: str, profile: Profile | None) -> bool:
     """Return whether keepers in this process's Ray would restart the members of this cluster."""
-    ids = actors.fleet.ids_on_roster(name) if is_connected() else set()
+    ids = roster_ids(name)
     return profile.cluster_id in ids if profile and profile.cluster_id else bool(ids)
 
 
 def end_silent(name: str) -> None:
     """Stop a cluster of which no member answers, so that none comes back later."""
+    actors.fleet.check_identity(name)
     actors.fleet.end_all(name)
 
 

@@ -47,7 +47,7 @@ from dynamo_ray.profiles.files import (
     last_record,
     load_profile,
 )
-from dynamo_ray.profiles.lookup import unused_default
+from dynamo_ray.profiles.lookup import data_dir_of, default_data_dir, is_kept, unused_default
 from dynamo_ray.profiles.ray_addresses import is_same_ray
 from dynamo_ray.storage.errors import StorageError
 from dynamo_ray.storage.ownership import check_ownership
@@ -114,6 +114,12 @@ def notices(choice: Choice, folder: Path) -> Iterator[str]:
     if is_new and choice.token:
         yield f"the new cluster gets its own tokens, and will refuse {described(choice.token)}"
     if choice.given_dir is not None:
+        last_dir = data_dir_of(name)
+        if is_new and last_dir != default_data_dir(name) and is_kept(name):
+            yield (
+                f"the name {name!r} passes to a new cluster; to start the earlier one again, give"
+                f" its data directory, {last_dir}"
+            )
         return
     if unused := unused_default(name):
         yield f"using {folder}, where cluster {name!r} ran last, and not the data in {unused}"

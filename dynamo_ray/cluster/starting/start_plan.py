@@ -20,7 +20,7 @@ from dynamo_ray.cluster import directory
 from dynamo_ray.cluster.add_ons import PORTS
 from dynamo_ray.cluster.changing import following
 from dynamo_ray.cluster.directory import StoredCluster
-from dynamo_ray.cluster.finding import in_ray, on_disks, originals, running
+from dynamo_ray.cluster.finding import in_ray, on_disks, originals, ownership, running
 from dynamo_ray.cluster.finding.choice import Choice
 from dynamo_ray.cluster.finding.signs import Seen, look
 from dynamo_ray.cluster.handle import Cluster
@@ -44,7 +44,7 @@ from dynamo_ray.core.membership.spreading import too_few_machines
 from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.errors import ClusterExistsError, ClusterNotFoundError
 from dynamo_ray.profiles.files import Profile, existing_ray, load_profile, load_stopped
-from dynamo_ray.profiles.lookup import check_mounted
+from dynamo_ray.profiles.lookup import check_mounted, data_dir_of
 from dynamo_ray.profiles.other_machines import check_not_elsewhere, is_out_of_reach
 from dynamo_ray.wire.tls.certificates import WILDCARD_HOSTS
 
@@ -63,6 +63,7 @@ class Request:
     ray_address: str = ""  # the Ray that this process has joined, or "" if none
     profile: Profile | None = None  # of the cluster, if it is known to run without asking that Ray
     state: State = State.RUNNING  # of the cluster, if it runs
+    only_own: bool = False  # `exist_ok` was not given, but follows from an option
 
     def to_spread(self) -> StoredCluster | None:
         if not self.arguments.spread:  # a running cluster's directory may be unreadable
@@ -140,6 +141,7 @@ def plan_start(request: Request, attach: Callable[[], Cluster]) -> Plan:
     folder = request.choice.data_dir()
     check_mounted(name, folder)
     check_not_elsewhere(name, folder)
+    ownership.check_profile_is_free(name, folder)
     rebuilt = None
     if request.ray_address:
         from dynamo_ray.cluster.starting import launch  # loads Ray
@@ -288,10 +290,32 @@ def _with_spreading(plan: Plan, stored: StoredCluster, ray_address: str) -> Plan
     return replace(plan, summary=summary, warnings=[*plan.warnings, *risks], spreads=stored)
 
 
+def _check_is_own(request: Request) -> None:
+    """Refuse the running cluster if it is not the user's, unless `exist_ok` can only mean it."""
+    name, folder = request.choice.name, request.choice.given_dir
+    ids = running.roster_ids(name)
+    if not ids or ids & ownership.own_ids(name, folder):
+        return
+    start = f"a cluster {name!r} that you did not start is running already, on Ray at"
+    if request.only_own or not request.exist_ok:
+        raise ClusterExistsError(
+            f"{start} {request.ray_address}; choose another name, or pass --exist-ok"
+            " (exist_ok=True) to use or change that cluster"
+        )
+    # A directory that the user has given is compared with the cluster's later.
+    if not folder and ownership.stored_id(own := data_dir_of(name)):
+        raise ClusterExistsError(
+            f"{start} {request.ray_address}, and yours is in {own}; use `attach` for that one, or"
+            " another Ray for yours"
+        )
+
+
 def plan_running(request: Request, attach: Callable[[], Cluster]) -> Plan:
     """Compare the options with the running cluster, and plan the changes that they ask for."""
     name, arguments, profile = request.choice.name, request.arguments, request.profile
     ray_address = profile.ray_address if profile else request.ray_address
+    if not profile:
+        _check_is_own(request)
     if not request.exist_ok and request.state is State.RESTARTING:
         raise ClusterExistsError(
             f"cluster {name!r} is running already, on Ray at {ray_address}, but no member answers"

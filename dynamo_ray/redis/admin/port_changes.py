@@ -19,6 +19,7 @@ from dynamo_ray.admin.status import Status
 from dynamo_ray.client.arguments import bool_of
 from dynamo_ray.cluster import directory
 from dynamo_ray.cluster.directory import StoredCluster
+from dynamo_ray.cluster.finding.ownership import acting_on
 from dynamo_ray.cluster.finding.redirection import check_may_manage
 from dynamo_ray.cluster.starting.start_arguments import (
     OFF,
@@ -26,6 +27,7 @@ from dynamo_ray.cluster.starting.start_arguments import (
     plain_port,
     secret_with_redis,
 )
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.levels import Level, published_level
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.pool import serving
@@ -46,7 +48,11 @@ class RedisMethods:
     """The methods of Cluster for its Redis port."""
 
     name: str
-    token: str
+    config: ClusterConfig
+
+    @property
+    def token(self) -> str:
+        raise NotImplementedError
 
     def status(self) -> Status:
         raise NotImplementedError
@@ -66,7 +72,9 @@ class RedisMethods:
         old, and SettingsError for an invalid port or a cluster with encrypt="secret".
         """
         check_may_manage()
-        return change(self.name, plain_port(port), bool_of("dry_run", dry_run))
+        wanted, dry_run = plain_port(port), bool_of("dry_run", dry_run)
+        with acting_on(self.config):
+            return change(self.name, wanted, dry_run)
 
 
 def check_encryption(cluster_id: bytes, encrypt: str) -> None:

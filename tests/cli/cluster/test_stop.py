@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import socket
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 import dynamo_ray
+from dynamo_ray.actors import fleet
 from dynamo_ray.actors.ray_cluster.attaching import RayMismatchError
+from dynamo_ray.cluster.directory import read_stored
 from dynamo_ray.cluster.finding import running
+from dynamo_ray.core.cluster_state import InRay
 from dynamo_ray.errors import ClusterNotFoundError
-from dynamo_ray.profiles.files import Profile, list_profiles, note_start, save_profile
+from dynamo_ray.profiles.files import Profile, list_profiles, load_profile, note_start, save_profile
+from dynamo_ray.wire.keys import client_token, read_only_token
 from tests.cli.conftest import Command
-from tests.cli.fake_ray import BEGUN, FakeRay, kept
+from tests.cli.fake_ray import BEGUN, FakeRay, kept, runs
+from tests.support.named_clusters import CONFIG, answer_as
 
 
 def test_stop_of_a_stopped_cluster_succeeds(dr: Command, fake: FakeRay, at_home: Path) -> None:
@@ -167,3 +173,61 @@ def test_stop_and_kill_warn_if_memory_is_the_last_copy(dr, fragile, monkeypatch)
     (fragile.cluster.folder / "n1/IDENTITY").unlink()
     for words in (["stop"], ["node", "kill", "n1"]):
         assert "n1 has data that a restart would lose" in dr(*words, "--dry-run").err
+
+
+@pytest.fixture
+def shared_ray(fake, monkeypatch):
+    """A Ray at RAY_ADDRESS, in which the fake's cluster runs without a profile here."""
+    monkeypatch.setenv("RAY_ADDRESS", "127.0.0.1:1")
+    monkeypatch.setattr("cli.cluster.stop._lost_files", lambda *_: [])
+    return fake
+
+
+def test_stop_leaves_a_cluster_alone_that_another_user_has_started(dr, shared_ray, at_home):
+    for _ in ("without a cluster of that name", "with a stopped one"):
+        done = dr("stop", "carts", "--yes")
+        assert done.code == 8 and "you did not start" in done.err and not shared_ray.stopped
+        kept(at_home, "carts")
+    shared_ray.cluster_id = read_stored(at_home / "data/carts").config.cluster_id.hex()
+    assert dr("stop", "carts", "--yes").code == 0 and shared_ray.stopped == ["carts"]
+
+
+def test_token_lets_another_machine_stop_a_cluster(dr, shared_ray, monkeypatch):
+    monkeypatch.setattr("cli.attach._check_token", lambda _: None)
+    token = client_token(b"s" * 32)
+    assert dr("stop", "carts", "--yes", "--token", read_only_token(token)).code == 2
+    assert dr("stop", "carts", "--yes", "--token", token).code == 0
+    assert shared_ray.stopped == ["carts"]
+
+
+def test_start_does_not_advise_to_stop_another_users_cluster(dr, shared_ray, at_home, monkeypatch):
+    monkeypatch.setattr(fleet, "presence", lambda _: InRay.SERVING)
+    monkeypatch.setattr(running, "roster_ids", lambda _: {shared_ray.cluster_id})
+    for options in ((), ("--coordinators", "1")):
+        done = dr("start", "carts", *options)
+        assert done.code == 8 and "another name" in done.err and "dynamo-ray stop" not in done.err
+    kept(at_home, "carts")
+    done = dr("start", "carts", "--exist-ok")
+    assert done.code == 8 and "yours is in" in done.err and list_profiles() == []
+
+
+def test_stop_leaves_a_cluster_alone_that_starts_during_the_question(dr, fake, alive, monkeypatch):
+    def answer_late(*_):
+        save_profile(replace(load_profile("carts"), cluster_id="cd" * 16))
+        runs(monkeypatch, b"")  # the first cluster's Ray has ended
+        return True
+
+    dr("start", "carts")
+    monkeypatch.setattr("cli.cluster.stop.confirmed", answer_late)
+    assert dr("stop", "carts").code == 8 and load_profile("carts").cluster_id == "cd" * 16
+
+
+@pytest.mark.parametrize(
+    "line", ["restart", "upgrade", "settings r=1", "node add", "node replace n1"]
+)
+def test_command_refuses_a_cluster_that_takes_the_name_after_it_has_attached(
+    dr, shared_ray, monkeypatch, line
+):
+    answer_as(monkeypatch, replace(CONFIG, cluster_id=b"o" * 16))
+    done = dr(*line.split(), "-c", "carts", "--yes")
+    assert done.code == 8 and "belongs to another cluster" in done.err

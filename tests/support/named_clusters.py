@@ -1,0 +1,23 @@
+"""A fake of Ray's lookup by name, in which a cluster can take the name of another."""
+
+from unittest.mock import Mock
+
+from dynamo_ray.actors import fleet
+from dynamo_ray.core.membership.cluster_config import ClusterConfig
+from dynamo_ray.core.membership.membership import View
+from dynamo_ray.core.membership.ring import Member
+from dynamo_ray.core.settings import Settings
+
+MEMBERS = tuple(Member(bytes([i]) * 8, f"n{i}") for i in range(1, 6))
+CONFIG = ClusterConfig(b"c" * 16, "carts", Settings(partitions=16), MEMBERS)
+
+
+def answer_as(patch, config):
+    """Let the name `carts` lead to a member of the cluster `config`, which only says who it is."""
+    founding = fleet.ClusterInfo(config, View(), [b"s" * 32]).founding()
+    actor = Mock(spec=["introduce"])
+    actor.introduce.remote.return_value = founding
+    patch.setattr(fleet, "member_names", lambda _, role: ["c1"] * (role == fleet.COORDINATOR))
+    patch.setattr(fleet, "find", lambda *_: actor)
+    patch.setattr(fleet.ray, "wait", lambda calls, **_: (calls, []))
+    patch.setattr(fleet.ray, "get", lambda call, **_: call)
