@@ -11,13 +11,13 @@ from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from dynamo_ray.errors import BadRequestError, BatchError
+from dynamo_ray.errors import BadRequestError, BatchError, parts_of
 from dynamo_ray.profiles.files import load_profile
 from dynamo_ray.profiles.lookup import is_kept, missing
 
 from .. import render
 from ..add_ons import redis_databases
-from ..connect import ClusterAccess, connected
+from ..connect import ClusterAccess, chosen, connected
 from ..exits import CommandError, Exit, exit_status_of
 from ..keys import exact as exactly
 from ..options import (
@@ -121,6 +121,8 @@ async def load(
     writing = replace(writing, exact=writing.exact or writing.db is not None)
     exactly.check_kind(writing.exact, {"--if-absent": writing.if_absent}, others, chosen_by)
     redis_databases.check_prefix(rows.prefix, writing.exact, writing.db)
+    if not dry_run:
+        chosen(target).check_may_change()
     from dynamo_ray.client import bulk_write
 
     options = bulk_write.WriteOptions(writing.ttl, writing.w, quorum.strict, quorum.timeout)
@@ -327,7 +329,7 @@ def _raise_incomplete(tally: Tally, skipped: int, dry_run: bool, name: str = "")
     why = "interrupted"
     if tally.stopped:
         why = f"the load stopped because nothing could be written for {RETRY_FOR_S:.0f} s: "
-        why += stopped_meanwhile(name) or str(tally.stopped)
+        why += stopped_meanwhile(name) or "; ".join(filter(None, parts_of(tally.stopped)))
     raise CommandError(code, why if dry_run else f"{why}; {_resume_advice(tally, skipped)}")
 
 

@@ -8,11 +8,12 @@ from dataclasses import dataclass
 from typing import Any
 
 from dynamo_ray.errors import BatchError, DynamoError
+from dynamo_ray.profiles.lookup import other_cluster
 
 from .. import render
 from ..add_ons import redis_databases, shared
 from ..confirm import confirmed
-from ..connect import check_not_empty, connected
+from ..connect import check_not_empty, chosen, connected
 from ..exits import CommandError, Exit, UsageError
 from ..options import (
     EXACT,
@@ -124,8 +125,11 @@ async def _delete_prefix(
     `options` are passed to the client's `delete_many`. Raises CommandError if some deletes fail.
     """
     check_not_empty(target)
+    if not change.dry_run:
+        chosen(target).check_may_change()
     async with connected(target) as connection:
         connection.announce()
+        listed = connection.client.session.cluster_id
         space, found = key_space(connection.client, exact), []
         with render.Progress("looking", 0) as progress:
             async for key in space.keys(key_bytes(prefix), timeout_s=options["timeout_s"]):
@@ -145,6 +149,8 @@ async def _delete_prefix(
             return
         # Reconnect, because the user may have taken a long time to confirm.
         async with connected(target) as connection:
+            if connection.client.session.cluster_id != listed:
+                raise other_cluster(connection.client.session.config.name)
             failures = await _delete(key_space(connection.client, exact), found, options)
     deleted = len(found) - len(failures)
     if as_json:

@@ -163,7 +163,7 @@ def test_read_only_token_or_empty_option_changes_nothing(line, local, monkeypatc
     results = [local.run(line, "--token", read_only_token(local.token))]
     monkeypatch.setenv("DYNAMO_RAY_TOKEN", read_only_token(local.token))
     for done in (*results, local.run(line)):
-        assert done.code != 0 and "read-only" in done.err, done
+        assert done.code == 2 and "read-only" in done.err, done
     assert {*local.reached} <= {"reading"}
 
 
