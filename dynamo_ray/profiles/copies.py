@@ -78,7 +78,7 @@ def _ray_token() -> bytes:
     path = os.environ.get("RAY_AUTH_TOKEN_PATH") or os.path.expanduser("~/.ray/auth_token")
     with suppress(OSError):
         token = token or Path(path).read_bytes().strip()
-    # Ray may authenticate in another way; a useless share is safer than a plain one.
+    # With Kubernetes's tokens, machines share none; a useless share is safer than a plain one.
     return token or _NO_TOKEN
 
 

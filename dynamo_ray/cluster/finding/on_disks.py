@@ -138,9 +138,9 @@ def restore(found: Rebuilt) -> None:
         )
     if not found.stored.secrets:
         _log.warning(
-            "too few machines have a share of the cluster's secret, or Ray's token has changed, so"
-            " it has a new one; give the new client token to the programs that connect by address,"
-            " and to Redis clients"
+            "too few machines have a share of the cluster's secret, or Ray's token has changed or"
+            " comes from Kubernetes, so it has a new one; give the new client token to the programs"
+            " that connect by address, and to Redis clients"
         )
 
 
