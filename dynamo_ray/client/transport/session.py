@@ -37,6 +37,7 @@ from dynamo_ray.errors import (
     DynamoError,
     OperationTimeoutError,
     UnavailableError,
+    reword,
 )
 from dynamo_ray.process import forks, runtime
 from dynamo_ray.wire.connections import Connection
@@ -242,10 +243,9 @@ class Session:
         problems = [str(peer.problem) for peer in peers if peer.problem]
         why = "; ".join(problems[:SHOWN_ADDRESSES]) or "no answer"
         if sign is Sign.NONE:
-            return ClusterNotFoundError(
-                f"no cluster answers at {_listed(self._seeds)} ({why}); "
-                "check the address, and that the cluster is running"
-            )
+            happened = f"no cluster answers at {_listed(self._seeds)}"
+            advice = "check the address, and that the cluster is running"
+            return reword(ClusterNotFoundError(), happened, advice, why)
         return ClusterBusyError(
             f"the cluster at {_listed(self._seeds)} accepts connections, but is too busy or hangs"
             f" ({why}); try again, and check the load of its machines"
