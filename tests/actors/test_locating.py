@@ -62,6 +62,7 @@ class Actors:
 def actors(monkeypatch: pytest.MonkeyPatch) -> Actors:
     fake = Actors(set())
     monkeypatch.setattr(fleet, "ray", fake)
+    monkeypatch.setattr(fleet, "result_of", fake.get)
     monkeypatch.setattr(fleet, "time", fake)
     monkeypatch.setattr(address_lookup, "attach_to_ray_of", lambda *_: None)
     monkeypatch.setattr(fleet, "find", fake.find)

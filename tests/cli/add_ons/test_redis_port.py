@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+from types import SimpleNamespace
 
 import pytest
 import redis
@@ -19,6 +20,7 @@ class Settable:
     """A fake cluster handle that records changes of its Redis port."""
 
     name = "carts"
+    config = SimpleNamespace(name=name, cluster_id=bytes(16))
 
     def __init__(self) -> None:
         self.port, self.problems = None, []
