@@ -9,16 +9,17 @@ Below, `rows` is an int64 array of positions in ascending order, in which a null
 
 from __future__ import annotations
 
-import warnings
 from bisect import bisect_right
 from contextlib import suppress
+from functools import cache
 from itertools import groupby
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
 INLINE_BYTES = 12  # a view holds a string of up to this length itself
-LONGEST_SCALE = 1000  # more unused ordered categories than this are probably other rows' data
+LONGEST_SCALE = 256  # more ordered categories than this are the rows' data, and no scale
+KEPT_COUNT = 4096  # for tables of up to this many rows, the row numbers are made only once
 _VIEW = pa.binary(16)
 
 
@@ -31,6 +32,8 @@ def compact_table(table: pa.Table) -> pa.Table:
 
 def compact_column(column: pa.ChunkedArray) -> pa.ChunkedArray:
     """Return a column with the same type and values, which holds nothing else."""
+    if column.num_chunks == 1:
+        return pa.chunked_array([compact_array(column.chunk(0))])
     # Chunks that share a dictionary are joined, or each would store a part of it again.
     groups = (_joined([*group]) for _, group in groupby(column.chunks, _dictionaries))
     return pa.chunked_array([compact_array(one) for group in groups for one in group], column.type)
@@ -39,7 +42,7 @@ def compact_column(column: pa.ChunkedArray) -> pa.ChunkedArray:
 def compact_array(array: pa.Array) -> pa.Array:
     """Return an array with the same type and values, which holds nothing else.
 
-    An ordered dictionary keeps its unused entries, because they give the values their rank.
+    A short ordered dictionary keeps its unused entries, because they give the values their rank.
     """
     try:
         if isinstance(array, pa.RunEndEncodedArray):  # it may have far more rows than bytes
@@ -80,6 +83,8 @@ def _joined(chunks: list[pa.Array]) -> list[pa.Array]:
 
 def _is_plain(array: pa.Array) -> bool:
     """Return whether Arrow's own concatenation, which is faster, copies only the values."""
+    if not array.type.num_fields and not isinstance(array, pa.ExtensionArray | pa.NullArray):
+        return not array.null_count and type(array) not in _SHARING
     parts = (one for one in _tree(array) if not isinstance(one, pa.NullArray))
     return not any(one.null_count or type(one) in _SHARING for one in parts)
 
@@ -113,24 +118,13 @@ def _views(array: pa.Array, rows: pa.Array) -> pa.Array:
 
 def _dictionary(array: pa.Array, rows: pa.Array) -> pa.Array:
     kind, indices = array.type, array.indices.take(rows)
-    if kind.ordered:
-        warn_of_long_scale(len(array.dictionary) - pc.count_distinct(indices).as_py())
+    if kind.ordered and len(array.dictionary) <= LONGEST_SCALE:
         entries = compact_array(array.dictionary)
     else:
         used = _used(indices)
         entries = _pick(array.dictionary, used)
         indices = pc.index_in(indices.cast(pa.int64()), used).cast(kind.index_type)
     return pa.DictionaryArray.from_arrays(indices, entries, ordered=kind.ordered)
-
-
-def warn_of_long_scale(unused: int) -> None:
-    """Warn if an ordered categorical is stored with very many categories that it does not use."""
-    if unused > LONGEST_SCALE:
-        warnings.warn(
-            f"an ordered categorical is stored with all its categories, of which over"
-            f" {LONGEST_SCALE:,} are unused; to leave those out, make it unordered",
-            stacklevel=1,
-        )
 
 
 def _struct(array: pa.Array, rows: pa.Array) -> pa.Array:
@@ -220,6 +214,19 @@ def _unless_null(array: pa.Array, rows: pa.Array) -> pa.Array:
 
 def _count(length: int) -> pa.Array:
     """Return the numbers from 0 to `length` - 1."""
+    return (
+        pa.concat_arrays([_kept_count().slice(0, length)])
+        if length <= KEPT_COUNT
+        else _new_count(length)
+    )
+
+
+@cache
+def _kept_count() -> pa.Array:
+    return _new_count(KEPT_COUNT)
+
+
+def _new_count(length: int) -> pa.Array:
     return pc.cumulative_sum(pa.repeat(1, length), start=-1)
 
 

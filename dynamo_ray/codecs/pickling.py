@@ -63,13 +63,12 @@ def _arrow_category(scalar: Any) -> Any:
 
 
 def _categorical(values: Any) -> Any:
-    from dynamo_ray.codecs.compacting import warn_of_long_scale
+    from dynamo_ray.codecs.compacting import LONGEST_SCALE
 
+    if values.ordered and len(values.categories) <= LONGEST_SCALE:
+        return values
     used = values.remove_unused_categories()
-    unused = len(values.categories) - len(used.categories)
-    if values.ordered:
-        warn_of_long_scale(unused)
-    return used if unused and not values.ordered else values
+    return values if len(used.categories) == len(values.categories) else used
 
 
 def _multi_index(index: Any) -> Any:

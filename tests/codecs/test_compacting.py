@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import re
-import warnings
 
 import numpy as np
 import pandas as pd
@@ -208,15 +207,15 @@ def test_ordered_categories_keep_their_rank_across_values(name):
 
 
 @pytest.mark.parametrize("name", CODECS)
-def test_very_many_unused_ordered_categories_cause_a_warning(name):
-    def row(unused):
-        frame = pd.DataFrame({"id": pd.Categorical([0], range(unused + 1), ordered=True)})
-        return frame if name == "cloudpickle" else pa.table(frame)
-
-    with pytest.warns(UserWarning, match="make it unordered"):
-        codec(name).encode(row(1001))
-    with warnings.catch_warnings(action="error", category=UserWarning):
-        codec(name).encode(row(1000))
+@pytest.mark.parametrize("count", [256, 257, 20_000])
+def test_long_ordered_categorical_keeps_only_its_own_categories_in_their_order(name, count):
+    scale = [f"user{count - at}@example.org" for at in range(count)]
+    frame = pd.DataFrame({"mail": pd.Categorical([scale[200], scale[3]], scale, ordered=True)})
+    data = codec(name).encode(frame if name == "cloudpickle" else pa.table(frame))
+    back = codec(name).decode(data)
+    mails = (back if name == "cloudpickle" else back.to_pandas())["mail"]
+    assert list(mails) == [scale[200], scale[3]] and mails.min() == scale[3]
+    assert data.count(b"@example.org") == (256 if count == 256 else 2)
 
 
 FRAMES = {
