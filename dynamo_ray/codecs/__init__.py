@@ -13,12 +13,11 @@ import json
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from functools import cache
-from importlib import import_module
 from numbers import Number
 from types import UnionType
 from typing import Any, Generic, Literal, NamedTuple, Protocol, TypeVar, get_origin, overload
 
+from dynamo_ray.codecs.libraries import load
 from dynamo_ray.errors import BadRequestError, DynamoError, WrongTypeError
 
 T = TypeVar("T")
@@ -45,10 +44,16 @@ class Codec(NamedTuple, Generic[T]):
     decode: Callable[[bytes], T]
 
 
-@cache
+# Arrow is not among them: in a `__del__` at exit, its own failed imports abort the process.
+_MODULES = {
+    "objects": "dynamo_ray.codecs.objects",
+    "msgpack": "msgpack",
+    "cloudpickle": "dynamo_ray.codecs.pickling",
+}
+
+
 def _module(codec: str) -> Any:
-    """Return the module of the codec "objects" or "msgpack"."""
-    return import_module("dynamo_ray.codecs.objects" if codec == "objects" else "msgpack")
+    return load(_MODULES[codec])
 
 
 def _bytes_encode(value: Any) -> bytes:
@@ -134,15 +139,11 @@ def _objects_decode(data: bytes) -> Any:
 
 
 def _cloudpickle_encode(value: Any) -> bytes:
-    from dynamo_ray.codecs import pickling
-
-    return pickling.encode(value)
+    return bytes(_module("cloudpickle").encode(value))
 
 
 def _cloudpickle_decode(data: bytes) -> Any:
-    import cloudpickle
-
-    return cloudpickle.loads(data)
+    return _module("cloudpickle").cloudpickle.loads(data)
 
 
 def _dicts(value: Any) -> Iterator[dict[Any, Any]]:
@@ -250,7 +251,7 @@ def codec(name: Any) -> Codec[Any]:
     BadRequestError if the name is unknown or the type is not supported.
     """
     if isinstance(name, str) and name in _CODECS:
-        if name in ("objects", "msgpack"):
+        if name in _MODULES:
             _module(name)  # a write in `__del__` at exit can import nothing
         return _CODECS[name]
     if name is str or name is bytes:

@@ -6,7 +6,6 @@ A value is a header, a msgpack document, and raw array and table buffers (separa
 from __future__ import annotations
 
 import struct
-import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable
 from dataclasses import is_dataclass
@@ -21,6 +20,7 @@ from uuid import UUID
 import msgpack
 
 from dynamo_ray.codecs import arrays, references, tables, tensors, times
+from dynamo_ray.codecs.libraries import if_imported
 from dynamo_ray.errors import BadRequestError, WrongTypeError
 
 # No UTF-8, JSON, msgpack, pickle or Arrow stream starts with 0xC1.
@@ -160,7 +160,7 @@ def _to_document(value: Any, buffers: list[memoryview], depth: int) -> Any:
     elif kind in _FIELDS or (kind := times.unfrozen(kind)) in _FIELDS:
         tag, to_fields = _FIELDS[kind]
         fields = to_fields(value)
-    elif arrays.is_numpy(kind) and kind is sys.modules["numpy"].ndarray:
+    elif arrays.is_numpy(kind) and kind is if_imported("numpy").ndarray:
         buffers.append(arrays.to_buffer(value))
         tag, fields = Tag.ARRAY, [value.dtype.str, value.shape, len(buffers[-1])]
     elif arrays.is_numpy(kind):

@@ -7,9 +7,10 @@ some of which unpickle. Neither can be turned off, so the metadata is checked fi
 from __future__ import annotations
 
 import struct
-import sys
 from collections.abc import Iterator
 from typing import Any
+
+from dynamo_ray.codecs.libraries import if_imported
 
 # Arrow implements these extension types itself.
 _SAFE_EXTENSIONS = {b"arrow.uuid", b"arrow.json", b"arrow.bool8", b"arrow.fixed_shape_tensor"}
@@ -27,7 +28,7 @@ _TIMESTAMP_TYPE_CODE = 10
 
 def is_table(kind: type) -> bool:
     """Return whether `kind` is pyarrow.Table, without importing Arrow."""
-    return kind is getattr(sys.modules.get("pyarrow"), "Table", None)
+    return kind is getattr(if_imported("pyarrow"), "Table", None)
 
 
 def to_buffer(table: Any) -> memoryview:

@@ -554,6 +554,19 @@ class Owner:
         self.clients[0].with_options(codec=bytes).put("from the end", b"written")
 owner = Owner(client)
 """,
+    "a __del__ that writes pickles and arrays": """
+import numpy
+class Owner:
+    def __init__(self, client):
+        self.client, self.values = client, [[1], numpy.arange(3)]
+        self.clients = [client.with_options(codec=x) for x in ("cloudpickle", "objects")]
+    def __del__(self):
+        for one, value in zip(self.clients, self.values):
+            one.exact.put("encoded", value)
+            assert one.exact.get("encoded").value is not None
+        self.client.put("from the end", b"written")
+owner = Owner(client)
+""",
     "an exit handler that was there before": """
 """,
     "a cycle that the collector ends": """
