@@ -124,7 +124,7 @@ async def _open_within(
     timed = replace(arguments, defaults=(("timeout_s", limit_s),))
     try:
         async with asyncio.timeout(whole_s):
-            session, location = await connect_first(timed, members_only)
+            session, location = await connect_first(timed, members_only, ends_if_hung=True)
     except TimeoutError:
         which = repr(arguments.name) if arguments.name else f"at {arguments.address}"
         raise ClusterBusyError(

@@ -2,17 +2,19 @@
 
 import os
 import socket
+from dataclasses import replace
 
 import pytest
 import typer
 
 from cli import connect
 from cli.main import _application
+from dynamo_ray.actors.ray_cluster import address_lookup
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.cluster.connecting import sessions
 from dynamo_ray.errors import ClusterBusyError
 from dynamo_ray.process import runtime
-from dynamo_ray.profiles.files import Profile, save_profile
+from dynamo_ray.profiles.files import Profile, load_profile, save_profile
 from dynamo_ray.wire.keys import client_token
 
 COMMANDS = [
@@ -67,6 +69,12 @@ def test_command_waits_a_minute_by_default_and_at_least_a_second(hung, patience,
     for words in (["get", "k"], ["usage"], ["get", "k", "--timeout", "1ms"]):
         dr(*words)
     assert patience == [60, 60, 1]
+
+
+def test_ray_is_not_asked_for_a_cluster_that_hangs(hung, patience, dr, monkeypatch):
+    save_profile(replace(load_profile("hung"), ray_address=hung))
+    monkeypatch.setattr(address_lookup, "_call", lambda *_: pytest.fail("it waits for Ray"))
+    assert "it hangs" in dr("get", "k", "--timeout", "1").err
 
 
 @pytest.mark.extended

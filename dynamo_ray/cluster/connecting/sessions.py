@@ -55,9 +55,15 @@ OPTIONS = Options(interval_s=0.5, missed_pings=10)
 
 
 async def connect_first(
-    arguments: ConnectArguments, members_only: bool = False, known: Location | None = None
+    arguments: ConnectArguments,
+    members_only: bool = False,
+    known: Location | None = None,
+    ends_if_hung: bool = False,
 ) -> tuple[Session, Location]:
-    """Try each place where the cluster may be; return (session, addresses and token used)."""
+    """Try each place where the cluster may be; return (session, addresses and token used).
+
+    With `ends_if_hung`, a place that accepts connections but does not answer is the last one.
+    """
     if arguments.redirected:
         location = next(locations_of(arguments))
         nameless = ConnectArguments(token=location.token)  # so that the session makes no lookup
@@ -93,6 +99,8 @@ async def connect_first(
         try:
             return await _with_current_token(arguments, found, members_only)
         except (ClusterNotFoundError, AuthenticationError) as error:
+            if ends_if_hung and isinstance(error, ClusterBusyError):
+                raise
             problem = error
     refusal = problem.__cause__
     is_tls_error = isinstance(refusal, RefusedError) and refusal.code is RefusalCode.CERTIFICATE
