@@ -56,7 +56,8 @@ def _collect(name: str, member: str) -> Logs:
         check_ray(profile)
         return local_logs(name, member, profile.ray["temp_dir"])
     check_known(name, profile)
-    return logs_through_ray(name, member, connect_ray(profile) or "")
+    cluster_id = profile.cluster_id if profile else ""
+    return logs_through_ray(name, member, connect_ray(profile) or "", cluster_id)
 
 
 def _show(member: str, found: Logs) -> None:

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from dynamo_ray import actors
 from dynamo_ray.actors.member_logs import MAX_PROCESSES, MachineLogs, ProcessLog, read
+from dynamo_ray.profiles.lookup import other_cluster
 
 
 class Logs(NamedTuple):
@@ -21,11 +22,16 @@ def local_logs(cluster: str, member: str, temp_dir: str) -> Logs:
     return _merged([read(cluster, member, temp_dir)], 1)
 
 
-def logs_through_ray(cluster: str, member: str, ray_address: str) -> Logs:
-    """Collect a member's logs from every Ray node, because it may have run on several."""
+def logs_through_ray(cluster: str, member: str, ray_address: str, cluster_id: str = "") -> Logs:
+    """Collect a member's logs from every Ray node, because it may have run on several.
+
+    With `cluster_id`, raises OtherClusterError if another cluster has the name in that Ray.
+    """
     from dynamo_ray.actors.ray_cluster.attaching import attach_ray
 
     attach_ray(ray_address)
+    if cluster_id and actors.fleet.ids_on_roster(cluster) - {cluster_id}:
+        raise other_cluster(cluster)
     asked = len(actors.placement.alive_ids())
     return _merged(actors.placement.do_on_each(read, cluster, member), asked)
 

@@ -72,6 +72,17 @@ def test_logs_of_all_machines_are_merged_and_an_unresponsive_machine_is_reported
     assert done.code == 9 and "1 of Ray's nodes" in done.err
 
 
+def test_logs_refuses_another_cluster_that_has_the_name(dr, at_home, monkeypatch):
+    save_profile(Profile("carts", "aa", [], "", ray_address="127.0.0.1:1"))
+    monkeypatch.setenv("RAY_ADDRESS", "127.0.0.1:1")
+    monkeypatch.setattr("dynamo_ray.actors.ray_cluster.attaching.attach_ray", lambda address: True)
+    monkeypatch.setattr("dynamo_ray.actors.placement.alive_ids", set)
+    monkeypatch.setattr("dynamo_ray.actors.placement.do_on_each", lambda *_: [])
+    for ids, code in (({"aa"}, 3), (set(), 3), ({"bb"}, 8)):
+        monkeypatch.setattr("dynamo_ray.actors.fleet.ids_on_roster", lambda _, ids=ids: ids)
+        assert dr("logs", "n1", "-c", "carts").code == code
+
+
 @pytest.mark.ray
 def test_logs_shows_the_warning_of_a_running_member_with_its_timestamp(
     dr: Command, real_cluster: Cluster, monkeypatch: pytest.MonkeyPatch
