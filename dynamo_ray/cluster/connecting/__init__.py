@@ -176,7 +176,9 @@ def async_client_of(arguments: ConnectArguments) -> AsyncClient:
 
     async def connected() -> AsyncClient:
         kept[0] = replace(kept[0], test=kept[0].redirected)  # see ConnectArguments.test
-        return await _connect_in_loop(kept[0])
+        client = await _connect_in_loop(kept[0])
+        kept[0] = _tied_to(client, kept[0])
+        return client
 
     timeout_s = dict(arguments.defaults).get("timeout_s")
     return LazyAsyncClient(connected, (async_client_of, kept), timeout_s)
@@ -188,8 +190,16 @@ async def _connect_in_loop(arguments: ConnectArguments) -> AsyncClient:
     else:
         client = await open_async(arguments)
         _async_clients[client._in_flight] = arguments
-    client._restore = async_client_of, (replace(arguments, test=arguments.redirected),)
+    pickled = replace(arguments, test=arguments.redirected)
+    client._restore = async_client_of, (_tied_to(client, pickled),)
     return client._share()
+
+
+def _tied_to(client: AsyncClient, arguments: ConnectArguments) -> ConnectArguments:
+    """Return arguments whose name leads only to the cluster that `client` has connected to."""
+    if not arguments.name or arguments.token or arguments.redirected:  # a token fits only one
+        return arguments
+    return replace(arguments, origin=(arguments.name, client.session.cluster_id))
 
 
 def connect_found(

@@ -1,5 +1,6 @@
 """Tests that a handle or a profile leads only to its own cluster, if another has the same name."""
 
+import asyncio
 import pickle
 from contextvars import Context
 from dataclasses import replace
@@ -21,6 +22,7 @@ from dynamo_ray.cluster.starting.preparing import create_or_read, notices
 from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.profiles import locks
 from dynamo_ray.profiles.files import Profile, load_profile, note_start, save_profile
+from dynamo_ray.testing import InProcessCluster
 from dynamo_ray.wire.keys import client_token
 from tests.support.loopback import Threaded
 from tests.support.named_clusters import CONFIG, answer_as
@@ -217,6 +219,41 @@ def test_rays_pickles_of_a_handle_and_its_client_have_no_token_and_work(served, 
     for call in (received.status, lambda: client.get("pickled")):
         with pytest.raises(ClusterNotFoundError, match=REFUSAL):
             call()
+
+
+def test_async_client_keeps_to_its_cluster_in_later_loops_and_pickles(profile):
+    async def pickle_of_connected():
+        async with await dynamo_ray.connect_async("carts") as client:
+            return pickle.dumps(client)
+
+    lazy = dynamo_ray.async_client("carts")
+    asyncio.run(lazy.put("tied", b"v"))
+    copies = [pickle.loads(one) for one in (pickle.dumps(lazy), asyncio.run(pickle_of_connected()))]
+    for client in (lazy, *copies):
+        assert asyncio.run(client.get("tied")).value == b"v"
+    save_profile(replace(profile, cluster_id="bb"))
+    for client in (lazy, *copies):
+        with pytest.raises(ClusterNotFoundError, match=REFUSAL):
+            asyncio.run(client.get("tied"))
+
+
+def test_pickles_of_read_only_clients_stay_read_only(served, profile):
+    handle = Cluster(replace(served.cluster.config, name="carts"), served.address, profile.token)
+    token = handle.read_only_token
+    with handle.connect(token=token) as client:
+        pickled = cloudpickle.dumps([client, dynamo_ray.async_client("carts", token=token)])
+    client, lazy = pickle.loads(pickled)
+    for write in (lambda: client.put("k", b"v"), lambda: asyncio.run(lazy.put("k", b"v"))):
+        with pytest.raises(dynamo_ray.ReadOnlyTokenError):
+            write()
+    client.close()
+
+
+def test_rays_pickle_of_a_handle_leads_to_the_cluster_of_a_test():
+    received = pickle.loads(cloudpickle.dumps(Cluster(CONFIG, ["127.0.0.1:1"], OLD_TOKEN)))
+    with InProcessCluster(), received.connect() as client, dynamo_ray.connect("shop") as other:
+        client.put("k", b"v")
+        assert other.get("k").value == b"v"
 
 
 def test_pythons_pickle_of_a_handle_works_without_ray_and_profile(served):
