@@ -33,7 +33,8 @@ async def relay(
         if channel is None:
             most_s = CONNECT_S if refusal is None else 0.0
             if session.redialling.is_active and not session.is_connected:
-                most_s = max(CONNECT_S, timeout_s)
+                # A node refuses to relay, which would pass for the refusal of an old release.
+                most_s, refusal = max(CONNECT_S, timeout_s), None
             if waits >= most_s / POLL_S:
                 break
             await runtime.sleep(POLL_S)  # another coordinator may be about to connect
