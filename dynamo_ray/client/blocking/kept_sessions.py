@@ -37,10 +37,13 @@ class KeptSessions:
         self._kept: dict[Hashable, Kept] = {}  # the least recently used first
         self._timer: asyncio.TimerHandle | None = None
 
-    async def reuse(self, way: Hashable) -> Kept | None:
-        """Add a client to the session that was opened in this way, if a new one would be alike."""
+    async def reuse(self, way: Hashable, cluster_id: str = "") -> Kept | None:
+        """Add a client to the session that was opened in this way, if a new one would be alike.
+
+        If `cluster_id` is given, the session must be one of that cluster.
+        """
         kept = self._kept.get(way)
-        if kept is None:
+        if kept is None or cluster_id not in ("", kept.shared.session.cluster_id):
             return None
         session = kept.shared.session
         is_answered = await session.is_answered()

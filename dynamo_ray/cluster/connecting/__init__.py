@@ -240,7 +240,9 @@ def client_of(arguments: ConnectArguments, lazily: bool = False) -> Client:
             # Only the test's own process is told when a cluster ends.
             return await (open_async if test.is_own else _moving_client)(arguments)
         shared, known = await _reuse_or_connect(arguments, known)
-        return _client(arguments, shared)
+        opened = _client(arguments, shared)
+        pickled[0] = arguments = _tied_to(opened, arguments)
+        return opened
 
     client: Client = Client(
         connected, (client_of, pickled), lazily, arguments.coordination == "client"
@@ -285,8 +287,8 @@ async def _reuse_or_connect(
     arguments: ConnectArguments, known: Location | None
 ) -> tuple[SharedSession, Location]:
     """Return a blocking client's session, and its members' addresses. A Ray worker keeps both."""
-    way = arguments.way
-    if (sessions := kept_sessions()) and (kept := await sessions.reuse(way)):
+    way, cluster_id = arguments.way, arguments.origin[1] if arguments.origin else ""
+    if (sessions := kept_sessions()) and (kept := await sessions.reuse(way, cluster_id)):
         kept.shared.session.rename(own_name())  # a task's worker may have become an actor
         return kept.shared, kept.location
     session, location = await connect_first(arguments, known=known)

@@ -58,7 +58,8 @@ class ConnectArguments:
     @property
     def way(self) -> Hashable:
         """The arguments that decide which session a client gets."""
-        return self.name, self.address, self.token, self.coordination, self.transport, self.origin
+        origin = self.token and self.origin  # which allows a lookup of a newer token
+        return self.name, self.address, self.token, self.coordination, self.transport, origin
 
 
 # The pickles of earlier releases lack the last fields, which then get their defaults.
