@@ -19,7 +19,7 @@ from dynamo_ray.admin.status import Status
 from dynamo_ray.client.arguments import Key, bool_of, key_bytes, seconds_of
 from dynamo_ray.client.blocking.client import Client
 from dynamo_ray.client.options import ClientOptions, T, TypedCodec
-from dynamo_ray.cluster import directory, pickled_tokens, rotating
+from dynamo_ray.cluster import directory, rotating
 from dynamo_ray.cluster.add_ons import ClusterAddOns
 from dynamo_ray.cluster.arguments import plain_list, plain_text
 from dynamo_ray.cluster.connecting import ConnectArguments, connect_found, run_in_thread
@@ -76,17 +76,6 @@ class Cluster(NodeChanges, ClusterAddOns):
     def charter(self) -> ClusterConfig:
         """An alias of `config`: the cluster's id, name, settings and initial nodes."""
         return self.config
-
-    @property
-    def token(self) -> str:
-        """The client token, which gives full access to the data."""
-        if vars(self)["token"] == pickled_tokens.LEFT_OUT:
-            self.token = pickled_tokens.look_up(self.name, self.config.cluster_id.hex())
-        return str(vars(self)["token"])
-
-    @token.setter
-    def token(self, token: str) -> None:
-        vars(self)["token"] = token  # where the pickles of all releases have it
 
     @property
     def read_only_token(self) -> str:
@@ -340,9 +329,6 @@ class Cluster(NodeChanges, ClusterAddOns):
         except DynamoError:
             return f"Cluster({self.name!r}, not answering)"
         return f"Cluster({self.name!r}, {count} node{'s' * (count != 1)})"
-
-
-pickled_tokens.leave_out(Cluster)
 
 
 def internals(name: str, ray_address: str | None = None) -> ClusterInternals:

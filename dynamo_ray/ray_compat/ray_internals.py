@@ -460,12 +460,6 @@ def autoscaler_reads_labels() -> bool:
     return has(AUTOSCALER_LABELS) and bool(_ray("autoscaler.v2.utils").is_autoscaler_v2(True))
 
 
-@_falls_back(None, "keep tokens out of Ray's pickles")
-def pickle_with(kind: type, reduce: Callable[[Any], Any]) -> None:
-    """Make Ray's pickler, but not Python's, use `reduce` for the objects of a class."""
-    _ray("cloudpickle").CloudPickler.dispatch[kind] = reduce
-
-
 @_falls_back(None, "isolate a test's tasks and actors")
 def pass_to_workers(variables: Callable[[], Mapping[str, str]]) -> None:
     """Add the present `variables()` to the environment of each task and actor that we create."""

@@ -44,8 +44,7 @@ FALLBACKS = {
     "skip_uv_upload uses_token reread_token_settings other_versions connected_worker"
     " create_in keep_output_from_drivers filter_messages task_worker tell_driver"
     " tell_ancestors_driver print_messages_to_stderr use_ports skip_wait_for_agent"
-    " skip_missing_metrics_agent pass_to_workers pin_package start_workers_directly"
-    " pickle_with".split()
+    " skip_missing_metrics_agent pass_to_workers pin_package start_workers_directly".split()
 )
 
 
@@ -66,7 +65,6 @@ def test_missing_private_ray_api_leads_to_a_fallback_or_a_clear_error(name, monk
         "no_setup_hook",
         "pin_package",
         "pass_to_workers",
-        "pickle_with",
         "drain_deadlines",
         "shutdowns",
         "implicit_resource",

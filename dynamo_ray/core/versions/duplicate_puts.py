@@ -240,7 +240,7 @@ def with_doubtful_shown(merged: bytes, sides: Iterable[bytes]) -> bytes:
 def cannot_close_circle(puts: set[bytes], clock: Clock) -> bool:
     """Return whether no version of the replaced `puts` can have replaced a successor of theirs."""
     puts = puts - puts_seen(Seen.WITH_CONTEXT, clock)
-    # A second put spares whatever has replaced a version that its coordinator knew of (effect-once).
+    # A second put spares whatever has replaced a version that its coordinator knew of.
     resent = puts_seen(Seen.WITHOUT_CONTEXT, clock) | puts_seen(Seen.SPARING, clock)
     sparing = puts_seen(Seen.READ, clock) | (puts_seen(Seen.SECOND, clock) - resent)
     return len(puts) <= 1 and puts <= sparing

@@ -48,11 +48,8 @@ class RedisMethods:
     """The methods of Cluster for its Redis port."""
 
     name: str
+    token: str
     config: ClusterConfig
-
-    @property
-    def token(self) -> str:
-        raise NotImplementedError
 
     def status(self) -> Status:
         raise NotImplementedError

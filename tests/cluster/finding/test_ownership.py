@@ -22,7 +22,6 @@ from dynamo_ray.cluster.starting.preparing import create_or_read, notices
 from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.profiles import locks
 from dynamo_ray.profiles.files import Profile, load_profile, note_start, save_profile
-from dynamo_ray.testing import InProcessCluster
 from dynamo_ray.wire.keys import client_token
 from tests.support.loopback import Threaded
 from tests.support.named_clusters import CONFIG, answer_as
@@ -65,7 +64,7 @@ CALLS = {
     "stop": [lambda one: one.stop()],
     "upgrade": [lambda one: one.upgrade()],
 }
-DESCRIBE_THE_HANDLE = {"charter", "token", "read_only_token"}
+DESCRIBE_THE_HANDLE = {"charter", "read_only_token"}
 
 
 @pytest.fixture(autouse=True)
@@ -202,23 +201,15 @@ def test_two_directories_cannot_start_under_one_name_at_once(monkeypatch):
         Context().run(dynamo_ray.start, "carts", data_dir="scratch")  # as another program
 
 
-def test_rays_pickles_of_a_handle_and_its_client_have_no_token_and_work(served, profile):
-    handle = Cluster(replace(served.cluster.config, name="carts"), served.address, profile.token)
-    with handle.connect() as client:
-        pickled = cloudpickle.dumps([handle, client])
-    assert profile.token.encode() not in pickled
-    received, client = pickle.loads(pickled)
-    assert profile.token.encode() not in cloudpickle.dumps([received, client])
-    with client:
-        client.put("pickled", b"v")
-    with received.connect() as client:
-        assert client.get("pickled").value == b"v" and received.token == profile.token
-
+def test_pickle_of_a_client_keeps_to_its_cluster(profile):
+    with dynamo_ray.connect("carts") as client:
+        client.put("tied", b"v")
+        pickled = pickle.dumps(client)
+    with pickle.loads(pickled) as copy:
+        assert copy.get("tied").value == b"v"
     save_profile(replace(profile, cluster_id="bb"))
-    received, client = pickle.loads(pickled)
-    for call in (received.status, lambda: client.get("pickled")):
-        with pytest.raises(ClusterNotFoundError, match=REFUSAL):
-            call()
+    with pickle.loads(pickled) as copy, pytest.raises(ClusterNotFoundError, match=REFUSAL):
+        copy.get("tied")
 
 
 def test_async_client_keeps_to_its_cluster_in_later_loops_and_pickles(profile):
@@ -249,13 +240,6 @@ def test_pickles_of_read_only_clients_stay_read_only(served, profile):
     client.close()
 
 
-def test_rays_pickle_of_a_handle_leads_to_the_cluster_of_a_test():
-    received = pickle.loads(cloudpickle.dumps(Cluster(CONFIG, ["127.0.0.1:1"], OLD_TOKEN)))
-    with InProcessCluster(), received.connect() as client, dynamo_ray.connect("shop") as other:
-        client.put("k", b"v")
-        assert other.get("k").value == b"v"
-
-
-def test_pythons_pickle_of_a_handle_works_without_ray_and_profile(served):
+def test_pickle_of_a_handle_works_without_ray_and_profile(served):
     handle = Cluster(served.cluster.config, served.address, served.cluster.token)
-    assert len(pickle.loads(pickle.dumps(handle)).status().nodes) == 3
+    assert len(pickle.loads(cloudpickle.dumps(handle)).status().nodes) == 3
