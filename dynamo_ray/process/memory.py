@@ -9,6 +9,7 @@ from pathlib import Path
 CGROUP_ROOT = Path("/sys/fs/cgroup")
 OWN_CGROUPS = Path("/proc/self/cgroup")
 MEMINFO = Path("/proc/meminfo")
+V1_LIMIT = "memory.limit_in_bytes"
 PAGE = os.sysconf("SC_PAGE_SIZE")
 
 
@@ -17,7 +18,7 @@ def memory() -> int:
     known = []
     with suppress(ValueError, OSError):
         known.append(os.sysconf("SC_PHYS_PAGES") * PAGE)
-    for limit in cgroup_files("memory", "memory.max", "memory.limit_in_bytes"):
+    for limit in _limit_files():
         with suppress(ValueError, OSError):
             known.append(int(limit.read_text()))
     return min((one for one in known if one > 0), default=0)
@@ -26,16 +27,22 @@ def memory() -> int:
 def used() -> int:
     """Return how much of `memory()` is in use, without the page cache; 0 if it is unknown."""
     total = memory()
-    for limit in cgroup_files("memory", "memory.max", "memory.limit_in_bytes"):
+    for limit in _limit_files():
         with suppress(ValueError, OSError):
             if int(limit.read_text()) == total:
-                is_v2, stat = limit.name == "memory.max", _numbers(limit.with_name("memory.stat"))
+                is_v2, stat = limit.name != V1_LIMIT, _numbers(limit.with_name("memory.stat"))
                 name, prefix = ("current", "") if is_v2 else ("usage_in_bytes", "total_")
                 cache = sum(stat.get(f"{prefix}{kind}_file", 0) for kind in ("active", "inactive"))
                 return int(limit.with_name(f"memory.{name}").read_text()) - cache
     with suppress(ValueError, OSError, KeyError):
         return total - 1024 * _numbers(MEMINFO)["MemAvailable:"]
     return 0
+
+
+def _limit_files() -> list[Path]:
+    # Above `memory.high`, the kernel kills nothing, but throttles a process almost to a stop.
+    hard = cgroup_files("memory", "memory.max", V1_LIMIT)
+    return hard + [one.with_name("memory.high") for one in hard if one.name != V1_LIMIT]
 
 
 def _numbers(path: Path) -> dict[str, int]:

@@ -6,6 +6,7 @@ import os
 import re
 from contextlib import suppress
 
+from dynamo_ray.core.node.memory import HARD_LIMIT
 from dynamo_ray.core.settings import MIB, UNITS
 from dynamo_ray.process.memory import PAGE, cgroup_files, memory
 
@@ -13,7 +14,6 @@ ENVIRONMENT = "DYNAMO_RAY_NODE_MEMORY"
 # Default share of the machine's memory for all its storage nodes together. The rest is left for
 # Ray, its object store, applications, and a node that is starting.
 SHARE = "50%"
-RECOVERY_RATIO = 1.2  # of a recovery's peak to the limit
 OTHERS_BYTES = 2**30  # Ray's own processes and the coordinators
 SIZE_PATTERN = re.compile(r"\s*([0-9]+(?:\.[0-9]+)?)\s*(%|[kmgt]i?|)b?\s*", re.IGNORECASE)
 # The minimum memory for a node's data, on top of the memory of an empty process.
@@ -45,7 +45,9 @@ class MemoryBudget:
         number, unit = float(found[1]), found[2].lower()
         self._bytes = 0 if unit == "%" else int(number * UNITS[unit])
         self._text, self._total = text.strip(), memory()
-        self._safe = max(self._total // 2, int((self._total - OTHERS_BYTES) / RECOVERY_RATIO))
+        # Restores and repairs fill a node up to its hard limit. A restart needs less than that.
+        safe_mib = int((self._total - OTHERS_BYTES) / HARD_LIMIT / MIB)
+        self._safe = max(self._total // 2, safe_mib * MIB)
         self._share = int(self._total * number / 100) if unit == "%" else self._safe
 
     def bound(self, nodes: int) -> int:
@@ -56,12 +58,12 @@ class MemoryBudget:
         return min(share, self._bytes or share)
 
     def advice(self, nodes: int) -> list[str]:
-        """Warn if `nodes` nodes could not all reach the limit, or not restart once they have."""
+        """Warn if `nodes` nodes could not all reach the limit, or then not be repaired."""
         wanted = self._bytes * max(1, nodes) or self._share
         if not 0 < self._safe < wanted:
             return []
         each = f" for each of {nodes} nodes" if nodes > 1 and self._bytes else ""
-        result = "a full node may run out of memory when it restarts"
+        result = "a full node may run out of memory in a restart or repair"
         if self._is_beyond(nodes):
             result = "a lower limit applies"
         return [

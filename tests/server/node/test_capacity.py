@@ -334,8 +334,8 @@ def test_default_memory_bound_is_divided_among_nodes_on_a_machine(
     assert MemoryBudget().bound(3) == 0
 
 
-def test_limit_beyond_a_large_machine_leaves_only_room_for_ray_and_a_restart(monkeypatch):
-    monkeypatch.setattr("dynamo_ray.server.host.memory", lambda: 25 << 30)
+def test_limit_beyond_a_large_machine_leaves_only_room_for_ray_and_a_repair(monkeypatch):
+    monkeypatch.setattr("dynamo_ray.server.host.memory", lambda: 26 << 30)
     assert MemoryBudget("16GiB").bound(2) == 10 << 30
     assert not MemoryBudget("10GiB").advice(2) and MemoryBudget("11GiB").advice(2)
 
@@ -397,7 +397,8 @@ def test_invalid_memory_limit_is_refused_with_an_example(limit: str) -> None:
     ("groups", "limits", "least"),
     [
         ("0::/pod/box\n", {"pod/box/memory.max": "max\n", "pod/memory.max": "5000\n"}, 5000),
-        ("0::/\n", {"memory.max": "7000\n"}, 7000),
+        ("0::/\n", {"memory.max": "7000\n", "memory.high": "max\n"}, 7000),
+        ("0::/pod/box\n", {"pod/box/memory.max": "7000\n", "pod/memory.high": "4000\n"}, 4000),
         ("4:memory:/box\n0::/\n", {"memory/memory.limit_in_bytes": "6000\n"}, 6000),
         ("4:memory:/box\n", {"memory/box/memory.limit_in_bytes": f"{2**63 - 4096}\n"}, None),
         ("", {}, None),
@@ -418,3 +419,23 @@ def test_memory_size_respects_container_limits(
     monkeypatch.setattr(memory, "CGROUP_ROOT", tmp_path)
     monkeypatch.setattr(memory, "OWN_CGROUPS", tmp_path / "own")
     assert host.memory() == (least or physical)
+
+
+def test_memory_in_use_is_that_of_the_cgroup_which_throttles(tmp_path, monkeypatch):
+    files = {"max": "max", "high": "9000", "current": "5000", "stat": "active_file 1000"}
+    for name, text in files.items():
+        (tmp_path / f"memory.{name}").write_text(text)
+    (tmp_path / "own").write_text("0::/\n")
+    monkeypatch.setattr(memory, "CGROUP_ROOT", tmp_path)
+    monkeypatch.setattr(memory, "OWN_CGROUPS", tmp_path / "own")
+    assert memory.used() == 4000
+
+
+@pytest.mark.parametrize(("gib", "nodes"), [(4, 1), (64, 1), (64, 3), (1024, 8)])
+def test_recommended_limit_leaves_a_quarter_for_repairs_and_a_gib_for_ray(monkeypatch, gib, nodes):
+    monkeypatch.setattr(host, "memory", lambda: gib * 2**30)
+    budget = MemoryBudget("9000GB")
+    recommended = budget.advice(nodes)[0].split("at most ")[1].split()[0]
+    assert MemoryBudget(recommended).advice(nodes) == []
+    for bound in budget.bound(nodes), MemoryBudget(recommended).bound(nodes):
+        assert 0.99 * (gib - 1) < 1.25 * nodes * bound / 2**30 <= gib - 1
