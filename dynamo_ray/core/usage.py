@@ -6,7 +6,7 @@ One owner counts each partition (core/node/usage.py), and the client adds up the
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from heapq import nlargest
 from operator import add
 from typing import Any
@@ -51,3 +51,51 @@ class Tally:
         self.live, self.dead = [*map(add, self.live, live)], [*map(add, self.dead, dead)]
         self.largest = nlargest(TOP_KEYS, [*self.largest, *map(tuple, largest)])
         self.siblings = nlargest(TOP_KEYS, [*self.siblings, *map(tuple, siblings)])
+
+
+class ClusterCount:
+    """A client's count of all partitions: which owner to ask for each, and the sums so far.
+
+    An owner that may have missed writes counts a partition only if no other one can.
+    `counted_behind` is the number of such partitions.
+    """
+
+    def __init__(self, owners: Sequence[Sequence[str]]) -> None:
+        """`owners` has the names of each partition's owners."""
+        self.partitions = len(owners)
+        self.tallies = Tally(), Tally()  # of ordinary and of exact keys
+        self.counted_behind = 0
+        # The owners that may still count each partition that is left.
+        self._owners = {at: list(names) for at, names in enumerate(owners)}
+        self._behind = {name: set[int]() for names in owners for name in names}
+
+    @property
+    def counted(self) -> int:
+        return self.partitions - len(self._owners)
+
+    def behind_at(self, name: str) -> list[int]:
+        """Return the partitions that are left, and in which this node has said it is behind."""
+        return sorted(self._behind[name] & self._owners.keys())
+
+    def shares(self, failed: Container[str]) -> dict[str, list[int]]:
+        """Give each partition that is left to the best of its owners that has the fewest so far."""
+        shares: dict[str, list[int]] = {}
+        for at, names in self._owners.items():
+            if able := [name for name in names if name not in failed]:
+                best = [name for name in able if at not in self._behind[name]] or able
+                name = min(best, key=lambda one: len(shares.get(one, ())))
+                shares.setdefault(name, []).append(at)
+        return shares
+
+    def add(self, name: str, fields: Sequence[Any]) -> None:
+        """Add the `fields` of the count that the node `name` has sent."""
+        counted, lacking, ordinary, exact, *later = fields
+        for tally, found in zip(self.tallies, (ordinary, exact), strict=True):
+            tally.add(found)
+        behind = set(later[0] if later else ())  # a node of release 0.10 does not tell
+        self._behind[name] |= behind
+        self.counted_behind += len(behind.intersection(counted))
+        for partition in counted:
+            del self._owners[partition]
+        for partition in lacking:
+            self._owners[partition].remove(name)

@@ -80,16 +80,21 @@ class Healer:
     # ---- status
 
     def status(self) -> dict[str, int]:
-        acceptor, now_ms = self._acceptor, self._runner.now_ms
-        unhealed = self._missed.overdue(now_ms).union(acceptor.cutoffs)
-        for check in self._schedule:
-            if Reason.MISSED in check.reason and check.node not in self._away:
-                unhealed.add(check.partition)
+        now_ms = self._runner.now_ms
+        unhealed = self.missed_partitions().union(self._acceptor.cutoffs)
         for node in self._reports.to.keys() - self._earlier:
             unhealed |= self._reports.to[node].overdue(now_ms)
         for node in self._away - self._earlier:
             unhealed.update(self._shared_with(node))
         return {"unhealed": len(unhealed), "healed": self._learner.healed}
+
+    def missed_partitions(self) -> set[int]:
+        """Return the partitions in which this node may lack writes that it has yet to fetch."""
+        missed = self._missed.overdue(self._runner.now_ms)
+        for check in self._schedule:
+            if Reason.MISSED in check.reason and check.node not in self._away:
+                missed.add(check.partition)
+        return missed
 
     @property
     def demanded(self) -> int:

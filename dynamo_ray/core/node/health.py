@@ -76,6 +76,12 @@ class NodeHealth:
         if was_absent or self._node.admission.log_failed:
             self._rounds.on_absent(int(now_s * 1000))
 
+    def missed_partitions(self, now_s: float) -> set[int]:
+        """Return the partitions in which this node may lack writes to ordinary or exact keys."""
+        self._check_absence(now_s)  # a request can come before the first tick after a stall
+        healer = self._node.exact_keys.healer
+        return {*self._rounds.missed, *(healer.missed_partitions() if healer else ())}
+
     def on_demand(
         self, partitions: Sequence[int], unreachable: frozenset[bytes], accepts_loss: bool
     ) -> dict[str, Any]:

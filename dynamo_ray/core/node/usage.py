@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from typing import Any
 
 from dynamo_ray.core.exact.ballots import content_in
@@ -29,32 +29,45 @@ Contents = tuple[int, bool]  # the number of a key's values, and whether one has
 class UsageCount:
     """The count of the ordinary keys with `prefix`, and the exact keys with one of `starts`.
 
-    `counted` lists the finished partitions, and `lacking` those of which this node may miss keys.
+    `counted` lists the finished partitions, and `lacking` those of which this node has no whole
+    copy. `behind` lists those, counted or not, in which it may have `missed` writes.
     """
 
-    def __init__(self, node: Node, prefix: bytes, starts: Sequence[bytes], wall_ms: int) -> None:
+    def __init__(
+        self,
+        node: Node,
+        prefix: bytes,
+        starts: Sequence[bytes],
+        wall_ms: int,
+        missed: Container[int],
+    ) -> None:
         self.counted: list[int] = []
         self.lacking: list[int] = []
-        self._node, self._wall_ms = node, wall_ms
+        self.behind: list[int] = []
+        self._node, self._wall_ms, self._missed = node, wall_ms, missed
         self._now = wall_ms.to_bytes(8, "big")
         self._finders = prefix_finder([prefix]), prefix_finder(starts)
         self._tallies = Tally(), Tally()
 
     def fields(self) -> list[Any]:
-        return [self.counted, self.lacking, *(one.fields() for one in self._tallies)]
+        return [self.counted, self.lacking, *(one.fields() for one in self._tallies), self.behind]
 
-    def slices(self, partition: int) -> Iterator[None]:
+    def slices(self, partition: int, even_if_behind: bool) -> Iterator[None]:
         """Count a partition, and yield after each slice. Keys may change in between."""
         node = self._node
-        if self._has_all_keys(partition):
-            yield from self._count(node.replica.maps[partition], False, self._of_state)
-            if node.exact is not None:
-                yield from self._count(node.exact.registers.maps[partition], True, self._of_exact)
-            self.counted.append(partition)
-        else:
+        if not self._has_whole_copy(partition):
             self.lacking.append(partition)
+            return
+        if partition in self._missed:
+            self.behind.append(partition)
+            if not even_if_behind:
+                return
+        yield from self._count(node.replica.maps[partition], False, self._of_state)
+        if node.exact is not None:
+            yield from self._count(node.exact.registers.maps[partition], True, self._of_exact)
+        self.counted.append(partition)
 
-    def _has_all_keys(self, partition: int) -> bool:
+    def _has_whole_copy(self, partition: int) -> bool:
         replica, exact = self._node.replica, self._node.exact
         if partition not in replica.owned or partition in replica.in_doubt:
             return False

@@ -6,19 +6,24 @@ The work waits in a CommandQueue (core/node/command_queue.py), which also sets t
 from __future__ import annotations
 
 import asyncio
+import logging
+from collections import deque
 from collections.abc import Callable
 
 from dynamo_ray.core.node.command_queue import CommandQueue
 from dynamo_ray.process import runtime
+from dynamo_ray.server.fail_stop import stop_if_invariant_failed
 from dynamo_ray.server.member import Member
 
 Slice = Callable[[], None]
+_log = logging.getLogger("dynamo_ray.server")
 
 
 class SliceDriver:
     def __init__(self, member: Member, queue: CommandQueue[Slice]) -> None:
         self._member, self._queue = member, queue
         self._is_busy = False  # in a step or a pause
+        self._due: deque[Slice] = deque()  # pushed out of the full queue; the first is running
 
     @property
     def is_idle(self) -> bool:
@@ -27,9 +32,23 @@ class SliceDriver:
     def add(self, work: Slice, to_sort: int | None = None) -> None:
         """Run `work` in its turn, which may be now. It needs the partition `to_sort` in order."""
         if due := self._queue.add(work, to_sort, runtime.monotonic()):
-            due()
+            self._run_now(due)
         if not self._is_busy:
             self._step()
+
+    def _run_now(self, work: Slice) -> None:
+        # Work may add its next slice, and so push out another one. That must not nest.
+        self._due.append(work)
+        if len(self._due) > 1:
+            return
+        while self._due:
+            try:
+                self._due[0]()
+            except Exception as error:  # the rest belongs to other senders
+                stop_if_invariant_failed(error)
+                _log.exception("unexpected error in a slice of bulk work")
+            finally:
+                self._due.popleft()
 
     def _step(self) -> None:
         self._is_busy = bool(self._queue)

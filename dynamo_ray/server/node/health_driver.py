@@ -60,6 +60,9 @@ class HealthDriver:
         self._health.on_tick(now_s)
         report_missed(self._member, self._relayed, now_s)
 
+    def missed_partitions(self) -> set[int]:
+        return self._health.missed_partitions(runtime.monotonic())
+
     def measure_load(self, now_s: float) -> None:
         self._health.on_load(now_s, busy_time_s(*runtime.thread_times_s()))
 

@@ -95,7 +95,7 @@ from dynamo_ray.server.node.requests import (
     partition_to_sort,
 )
 from dynamo_ray.server.node.storage import NodeStorage, open_storage
-from dynamo_ray.server.node.usage_driver import serve_usage
+from dynamo_ray.server.node.usage_driver import UsageDriver
 from dynamo_ray.server.node.view_driver import ViewDriver
 from dynamo_ray.storage.errors import StorageError
 from dynamo_ray.storage.views import read_view
@@ -161,6 +161,7 @@ class NodeServer(Member):
         self._commands = SliceDriver(self, CommandQueue[Slice].of(self.node))
         self._bulk = SliceDriver(self, CommandQueue[Slice].without_pauses(self.node))
         self.health = HealthDriver(self, self.node, self._name, is_new_cluster)
+        self._usage = UsageDriver(self, self.node, self.health, self._bulk)
         self._follow_time(is_new_cluster)
 
         compiled = compiled_node(self.node, self.settings)
@@ -228,7 +229,7 @@ class NodeServer(Member):
         elif kind == HOLDINGS:
             reply_to(connection, call, HELD, (self.node.held_partitions(),))
         elif kind == USAGE:
-            serve_usage(self, self.node, self._bulk, connection, call, fields)
+            self._usage.on_request(connection, call, fields)
         elif kind == REPAIR:
             self.health.on_repair(connection, call, fields, self._unreachable())
         else:

@@ -1,7 +1,8 @@
-"""Serves a request for `usage` between a node's other requests (core/node/usage.py)."""
+"""Serves the requests for `usage` between a node's other requests (core/node/usage.py)."""
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator
 from typing import Any
 
@@ -12,41 +13,64 @@ from dynamo_ray.core.node.usage import UsageCount
 from dynamo_ray.process import runtime
 from dynamo_ray.server.member import Member, reply_to
 from dynamo_ray.server.node.command_driver import SliceDriver
+from dynamo_ray.server.node.health_driver import HealthDriver
 
 MAX_STARTS = 64
+MAX_COUNTS = 4
 MAX_COUNT_S = 1.0  # after which the client gets what has been counted, and asks for the rest
+BUSY = int(Code.OVERLOADED), "too many others count this node's keys; try again later"
 MALFORMED = int(Code.BAD_REQUEST), "a request for usage is malformed; fix the client that sent it"
 
 
-def serve_usage(
-    member: Member, node: Node, bulk: SliceDriver, connection: Any, call: int, fields: list[Any]
-) -> None:
-    if not _is_valid(fields, member):
-        reply_to(connection, call, Refused.KIND, MALFORMED)
-        return
-    prefix, starts, partitions, within_ms = fields[:4]
-    count = UsageCount(node, prefix, starts, member.time.wall_ms())
-    ends_at = runtime.monotonic() + min(within_ms / 1000, MAX_COUNT_S)
+class UsageDriver:
+    """Runs a node's counts in turns. Together they take one place in the queue of bulk work."""
 
-    def slices() -> Iterator[bool]:
+    def __init__(self, member: Member, node: Node, health: HealthDriver, bulk: SliceDriver) -> None:
+        self._member, self._node, self._health, self._bulk = member, node, health, bulk
+        self._counts: deque[tuple[Any, Iterator[bool]]] = deque()  # with their connections
+
+    def on_request(self, connection: Any, call: int, fields: list[Any]) -> None:
+        if not _is_valid(fields, self._member):
+            reply_to(connection, call, Refused.KIND, MALFORMED)
+        elif len(self._counts) >= MAX_COUNTS:
+            reply_to(connection, call, Refused.KIND, BUSY)
+        else:
+            self._counts.append((connection, self._slices(connection, call, fields)))
+            if len(self._counts) == 1:
+                self._bulk.add(self._step)
+
+    def _slices(self, connection: Any, call: int, fields: list[Any]) -> Iterator[bool]:
+        prefix, starts, partitions, within_ms, *later = fields
+        # A client of release 0.10 would not turn to an owner that is behind if all of them are.
+        even_if_behind = set(later[0] if later else partitions)
+        wall_ms, behind = self._member.time.wall_ms(), self._health.missed_partitions()
+        count = UsageCount(self._node, prefix, starts, wall_ms, behind)
+        ends_at = runtime.monotonic() + min(within_ms / 1000, MAX_COUNT_S)
         for partition in dict.fromkeys(partitions):
-            for _ in count.slices(partition):
+            for _ in count.slices(partition, partition in even_if_behind):
                 yield True
-            if runtime.monotonic() >= ends_at:
+            if count.counted and runtime.monotonic() >= ends_at:
                 break
         reply_to(connection, call, USED, count.fields())
 
-    def step() -> None:
-        if getattr(connection, "connected", True) and next(work, False):
-            bulk.add(step)
-
-    work = slices()
-    bulk.add(step)
+    def _step(self) -> None:
+        (connection, slices), goes_on = self._counts[0], False
+        try:
+            goes_on = getattr(connection, "connected", True) and next(slices, False)
+        finally:
+            if goes_on:
+                self._counts.rotate(-1)
+            else:
+                self._counts.popleft()
+            if self._counts:
+                self._bulk.add(self._step)
 
 
 def _is_valid(fields: list[Any], member: Member) -> bool:
     match fields:
-        case [bytes(prefix), list(starts), list(partitions), int(), *_]:
+        case [bytes(prefix), list(starts), list(partitions), int(), *later]:
+            if later and not (type(later[0]) is list and all(type(one) is int for one in later[0])):
+                return False
             most = member.settings.limits.key_bytes + 100  # a start may begin with a namespace
             are_short = all(type(one) is bytes and len(one) <= most for one in (prefix, *starts))
             known = range(member.ring.partitions)
