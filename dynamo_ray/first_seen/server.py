@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Hashable, Sequence
 from functools import partial
-from typing import Any
 
 from dynamo_ray.core.client.exact import ExactClient, ExactWrite, read_request, usable_ms_in
 from dynamo_ray.core.client.ids import CLIENT_BYTES
+from dynamo_ray.core.coordination.activity import ClientName
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind, Outcome
 from dynamo_ray.core.messages.messages import Refused
 from dynamo_ray.core.metrics.families import Rows
@@ -21,10 +21,10 @@ from dynamo_ray.first_seen.logic.checksummed_log import (
 )
 from dynamo_ray.first_seen.logic.keys import CHECKSUM
 from dynamo_ray.first_seen.logic.log import Append, Read, Reply
-from dynamo_ray.first_seen.logic.messages import AddKeys
+from dynamo_ray.first_seen.logic.messages import DIGEST_BYTES, AddKeys
 from dynamo_ray.first_seen.logic.segments import Entry, segment_key
 from dynamo_ray.process import runtime
-from dynamo_ray.server.coordinator.service import Answer, Service, ServiceHost
+from dynamo_ray.server.coordinator.service import Answer, Handler, Service, ServiceHost
 
 Access = Read | ReadChecksum | Append | WriteChecksum
 SHARE = 0.8  # of a request's time-out, after which it is answered; the rest is for the reply
@@ -32,22 +32,27 @@ EVICT_S = 5.0
 
 
 class FirstSeenRequests(Service):
+    # A write holds the keys of several clients, so `activity` counts their requests instead.
+    client_name, samples_own_clients = ClientName(program="first_seen"), True
+
     def __init__(self, coordinator: ServiceHost) -> None:
         self.cache = LogCache(coordinator.settings.limits.value_bytes)
-        self._ask = coordinator.ask
+        self._coordinator, self._ask = coordinator, partial(coordinator.ask, client=self)
         self._times = coordinator.settings.times
         self._client = ExactClient(runtime.random_bytes(CLIENT_BYTES), reports_ended=False)
         self._busy: dict[ChecksummedLog, None] = {}  # an ordered set
         self._is_scheduled = False
         self._evict_at = 0.0
 
-    def handlers(self) -> dict[type, Callable[[Any, float, Answer], None]]:
+    def handlers(self) -> dict[type, Handler]:
         return {AddKeys: self.ask}
 
     def metrics(self) -> dict[str, Rows]:
         return {"dynamo_first_seen_index_bytes": [[self.cache.size]]}
 
-    def ask(self, message: AddKeys, expires: float, answer: Answer) -> None:
+    def ask(self, message: AddKeys, expires: float, answer: Answer, client: Hashable) -> None:
+        keys = len(message.digests) // DIGEST_BYTES
+        self._coordinator.activity.on_writes(client, message.log, keys)
         now = runtime.monotonic()
         log = self.cache.use((message.log, message.version), now)
         deadline = now + SHARE * min(expires - now, self._times.timeout_max_s)

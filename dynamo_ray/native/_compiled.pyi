@@ -236,7 +236,7 @@ class Coordinator:
         self,
     ) -> tuple[
         list[tuple[object, int, bytes, int]] | None,
-        tuple[object, int, bytes, int, float, list[int]] | None,
+        tuple[object, int, int, bytes, int, float, float, list[int]] | None,
         int,
     ]: ...
     in_flight: int

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from itertools import product
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from dynamo_ray.core.coordination.activity import ClientName
 from dynamo_ray.process import runtime
@@ -13,7 +13,7 @@ from dynamo_ray.redis.commands.arguments import WORD_OVERHEAD
 from dynamo_ray.redis.commands.plans import Plan
 from dynamo_ray.redis.logic.budget import Budget
 from dynamo_ray.redis.logic.cell import CommandError
-from dynamo_ray.redis.logic.jobs import Words
+from dynamo_ray.redis.logic.jobs import Step, Words
 from dynamo_ray.redis.replies import Reply, Status
 
 if TYPE_CHECKING:  # the processes that run scripts load the commands, but not the server
@@ -104,11 +104,29 @@ class Session:
 
     def sample(self, keys: Iterable[bytes], writes: bool) -> None:
         """Count the stored keys of a command for those who sample the activity."""
-        host, _, port = self.address.rpartition(":")
-        program = f"Redis client {self.name.decode()[:100] or f'from port {port}'}"
-        name = ClientName(host, program=program)
+        name = self._client_name()
         for sampling, key in product(self.server.samplings, keys):
             sampling.add(name, key, True, writes, 1)
+
+    async def result(self, step: Step) -> Any:
+        """Run one step as `Store.results` does, and count it in the activity."""
+        if self.server.samplings:
+            self.sample((step.key,), step.writes)
+        return (await self.server.store.results([step]))[0]
+
+    async def pages(
+        self, database: int | None, prefix: bytes = b"", *more: Any
+    ) -> AsyncIterator[tuple[Sequence[bytes], bytes | None]]:
+        """List keys as `Store.pages` does, and count each page in the activity."""
+        async for page in self.server.store.pages(database, prefix, *more):
+            for sampling in self.server.samplings:
+                sampling.add_listing(self._client_name())
+            yield page
+
+    def _client_name(self) -> ClientName:
+        host, _, port = self.address.rpartition(":")
+        program = f"Redis client {self.name.decode()[:100] or f'from port {port}'}"
+        return ClientName(host, program=program)
 
     def description(self) -> str:
         """Return the line about this client in CLIENT LIST."""

@@ -249,6 +249,11 @@ class Connection(LendableConnection):
     def awaits_pong(self) -> bool:
         return bool(self._pings)
 
+    @property
+    def pinged_at(self) -> float | None:
+        """The monotonic time of the ping that is still unanswered, if any."""
+        return min((sent_at for sent_at, _ in self._pings.values()), default=None)
+
     def await_pong(self, call: int, sent_at: float, on_pong: Callable[[float], None]) -> None:
         self._pings[call] = sent_at, on_pong
 

@@ -8,6 +8,7 @@ from dynamo_ray import AsyncClient
 from dynamo_ray.client.transport.relaying import relay
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.coordination.activity import ClientName, SlowCall, SlowCalls, client_name_from
+from dynamo_ray.core.coordination.speculation import Speculation
 from dynamo_ray.core.messages.kinds import REPAIR
 from dynamo_ray.core.messages.messages import Refused
 from dynamo_ray.core.settings import Settings
@@ -28,12 +29,12 @@ async def named(cluster, name, token=None):
     return client
 
 
-async def sampled_during(client, *calls):
-    """Return the activity of a second in which each call is made 200 times."""
+async def sampled_during(client, *calls, times=200):
+    """Return the activity of a second in which each call is made `times` times."""
 
     async def repeat(call):
         await asyncio.sleep(0.1)
-        for number in range(200):
+        for number in range(times):
             await call(number)
 
     return (await asyncio.gather(client.activity(1.0), *map(repeat, calls)))[0]
@@ -102,6 +103,91 @@ def test_slow_call_names_its_client_and_the_node_that_it_waited_for(tmp_path, pa
             call = max((await shop.activity(0.1)).slow_calls, key=lambda one: one.took_s)
             assert (call.operation, call.key, call.client) == ("get", b"cart", SHOP)
             assert call.waited_for == ["n2"] and call.took_s == pytest.approx(pause_s, abs=0.02)
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("has_fast_path", [True, False])
+@pytest.mark.parametrize("operation", ["put", "delete", "exact_put", "exact_delete", "exact_add"])
+def test_slow_write_is_named_by_its_operation(tmp_path, monkeypatch, operation, has_fast_path):
+    monkeypatch.setattr(Speculation, "max_fallbacks", 0)  # or Python would finish a late request
+    if not has_fast_path:
+        monkeypatch.setenv("DYNAMO_RAY_NATIVE", "0")
+
+    async def scenario():
+        async with Loopback(tmp_path, nodes=3, settings=FEW) as cluster:
+            shop = await named(cluster, SHOP)
+            await shop.exact.put("cart", b"1")
+            context = (await shop.put("cart", b"tea", w=3)).context
+            await asyncio.sleep(2)
+            for name in cluster.owners_of(b"cart")[1:]:
+                cluster.hang(name)
+                asyncio.get_running_loop().call_later(0.03, cluster.wake, name)
+            await {
+                "put": lambda: shop.put("cart", b"", context),
+                "delete": lambda: shop.delete("cart", context=context),
+                "exact_put": lambda: shop.exact.put("cart", b""),
+                "exact_delete": lambda: shop.exact.delete("cart"),
+                "exact_add": lambda: shop.exact.add("cart"),
+            }[operation]()
+            assert (await shop.activity(0.1)).slow_calls[0].operation == operation
+
+    run(scenario())
+
+
+def test_slow_exact_write_names_the_frozen_owners_whichever_proposes(tmp_path):
+    async def scenario():
+        async with Loopback(tmp_path, nodes=3, settings=FEW) as cluster:
+            shop = await named(cluster, SHOP)
+            for frozen in ["n1", "n2"], ["n1", "n3"], ["n2", "n3"]:
+                await shop.exact.add("hits")
+                await asyncio.sleep(5)
+                for name in frozen:
+                    cluster.hang(name)
+                    asyncio.get_running_loop().call_later(0.3, cluster.wake, name)
+                await shop.exact.add("hits")
+                assert (await shop.activity(0.1)).slow_calls[0].waited_for == frozen
+
+    run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("command", "reads", "writes"),
+    [
+        ("KEYS *", 20, 0),
+        ("SCAN 0", 20, 0),
+        ("DBSIZE", 20, 0),
+        ("RANDOMKEY", 20, 0),
+        ("COPY a b REPLACE", 20, 20),
+        ("FLUSHDB", 20, 1),
+    ],
+)
+def test_redis_command_of_several_requests_counts_for_its_client(tmp_path, command, reads, writes):
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            redis = await cluster.redis()
+            await redis.pipeline("CLIENT SETNAME cache", "SET a 1")
+            found = await sampled_during(
+                await cluster.connect(), lambda _: redis.pipeline(command), times=20
+            )
+            (one,) = found.clients
+            assert one.client.program == "Redis client cache"
+            assert (one.reads_per_s, one.writes_per_s) == pytest.approx((reads, writes), rel=0.05)
+
+    run(scenario())
+
+
+def test_keys_of_first_seen_count_for_their_caller(tmp_path):
+    async def scenario():
+        async with Loopback(tmp_path, settings=FEW) as cluster:
+            shop = await named(cluster, SHOP)
+            found = await sampled_during(
+                shop,
+                lambda at: shop.exact.first_seen([f"{at}/{one}" for one in range(100)]),
+                times=20,
+            )
+            assert [one.client for one in found.clients] == [SHOP]
+            assert found.clients[0].writes_per_s == pytest.approx(2000, rel=0.05)
 
     run(scenario())
 

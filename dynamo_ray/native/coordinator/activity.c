@@ -52,9 +52,11 @@ void note_activity(Coordinator *coord, const Pending *req) {
     if (activity->slowest != NULL && took_s <= activity->slowest_s) return;
     Slice key = req->rows[0].key;
     activity->slowest_s = took_s;
-    Py_XSETREF(activity->slowest, Py_BuildValue("Oiy#ndN", origin_of(req), (int)req->kind, key.ptr,
-                                                (Py_ssize_t)key.size, (Py_ssize_t)req->count,
-                                                took_s, late_nodes(coord, req, took_s / 2)));
+    int operation = is_exact_write(req) ? req->exact.kinds.ptr[0] : req->deletes_first;
+    Py_XSETREF(activity->slowest,
+               Py_BuildValue("Oiiy#nddN", origin_of(req), (int)req->kind, operation, key.ptr,
+                             (Py_ssize_t)key.size, (Py_ssize_t)req->count, req->start_time, took_s,
+                             late_nodes(coord, req, took_s / 2)));
     if (activity->slowest == NULL) PyErr_Clear();
 }
 

@@ -116,6 +116,7 @@ struct Pending {
         size_t value_bytes;         /* in `results` */
     } exact;                        /* only for exact writes */
     bool is_strict, is_answered, has_fallen_back;
+    bool deletes_first;          /* the first row of a put has no value */
     Py_ssize_t lingering_weight; /* 0 unless it has lingered */
     bool has_stale_copies;       /* the owners' replies to a get differ */
     Buffer missed_ms;            /* the ages of writes that the answer has missed, as int64_t */

@@ -94,6 +94,7 @@ Pending *prepare(Coordinator *coord) {
     req->start_time = coord->now;
     req->mint_by = mint_by;
     req->wall_ms = coord->wall_ms;
+    req->deletes_first = puts && !req->rows[0].value.ptr;
     for (size_t i = 0; puts && i < req->count; i++) req->deletes += !req->rows[i].value.ptr;
     for (const Group *group = req->groups; group < req->groups + groups; group++)
         for (size_t i = 0; is_degraded(req, group->route) && i < group->count; i++) {

@@ -59,7 +59,7 @@ async def scan(session: Session, words: Words) -> Reply:
     found, left = Matches(pattern, session), position.page_size(count)
     pages_left = left // PAGE_KEYS + position.page_size(SPARE_PAGES)
     # One key more than wanted shows whether the scan is complete.
-    pages = session.server.store.pages(session.database, pattern.prefix, position.after, left + 1)
+    pages = session.pages(session.database, pattern.prefix, position.after, left + 1)
     async for keys, end in pages:
         found.add(keys[:left])
         if keys[:left]:
@@ -88,18 +88,18 @@ async def keys(session: Session, words: Words) -> list[bytes]:
     session.budget.check_slow()
     pattern = Pattern(words[1])
     found = Matches(pattern, session)
-    async for page, _ in session.server.store.pages(session.database, pattern.prefix):
+    async for page, _ in session.pages(session.database, pattern.prefix):
         found.add(page)
     return found.keys
 
 
 async def dbsize(session: Session, words: Words) -> int:
-    return sum([len(page) async for page, _ in session.server.store.pages(session.database)])
+    return sum([len(page) async for page, _ in session.pages(session.database)])
 
 
 async def randomkey(session: Session, words: Words) -> bytes | None:
     chosen, seen = None, 0
-    async for page, _ in session.server.store.pages(session.database):
+    async for page, _ in session.pages(session.database):
         seen += len(page)
         if page and (at := runtime.rng().randrange(seen)) < len(page):
             chosen = page[at].removeprefix(PREFIXES[session.database])
@@ -116,10 +116,12 @@ async def flush(all_databases: bool, session: Session, words: Words) -> Reply:
     store = session.server.store
     deletion: Deletion | None = None  # of one page, while the next is listed
     try:
-        async for page, _ in store.pages(None if all_databases else session.database):
+        async for page, _ in session.pages(None if all_databases else session.database):
             if deletion and await deletion.done:
                 break
             deletion = Deletion(store, page)
+            if session.server.samplings:
+                session.sample(page, True)
     except CommandError as error:
         if deletion is None:
             raise
@@ -153,6 +155,5 @@ async def copy(session: Session, words: Words) -> int:
         cell.put(value, expiry_ms)
         return 1
 
-    store = session.server.store
-    ((value, expiry_ms),) = await store.results([Step(source, read, (), False)])
-    return 0 if value is None else (await store.results([Step(destination, write, (), True)]))[0]
+    value, expiry_ms = await session.result(Step(source, read, (), False))
+    return 0 if value is None else await session.result(Step(destination, write, (), True))

@@ -59,8 +59,7 @@ async def watch(session: Session, words: Words) -> Reply:
     if before.revision is None:
         session.watch, began_s = before, runtime.monotonic()
         step = Step(key, lambda cell, _: cell.revision, (), False)
-        (revision,) = await session.server.store.results([step])
-        session.watch = Watch(key, revision, began_s)
+        session.watch = Watch(key, await session.result(step), began_s)
     return OK
 
 

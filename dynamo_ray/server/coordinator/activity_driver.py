@@ -6,7 +6,7 @@ Keys are sampled only while somebody asks. Slow calls are always noted.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from dynamo_ray.core.coordination.activity import (
     SLOW_S,
@@ -21,7 +21,7 @@ from dynamo_ray.core.messages.kinds import ACTIVE
 from dynamo_ray.core.messages.messages import ClientPut, Code, Refused
 from dynamo_ray.core.messages.ranges import ClientRange
 from dynamo_ray.process import runtime
-from dynamo_ray.server.coordinator.client_metrics import OPERATIONS, op_label
+from dynamo_ray.server.coordinator.client_metrics import ops_of
 from dynamo_ray.server.member import Member, reply_to
 from dynamo_ray.wire.connections import Connection
 
@@ -32,8 +32,19 @@ BUSY = int(Code.OVERLOADED), "too many others sample this coordinator's activity
 MALFORMED = int(Code.BAD_REQUEST), "activity is sampled for at most a minute; ask for less"
 
 Sample = tuple[Any, int, bytes, int]  # the client, the request's kind, a key, and its weight
-# The same, but with the number of keys; the time taken, the late nodes and the number of calls.
-SlowRequest = tuple[Any, int, bytes, int, float, Sequence[bytes], int]
+
+
+class SlowRequest(NamedTuple):
+    """The slowest of `calls` requests. `operation` is that on `key`, the first of its `keys`."""
+
+    client: Any
+    operation: str
+    key: bytes
+    keys: int
+    began: float
+    took_s: float
+    late: Collection[bytes]  # the nodes at which its calls took half of that time or more
+    calls: int = 1
 
 
 class SampledFastPath(Protocol):
@@ -50,6 +61,7 @@ class ActivityDriver:
         self.fast_path: SampledFastPath | None = None
         self._member, self._late_since = member, late_since
         self._slow = SlowCalls()
+        self._late_pings: dict[bytes, tuple[float, float]] = {}  # start and end of a node's last
 
     def start(self) -> None:
         """Make the fast path note slow calls."""
@@ -93,13 +105,8 @@ class ActivityDriver:
             if not _samples_itself(client):
                 writes = kind in (ClientPut.KIND, Operate.KIND)
                 self._count(_name_of(client), key, _is_exact(kind), writes, weight)
-        if slow is not None:
-            client, kind, key, keys, took_s, nodes, calls = slow
-            wall_ms = self._member.time.wall_ms()
-            if not self._slow.counts_only(wall_ms, took_s, calls):
-                what = OPERATIONS[kind], _is_exact(kind), key, keys
-                who = _name_of(client), self._names(nodes)
-                self._slow.add(SlowCall(wall_ms, took_s, *what, *who, calls))
+        if slow is not None and not self._counts_only(slow.took_s, slow.calls):
+            self._add_slow(slow, slow.operation.startswith("exact"))
 
     def on_answered(self, message: Any, client: Any, began: float, took_s: float) -> None:
         """Note a request of the slow path."""
@@ -113,12 +120,48 @@ class ActivityDriver:
                 sampling.add_listing(_name_of(client))
         elif self.samplings and not _samples_itself(client):
             self._sample(message, _name_of(client), keys, is_exact)
-        wall_ms = self._member.time.wall_ms()
-        if took_s >= SLOW_S and keys and not self._slow.counts_only(wall_ms, took_s):
-            late = set() if is_listing else self._late_since(began, took_s / 2)
-            what = op_label(message), is_exact, keys[0], len(keys)
-            who = _name_of(client), self._names(self._owners(keys, late))
-            self._slow.add(SlowCall(wall_ms, took_s, *what, *who))
+        if took_s >= SLOW_S and keys and not self._counts_only(took_s, 1):
+            late = self._owners(keys, () if is_listing else self._late_since(began, took_s / 2))
+            what = ops_of(message)[0], keys[0], len(keys)
+            self._add_slow(SlowRequest(client, *what, began, took_s, late), is_exact)
+
+    def on_writes(self, client: Any, key: bytes, count: int) -> None:
+        """Note writes that an add-on merges with those of other clients, under an exact key."""
+        if self.samplings and count:
+            self._count(_name_of(client), key, True, True, count)
+
+    def on_pong(self, node: bytes, at: float, took_s: float) -> None:
+        if took_s >= SLOW_S / 2:
+            self._late_pings[node] = at - took_s, at
+
+    def _counts_only(self, took_s: float, calls: int) -> bool:
+        return self._slow.counts_only(self._member.time.wall_ms(), took_s, calls)
+
+    def _add_slow(self, slow: SlowRequest, is_exact: bool) -> None:
+        nodes = slow.late
+        if nodes and is_exact and slow.operation != "exact_get":
+            nodes = self._delayers_of_exact_write(slow)
+        what = slow.operation, is_exact, slow.key, slow.keys
+        who = _name_of(slow.client), self._names(nodes)
+        self._slow.add(SlowCall(self._member.time.wall_ms(), slow.took_s, *what, *who, slow.calls))
+
+    def _delayers_of_exact_write(self, slow: SlowRequest) -> Collection[bytes]:
+        """Return the owners whose pings were late during the write, or else all of them."""
+        # The coordinator waits for one owner, which itself waits for the votes of the others.
+        member, ended = self._member, slow.began + slow.took_s
+        owners = {*slow.late, *member.ring.owners(partition_of(slow.key, member.ring.partitions))}
+        spans = dict(self._late_pings)
+        for node, peer in member.peers.items():
+            if peer.connection and (sent := peer.connection.pinged_at) is not None and sent < ended:
+                spans[node] = sent, ended
+        # A node may have stalled right after a ping.
+        least_s = max(SLOW_S / 2, slow.took_s / 2 - member.detector.beat_s)
+        silent = {
+            node
+            for node, (sent, answered) in spans.items()
+            if min(answered, ended) - max(sent, slow.began) >= least_s
+        }
+        return (silent & owners if slow.keys == 1 else silent) or owners
 
     def _sample(self, message: Any, name: ClientName, keys: list[bytes], is_exact: bool) -> None:
         step = -(-len(keys) // SAMPLED_KEYS) or 1

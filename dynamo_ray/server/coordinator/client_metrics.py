@@ -161,8 +161,18 @@ def op_label(message: Any) -> str:
     return "get" if isinstance(message, ClientGet) else "put"
 
 
+def fast_path_op(kind: int, operation: int) -> str:
+    """Return what `ops_of` gives for a key that the C fast path has served.
+
+    `kind` is that of its request. `operation` is the Kind of an exact write, or 1 for a delete.
+    """
+    if kind == Operate.KIND:
+        return _EXACT[operation]
+    return "delete" if operation else OPERATIONS[kind]
+
+
 def outcomes_of(message: Any, reply: Any) -> Iterable[tuple[str, str]]:
-    ops = _ops(message)
+    ops = ops_of(message)
     ends = [OK] * len(ops)
     if isinstance(reply, Refused):
         ends = ["" if reply.text == LAPSED else _outcome(op, reply.code) for op in ops]
@@ -180,7 +190,8 @@ def outcomes_of(message: Any, reply: Any) -> Iterable[tuple[str, str]]:
     return [(op, end) for op, end in zip(ops, ends, strict=True) if end]
 
 
-def _ops(message: Any) -> list[str]:
+def ops_of(message: Any) -> list[str]:
+    """Return the operation on each key of a request, such as "delete" or "exact_add"."""
     if isinstance(message, ClientPut):
         return ["delete" if one is None else "put" for one in message.values]
     if isinstance(message, ClientExact):

@@ -48,7 +48,7 @@ from dynamo_ray.core.versions.taking_effect import read_quorum_without_marks
 from dynamo_ray.native import compiled_coordinator
 from dynamo_ray.process import runtime
 from dynamo_ray.server.coordinator.activity_driver import Sample, SlowRequest
-from dynamo_ray.server.coordinator.client_metrics import OPERATIONS, ClientMetrics
+from dynamo_ray.server.coordinator.client_metrics import OPERATIONS, ClientMetrics, fast_path_op
 from dynamo_ray.server.coordinator.effects import EffectRunner
 from dynamo_ray.server.coordinator.late_requests import LateRequests
 from dynamo_ray.server.fail_stop import stop_if_invariant_failed
@@ -167,9 +167,10 @@ class CoordinatorFastPath:
         rows = [(getattr(row[0], "client", None), *row[1:]) for row in samples or ()]
         if slowest is None:
             return rows, None
-        origin, kind, key, keys, took_s, indexes = slowest
+        origin, kind, operation, key, keys, began, took_s, indexes = slowest
+        client, label = getattr(origin, "client", None), fast_path_op(kind, operation)
         nodes = [self._nodes[index] for index in indexes]
-        return rows, (getattr(origin, "client", None), kind, key, keys, took_s, nodes, calls)
+        return rows, SlowRequest(client, label, key, keys, began, took_s, nodes, calls)
 
     def submit(
         self,

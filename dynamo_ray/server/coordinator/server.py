@@ -35,7 +35,7 @@ from dynamo_ray.core.messages.encoding import (
     to_fields,
 )
 from dynamo_ray.core.messages.exact import ClientExact, level_of
-from dynamo_ray.core.messages.kinds import ACTIVITY, NAME, RELAY
+from dynamo_ray.core.messages.kinds import ACTIVITY, NAME, NOTED, RELAY
 from dynamo_ray.core.messages.messages import (
     ClientGet,
     ClientPut,
@@ -58,6 +58,7 @@ from dynamo_ray.server.coordinator.client_metrics import ClientMetrics, fast_pat
 from dynamo_ray.server.coordinator.effects import EffectRunner
 from dynamo_ray.server.coordinator.fast_path import ClientFrames, SlowPath, fast_path_for
 from dynamo_ray.server.coordinator.range_requests import RangeRequests
+from dynamo_ray.server.coordinator.ray_clients import RayClient, RayClients
 from dynamo_ray.server.coordinator.relay import Relay
 from dynamo_ray.server.coordinator.tracing import ask_traced
 from dynamo_ray.server.coordinator.watches import WatchRunner
@@ -98,6 +99,7 @@ class CoordinatorServer(SlowPath):
         self.watches = WatchRunner(self)
         self.activity = ActivityDriver(self, self._late_since)
         self.answers = ClientMetrics(self.activity.on_answered)
+        self._ray_clients = RayClients()
         self._relay = Relay(self, self._secrets.credentials)
         self.extra_status: Callable[[], dict[str, Any]] = lambda: {}  # set by the actor
         self._fast_path = self.activity.fast_path = fast_path_for(self)
@@ -113,13 +115,16 @@ class CoordinatorServer(SlowPath):
         `fields` holds the request's deadline, in this process's monotonic ms, and then its body.
         """
         # A request that arrives through a Ray call has no real Connection.
-        client = connection if isinstance(connection, Connection) else None
+        is_direct = isinstance(connection, Connection)
+        client: Any = connection if is_direct else self._ray_clients.sender_of(call, kind == NAME)
         if kind == RELAY:
             self._relay.on_request(connection, call, fields)
         elif kind == ACTIVITY:
             self.activity.on_request(connection, call, fields)
         elif kind == NAME and client is not None:
             client.client_name = client_name_from(fields)
+            if not is_direct:  # every call through Ray needs a result
+                reply_to(connection, call, NOTED, ())
         elif client is None and kind == ClientPut.KIND and not _finishes_puts(connection):
             self.submit(kind, fields, self.to(connection, call), _OldRayClient)
         else:
@@ -184,7 +189,8 @@ class CoordinatorServer(SlowPath):
         elif not self.has_more_exact:
             answer(NEEDS_UPGRADE)
         else:  # a call through Ray is not held, because it occupies one of the actor's threads
-            self.watches.ask(poll, answer, may_hold=client is not None)
+            is_direct = client is not None and not isinstance(client, RayClient)
+            self.watches.ask(poll, answer, may_hold=is_direct)
 
     def ask(
         self,
@@ -214,7 +220,7 @@ class CoordinatorServer(SlowPath):
         if isinstance(message, ClientRange):
             self._ranges.ask(message, expires, answer)
         elif handler := self._handlers.get(type(message)):
-            handler(message, expires, answer)
+            handler(message, expires, answer, client)
         else:
             self.start(message, expires, answer, client)
 
@@ -245,6 +251,8 @@ class CoordinatorServer(SlowPath):
     def _on_heard(self, node: bytes, at: float) -> None:
         super()._on_heard(node, at)
         took_s = self.peers[node].round_trip_s if node in self.peers else None
+        if took_s is not None and (to := self.peers[node].connection) and to.heard_at == at:
+            self.activity.on_pong(node, at, took_s)
         record = self.view.records.get((NODE_ROLE, node))
         incarnation = b"" if record is None else record.incarnation
         for speculation in self._speculations:

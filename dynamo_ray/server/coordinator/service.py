@@ -14,6 +14,7 @@ from dynamo_ray.server.time_driver import TimeDriver
 from dynamo_ray.wire.listener import Listener
 
 Answer = Callable[[Any], None]
+Handler = Callable[[Any, float, Answer, Hashable], None]
 
 
 class ServiceHost(Protocol):
@@ -35,8 +36,8 @@ class ServiceHost(Protocol):
 class Service:
     """Base class of add-on services in a coordinator. Its event hooks do nothing by default."""
 
-    def handlers(self) -> dict[type, Callable[[Any, float, Answer], None]]:
-        """Return a handler (request, deadline, reply callback) for each request type served."""
+    def handlers(self) -> dict[type, Handler]:
+        """Return a handler (request, deadline, reply callback, client) for each type served."""
         return {}
 
     def follow_settings(self, cluster_id: bytes, call_in_loop: Callable[..., object]) -> None:
