@@ -28,6 +28,7 @@ TICK_S = 0.5
 WINDOW_S = 30.0  # ignore older samples, which may reflect cold caches or a node that was down
 MIN_ELAPSED_S = 2.0  # shorter tasks finish before the user could read an estimate
 BAR_CELLS, MIN_CELLS = 30, 10
+MAX_PADDED = 72  # a longer cell of a table widens only its own row
 
 Rows = Sequence[Sequence[object]]
 size, duration = formatting.size, formatting.duration
@@ -130,7 +131,10 @@ def table(
     columns, which are dropped one by one while the table is too wide for the terminal.
     """
     every = [[escaped(str(cell)) for cell in row] for row in (heads, *rows)]
-    widths = {at: max(len(row[at]) for row in every) for at in range(len(heads))}
+    widths = {
+        at: max(len(row[at]) for row in every if row is every[0] or len(row[at]) <= MAX_PADDED)
+        for at in range(len(heads))
+    }
 
     def aligned(row: list[str]) -> str:
         cells = (row[at].rjust(n) if at in right else row[at].ljust(n) for at, n in widths.items())

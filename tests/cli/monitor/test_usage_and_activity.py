@@ -24,6 +24,13 @@ def test_usage_prints_prefixes_and_keys_escaped(dr):
     assert found["keys"] == 31 and found["largest"][0]["key_base64"] == "G1sySgr/OjE="
 
 
+def test_long_key_widens_only_its_own_row(dr):
+    with dynamo_ray.connect("carts") as client:
+        client.put_many({"cart:1": b"", "page:" + "x" * 1000: b""}, w=3)
+    (wide,) = [line for line in dr("usage").out.decode().splitlines() if len(line) > 80]
+    assert wide.startswith("page:" + "x" * 1000)
+
+
 def test_activity_prints_keys_and_clients_escaped_and_keeps_them_from_the_metrics(dr, monkeypatch):
     monkeypatch.setattr(sessions, "own_name", lambda: ClientName("web", 7, actor="\x1b[2J\nshop"))
     done = threading.Event()
