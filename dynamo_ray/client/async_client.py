@@ -402,7 +402,8 @@ class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
         """Count keys and bytes by the part after `prefix`, and find the keys that stand out.
 
         It covers ordinary keys, exact keys and Redis databases, and reads no value. After
-        `timeout_s` it estimates the rest. Raises UnavailableError if no node can count.
+        `timeout_s` it estimates the rest. Raises UnavailableError if no node can count, and
+        OverloadedError if other calls of `usage` keep all nodes busy for that long.
         """
         from dynamo_ray.client.diagnosis.usage import measure_usage
 

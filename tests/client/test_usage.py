@@ -4,10 +4,10 @@ import asyncio
 
 import pytest
 
-from dynamo_ray import CONCURRENT, BadRequestError, UnavailableError
+from dynamo_ray import CONCURRENT, BadRequestError, OverloadedError, UnavailableError
 from dynamo_ray.core.heaviest import Heaviest
 from dynamo_ray.core.replica.replica import Replica
-from dynamo_ray.core.settings import Settings
+from dynamo_ray.core.settings import Limits, Settings
 from dynamo_ray.core.usage import prefix_finder
 from dynamo_ray.server.node import usage_driver
 from dynamo_ray.wire.connections import Connection
@@ -115,6 +115,53 @@ def test_owner_that_may_lack_keys_does_not_count(tmp_path, monkeypatch):
                 Replica, "in_doubt", property(lambda x: x.owned if x is replica else frozenset())
             )
             assert (await client.usage()).keys == 852
+
+    run(scenario())
+
+
+def test_hundred_calls_at_once_are_all_answered_exactly(tmp_path, caplog):
+    async def scenario():
+        async with Loopback(tmp_path, nodes=3, settings=Settings(partitions=4)) as cluster:
+            client = await cluster.connect(w=3)
+            await client.put_many({f"t{at % 100}:{at}": b"" for at in range(2000)})
+            found = await asyncio.gather(*(client.usage(f"t{at}:") for at in range(100)))
+            assert [(one.keys, one.notes) for one in found] == [(20, [])] * 100
+
+    run(scenario())
+    assert not [one for one in caplog.records if one.exc_info]
+
+
+def test_call_that_finds_all_nodes_busy_ends_at_its_time_out(tmp_path, monkeypatch):
+    monkeypatch.setattr(usage_driver, "MAX_COUNTS", 0)
+
+    async def scenario():
+        async with Loopback(tmp_path, nodes=3, settings=FEW) as cluster:
+            client = await cluster.connect()
+            with pytest.raises(OverloadedError, match="other calls of `usage`"):
+                await asyncio.wait_for(client.usage(timeout_s=1), 1.1)
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("is_exact", [False, True])
+def test_owner_that_catches_up_counts_only_if_it_must_and_then_with_a_note(tmp_path, is_exact):
+    settings = Settings(partitions=16, limits=Limits(repair_bytes=2**20))
+
+    async def scenario():
+        async with Loopback(tmp_path, 3, 1, settings) as cluster:
+            client = await cluster.connect(timeout_s=10)
+            await client.exact.put("other", b"")
+            await cluster.kill_node("n2")
+            values = {f"cart:{number}": bytes(50_000) for number in range(200)}
+            await (client.exact if is_exact else client).put_many(values)
+            await cluster.start_node("n2", first_start=False)
+            await cluster.settled()
+            usage = await client.usage("cart:")
+            assert (usage.keys, usage.notes) == (200, [])
+            await cluster.kill_node("n1")
+            await cluster.kill_node("n3")
+            usage = await client.usage("cart:")
+            assert usage.keys < 200 and "may have missed writes" in usage.notes[0]
 
     run(scenario())
 

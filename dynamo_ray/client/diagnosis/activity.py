@@ -50,7 +50,8 @@ class ClientActivity:
 class SlowCall:
     """The slowest of a coordinator's `calls` slow calls in the second of the Unix time `at`.
 
-    `key` is the first of its `keys`. Each node in `waited_for` took half of the time or more.
+    `key` is the first of its `keys`, and `operation` is what was done to it. Each node in
+    `waited_for` took half of the time or more; an exact write names all owners if that is unknown.
     """
 
     at: float

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Container
 from dataclasses import dataclass
 from typing import Any
 
@@ -11,11 +10,15 @@ from dynamo_ray.client.add_ons import exact_namespaces
 from dynamo_ray.client.diagnosis.rows import error_of, kind_and_name, plain
 from dynamo_ray.client.transport.relaying import Reply, relay
 from dynamo_ray.client.transport.session import Session
+from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.messages.kinds import USAGE, USED
-from dynamo_ray.core.usage import TOP_KEYS, Tally
-from dynamo_ray.errors import BadRequestError
+from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.core.usage import TOP_KEYS, ClusterCount
+from dynamo_ray.errors import BadRequestError, OverloadedError
+from dynamo_ray.process import runtime
 
 ROUND_S = 1.0
+BUSY_PAUSES_S = 0.05, 0.5  # the first and the longest, after a node was busy with other counts
 ANSWER_S = 2.0  # beyond a round, in which a node finishes the partition that it has begun
 
 
@@ -66,47 +69,41 @@ async def measure_usage(session: Session, prefix: bytes, timeout_s: float) -> Us
     if len(prefix) > (most := session.settings.limits.key_bytes):
         raise BadRequestError(f"the prefix is longer than any key; pass at most {most:,} bytes")
     loop, ring = asyncio.get_running_loop(), session.placement().ring
-    ends_at, names = loop.time() + timeout_s, {one.node: one.name for one in ring.members}
+    names = {one.node: one.name for one in ring.members}
+    count = ClusterCount([[names[x] for x in ring.owners(at)] for at in range(ring.partitions)])
     starts = [prefix, *(start + prefix for start in exact_namespaces())]
-    owners = {at: [names[node] for node in ring.owners(at)] for at in range(ring.partitions)}
-    tallies, failed = (Tally(), Tally()), dict[str, Reply | None]()
+    ends_at, failed, busy = loop.time() + timeout_s, dict[str, Reply | None](), set[str]()
+    backoff = Backoff(*BUSY_PAUSES_S, runtime.rng(), jitter=(0.5, 1.5))
 
     async def ask(name: str, partitions: list[int], within_s: float) -> None:
-        request = prefix, starts, partitions, int(1000 * within_s)
+        request = prefix, starts, partitions, int(1000 * within_s), count.behind_at(name)
         reply = await relay(session, name, USAGE, request, within_s + ANSWER_S)
-        if reply is None or reply[0] != USED:
+        if reply is not None and reply[0] == USED:
+            count.add(name, reply[1])
+        elif reply is not None and reply[0] == Refused.KIND and reply[1][0] == Code.OVERLOADED:
+            busy.add(name)
+        else:
             failed[name] = reply
-            return
-        counted, lacking, *found = reply[1]
-        for tally, fields in zip(tallies, found, strict=False):
-            tally.add(fields)
-        for partition in counted:
-            del owners[partition]
-        for partition in lacking:
-            owners[partition].remove(name)
 
-    while (shares := _shares(owners, failed)) and (
-        loop.time() < ends_at or len(owners) == ring.partitions
+    while (shares := count.shares(failed)) and (
+        loop.time() < ends_at or not (count.counted or busy)
     ):
+        busy.clear()
         within_s = max(0.0, min(ROUND_S, ends_at - loop.time()))
         await asyncio.gather(*(ask(*share, within_s) for share in shares.items()))
-    if len(owners) == ring.partitions:
+        if busy:
+            await runtime.sleep(max(0.0, min(backoff.next_s(), ends_at - loop.time())))
+    if not count.counted:
+        if busy:
+            raise OverloadedError(ROUND_S, "the nodes are busy with other calls of `usage`")
         raise session.own_fault() or error_of(failed.values(), "no node has counted its keys")
     why = "a longer time-out counts more" if shares else "the others have no owner that could tell"
-    return _usage(tallies, ring.partitions - len(owners), ring.partitions, why)
+    return _usage(count, why)
 
 
-def _shares(owners: dict[int, list[str]], failed: Container[str]) -> dict[str, list[int]]:
-    """Give each partition to that of its remaining owners which has the fewest so far."""
-    shares: dict[str, list[int]] = {}
-    for partition, names in owners.items():
-        if able := [name for name in names if name not in failed]:
-            name = min(able, key=lambda one: len(shares.get(one, ())))
-            shares.setdefault(name, []).append(partition)
-    return shares
+def _usage(count: ClusterCount, why: str) -> Usage:
+    tallies, counted, partitions = count.tallies, count.counted, count.partitions
 
-
-def _usage(tallies: tuple[Tally, Tally], counted: int, partitions: int, why: str) -> Usage:
     def scaled(*amounts: int) -> int:
         return sum(amounts) * partitions // counted
 
@@ -126,6 +123,12 @@ def _usage(tallies: tuple[Tally, Tally], counted: int, partitions: int, why: str
         notes.append(
             f"the sums are estimated from {counted:,} of {partitions:,} partitions, and only their"
             f" keys were seen; {why}"
+        )
+    if count.counted_behind:
+        notes.append(
+            f"{count.counted_behind:,} of {partitions:,} partitions were counted by a node that may"
+            " have missed writes, so the sums may be wrong; try again once `dynamo-ray status`"
+            " shows that the nodes have caught up"
         )
     if error := max(one.prefixes.error for one in tallies):
         notes.append(
