@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import secrets
 import time
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
@@ -16,12 +17,15 @@ from dynamo_ray.actors import identity
 from dynamo_ray.actors.fleet import COORDINATOR, check_identity, find, member_names, members
 from dynamo_ray.actors.replies import replies
 from dynamo_ray.core.backoff import Backoff
+from dynamo_ray.core.coordination.activity import ClientName
 from dynamo_ray.core.membership.membership import MemberRecord
+from dynamo_ray.core.messages.kinds import NAME
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.errors import ClusterNotFoundError
 from dynamo_ray.process.worker_thread import in_daemon_thread
-from dynamo_ray.wire.calls import FIRST_RAY_CALL, Channel, OnFailure, OnReply
+from dynamo_ray.wire.calls import FIRST_RAY_CALL, RAY_CALL_BITS, Channel, OnFailure, OnReply
 from dynamo_ray.wire.errors import Failure
+from dynamo_ray.wire.options import ignore
 
 CALL_S = 10.0
 READ_S = 2.0
@@ -29,13 +33,21 @@ FIND_S = 0.1
 # Clocks drift apart, which would prolong the windows of puts. A slow reading would shorten them.
 REREAD_S, QUICK_S = 5.0, 0.02
 MAX_DRIFT = 1e-4  # of two clocks without a time service
+RENAME_S = 2.0  # a coordinator that has restarted no longer knows the client's name
+
+OwnName = Callable[[], ClientName]
 
 
 class RayChannel(Channel):
-    def __init__(self, handle: Any, find: Callable[[], Any]) -> None:
+    def __init__(
+        self, handle: Any, find: Callable[[], Any], own_name: OwnName | None = None
+    ) -> None:
         self._handle = handle
         self._find = find
-        self._last = FIRST_RAY_CALL
+        self._own_name, self._renames_at = own_name, 0.0
+        # Above the ids of earlier releases, and within 63 bits.
+        self._first = 2 * FIRST_RAY_CALL + (secrets.randbits(62 - RAY_CALL_BITS) << RAY_CALL_BITS)
+        self._calls = 0
         self._reading_ms, self._reading_at, self._rereads_at = 0, 0.0, 0.0
         self._waiting: set[asyncio.Task[None]] = set()
 
@@ -58,11 +70,15 @@ class RayChannel(Channel):
         if self._reading_ms and time.monotonic() >= self._rereads_at:
             self._rereads_at = time.monotonic() + REREAD_S
             self._spawn(self._reread_clock(self._handle))
-        self._last += 1
-        request = msgpack.packb((self._last, kind, *fields))
+        if self._own_name is not None and time.monotonic() >= self._renames_at:
+            self._renames_at = time.monotonic() + RENAME_S
+            self.call(NAME, self._own_name(), ignore, ignore)  # earlier releases refuse it
+        self._calls += 1
+        call = self._first + self._calls % (1 << RAY_CALL_BITS)
+        request = msgpack.packb((call, kind, *fields))
         work = self._call(self._handle, request, on_reply, on_failure, timeout_s or CALL_S)
         self._spawn(work).add_done_callback(partial(_fail_if_cancelled, on_failure))
-        return self._last
+        return call
 
     def start(self) -> None:
         if self._handle is None and not self._waiting:
@@ -165,7 +181,9 @@ def _find_own(name: str, cluster_id: str, coordinator: str) -> Any:
     return handle
 
 
-def ray_channels(name: str, cluster_id: str = "") -> dict[str, Any]:
+def ray_channels(
+    name: str, cluster_id: str = "", own_name: OwnName | None = None
+) -> dict[str, Any]:
     """Return {coordinator name: channel} for the cluster `name`, which must be running in Ray."""
     names = member_names(name, COORDINATOR)
     if not names:
@@ -175,14 +193,16 @@ def ray_channels(name: str, cluster_id: str = "") -> dict[str, Any]:
         )
     lookups = {one: partial(_find_own, name, cluster_id, one) for one in names}
     handles = members(name, COORDINATOR)
-    channels = {one: RayChannel(handles.get(one), lookups[one]) for one in names}
+    channels = {one: RayChannel(handles.get(one), lookups[one], own_name) for one in names}
     clocks = {one: handle.reading.remote() for one, handle in handles.items() if one in channels}
     for one, reading_ms in replies(clocks, READ_S).items():
         channels[one].take_reading(reading_ms)
     return channels
 
 
-def ray_channel(name: str, record: MemberRecord, cluster_id: str = "") -> RayChannel:
-    channel = RayChannel(None, partial(_find_own, name, cluster_id, record.name))
+def ray_channel(
+    name: str, record: MemberRecord, cluster_id: str = "", own_name: OwnName | None = None
+) -> RayChannel:
+    channel = RayChannel(None, partial(_find_own, name, cluster_id, record.name), own_name)
     channel.start()
     return channel

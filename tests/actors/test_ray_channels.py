@@ -1,15 +1,22 @@
-"""Tests of how a client with `transport="ray"` follows a coordinator's clock."""
+"""Tests of how a client with `transport="ray"` follows a coordinator's clock, and names itself."""
 
 import asyncio
 from concurrent.futures import Future
 from types import SimpleNamespace
 
+import msgpack
 import pytest
 
 from dynamo_ray.actors import ray_channels
+from dynamo_ray.actors.hosting import _Caller
 from dynamo_ray.actors.ray_channels import RayChannel
+from dynamo_ray.core.coordination.activity import ClientName
+from dynamo_ray.core.messages.encoding import to_fields
+from dynamo_ray.core.messages.messages import ClientGet
+from dynamo_ray.core.messages.options import RequestOptions
+from dynamo_ray.wire.keys import PEER
 from dynamo_ray.wire.options import ignore
-from tests.support.loopback import run
+from tests.support.loopback import Loopback, run
 
 DAY_S = 86_400
 
@@ -43,5 +50,28 @@ def test_estimate_is_not_ahead_of_a_slower_clock_after_a_day_and_a_call_renews_i
         channel.call(0, (), ignore, ignore)
         await asyncio.sleep(0.01)
         assert channel.earliest_remote_ms() == remote_ms()
+
+    run(scenario())
+
+
+def test_activity_tells_clients_apart_by_their_names(tmp_path, clock):
+    async def scenario():
+        async with Loopback(tmp_path, 3, 1) as cluster:
+
+            def remote(request):
+                (call, kind, *fields), reply = msgpack.unpackb(request), Future()
+                cluster.coordinators["c1"].handle(_Caller(PEER, call, reply), call, kind, fields)
+                return SimpleNamespace(future=lambda: reply)
+
+            handle = SimpleNamespace(handle=SimpleNamespace(remote=remote))
+            sampling = asyncio.create_task((await cluster.connect()).activity(1.0))
+            await asyncio.sleep(0.1)
+            names = ClientName("web", 7), ClientName("etl", 8)
+            for name, keys in zip(names, ([b"a", b"b"], [b"c"]), strict=True):
+                get = 1 << 50, *to_fields(ClientGet(keys, RequestOptions(2, False)))
+                channel = RayChannel(handle, lambda: handle, lambda name=name: name)
+                channel.call(ClientGet.KIND, get, ignore, ignore)
+            found = [(one.client, one.reads_per_s) for one in (await sampling).clients]
+            assert found == [(names[0], 2), (names[1], 1)]
 
     run(scenario())

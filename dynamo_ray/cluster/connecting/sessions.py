@@ -166,8 +166,8 @@ async def _session(arguments: ConnectArguments, location: Location, members_only
     if arguments.transport == "ray":
         from dynamo_ray.actors.ray_channels import ray_channel, ray_channels
 
-        channels = ray_channels(name, location.cluster_id)
-        opens = partial(ray_channel, name, cluster_id=location.cluster_id)
+        channels = ray_channels(name, location.cluster_id, own_name)
+        opens = partial(ray_channel, name, cluster_id=location.cluster_id, own_name=own_name)
     elif arguments.coordination == "client":
         from dynamo_ray.server.coordinator.embedded_restarts import EmbeddedCoordinator
 
