@@ -58,22 +58,36 @@ def block_keys(most: int, share: float) -> int:
 
 
 class IdleTime:
-    """An estimate of the `share` of a node's time that its clients leave to background work."""
+    """An estimate of the `share` of a node's time that its clients leave to background work.
+
+    `nodes_on_host` counts the nodes that use its machine's processors, including itself.
+    """
 
     def __init__(self) -> None:
         self.share = 1.0
+        self.nodes_on_host = 1
         self._load = 0.0
         self._samples = 0
         self._last: tuple[float, float] | None = None
 
     @property
     def lesser_share(self) -> float:
-        """The share of commands and snapshots, which also load other threads and processes."""
+        """The share of commands, which also load other threads and processes."""
         return 1.0 if self.share >= 1 else self.share / 2
+
+    @property
+    def copying_share(self) -> float:
+        """The share of snapshots and backups, in which the nodes of a machine take turns."""
+        if self.share >= 1:
+            return 1.0
+        return max(MIN_SHARE / 2, self.lesser_share / self.nodes_on_host)
 
     @property
     def is_measured(self) -> bool:
         return self._samples == FIRST_SAMPLES
+
+    def on_nodes_on_host(self, nodes: int) -> None:
+        self.nodes_on_host = nodes
 
     def on_sample(self, now_s: float, busy_s: float, is_quiet: bool) -> None:
         """Update the share. `busy_s` is the event loop's total `busy_time_s`."""

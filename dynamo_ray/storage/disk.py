@@ -402,6 +402,10 @@ class RealDisk:
             return WriteFailedError(self._where(path), 0, _reason(error))
         return SyncFailedError(self._where(path), _reason(error))
 
+    def opened(self, path: str) -> FileHandle:
+        """Open a file for reading. Deleting it frees no space until the handle is dropped."""
+        return self._handle(path, os.O_RDONLY)
+
     def _keep_open(self, path: str) -> FileHandle:
         handle = self._handle(path, os.O_WRONLY | os.O_APPEND)
         self._open[path] = handle

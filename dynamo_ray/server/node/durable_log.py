@@ -19,13 +19,15 @@ from dynamo_ray.errors import parts_of
 from dynamo_ray.process import runtime
 from dynamo_ray.storage import quarantine
 from dynamo_ray.storage.codec import Columns
-from dynamo_ray.storage.disk import RealDisk
+from dynamo_ray.storage.disk import FileHandle, RealDisk
 from dynamo_ray.storage.errors import AppendFailedError, StorageError, SyncFailedError
+from dynamo_ray.storage.log import list_segments, segment_path
 from dynamo_ray.storage.recovered import Recovery
 from dynamo_ray.storage.snapshot import SnapshotWriter
 from dynamo_ray.storage.store import Store
 
 SNAPSHOT_BYTES = 64 * 1024 * 1024
+MAX_OPEN = 100
 T = TypeVar("T")
 _log = logging.getLogger("dynamo_ray.server")
 
@@ -49,6 +51,8 @@ class DurableLog:
         self.last_fsync_s = 0.0
         self.failing = FailingWrites()
         self.is_snapshotting = False
+        self.interval_share = 1.0
+        """Below 1, this makes snapshots due earlier than those of other nodes."""
         self._older_loss = ""  # a lost file that the next snapshot makes up for
         self._sync_lock = runtime.Lock()
         self._is_closed = False
@@ -177,7 +181,8 @@ class DurableLog:
     @property
     def is_snapshot_overdue(self) -> bool:
         age_s = runtime.monotonic() - self._snapshot_at
-        is_old = is_scheduled(age_s, self._snapshot_s, self.log_bytes, self._snapshot_bytes)
+        interval_s = self._snapshot_s * self.interval_share
+        is_old = is_scheduled(age_s, interval_s, self.log_bytes, self._snapshot_bytes)
         return self._needs_snapshot or (is_old and self.store.position > self._covered_to)
 
     def wants_snapshot(self, space: DiskSpace | None) -> bool:
@@ -187,7 +192,7 @@ class DurableLog:
             return False
         if self.is_snapshot_overdue or (space is not None and space.wants_snapshot):
             return True
-        is_long = self.log_bytes > max(SNAPSHOT_BYTES, snapshot_bytes)
+        is_long = self.log_bytes > max(SNAPSHOT_BYTES, snapshot_bytes) * self.interval_share
         # After a mass delete, the last snapshot mostly holds keys that are gone.
         has_shrunk = space is not None and space.replaced > 2 * space.held + SNAPSHOT_BYTES
         is_outdated = has_shrunk and self.store.position > self._covered_to
@@ -199,6 +204,14 @@ class DurableLog:
         """Start a new log segment and a snapshot. Must not run concurrently with an append."""
         self._snapshot_at, self._needs_snapshot = runtime.monotonic(), True
         return durably(self.store.begin_snapshot)
+
+    def open_segments(self) -> list[FileHandle]:
+        """Return handles of the log's oldest files, as far as they can be opened."""
+        files: list[FileHandle] = []
+        with suppress(StorageError, OSError):
+            for number in list_segments(self.disk)[:MAX_OPEN]:
+                files.append(self.disk.opened(segment_path(number)))
+        return files
 
     def on_snapshot(self, taken: SnapshotWriter) -> None:
         self._covered_to, self._needs_snapshot = taken.position, False

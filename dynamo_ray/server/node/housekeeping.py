@@ -8,6 +8,7 @@ from typing import Any
 
 from dynamo_ray.core.node.capacity import Capacity, nodes_on_host
 from dynamo_ray.core.node.contents import Contents
+from dynamo_ray.core.node.snapshot_pace import Turn
 from dynamo_ray.core.node.space import for_admission
 from dynamo_ray.native import module
 from dynamo_ray.server.host import MemoryBudget, resident
@@ -76,6 +77,9 @@ class Housekeeping:
     def check_usage(self, now_s: float) -> None:
         self._next_check_s = now_s + CHECK_EVERY_S
         nodes, shares = nodes_on_host(self._member.view, self._member.record)
+        self._contents.idle_time.on_nodes_on_host(nodes)
+        for one in self._schedulers:
+            one.turn = Turn.of(self._member.me, self._member.ring)
         taken = resident()
         count = self._capacity.on_memory(now_s, self._budget.own, taken, self._budget.bound(shares))
         self._trimmer.on_sample(now_s, count, taken)
@@ -84,7 +88,7 @@ class Housekeeping:
         is_running = self._snapshots.running is not None
         space = self._storage.space(held, nodes, is_running, exact.held if exact else 0)
         self._snapshots.space = space
-        unfinished = sum(one.running.written_bytes for one in self._schedulers if one.running)
+        unfinished = sum(one.running.pace.written_bytes for one in self._schedulers if one.running)
         self._trusted_bytes = self._capacity.on_disk(for_admission((space, exact), unfinished))
         if (shortage := self._capacity.shortage) != self._logged_shortage:
             self._logged_shortage = shortage

@@ -1,8 +1,8 @@
 """Takes a log's snapshots when they are due, while the node keeps serving requests.
 
 The event loop copies small slices of the data between requests. A thread encodes and writes the
-slices, and pauses after each one (core/pace.py). Keys may change meanwhile. That is safe,
-because recovery replays all changes that were logged after the snapshot began.
+slices, and pauses after each one (core/node/snapshot_pace.py). Keys may change meanwhile. That is
+safe, because recovery replays all changes that were logged after the snapshot began.
 """
 
 # Unchanged keys must not be missed, so the keys of each partition are listed up front, instead of
@@ -21,8 +21,9 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from dynamo_ray.core.backoff import Backoff
+from dynamo_ray.core.node.snapshot_pace import SnapshotPace, Turn
 from dynamo_ray.core.node.space import DiskSpace
-from dynamo_ray.core.pace import IdleTime, pause_after
+from dynamo_ray.core.pace import IdleTime
 from dynamo_ray.core.replica.blocks import BLOCK_BYTES, BLOCK_KEYS, read_block
 from dynamo_ray.core.replica.hints import Hints
 from dynamo_ray.native import keys_of
@@ -30,6 +31,7 @@ from dynamo_ray.process import runtime
 from dynamo_ray.server.node.durable_log import DurableLog
 from dynamo_ray.server.node.writer import Writer
 from dynamo_ray.storage.codec import Columns
+from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.errors import SnapshotFailedError, StorageError
 from dynamo_ray.storage.snapshot import SnapshotWriter
 
@@ -61,7 +63,7 @@ class SnapshotScheduler:
         self.space: DiskSpace | None = None
         self.running: SnapshotTask | None = None
         self.last: dict[str, Any] = {}
-        self.idle_time = IdleTime()
+        self.idle_time, self.turn = IdleTime(), Turn()
         self.spawn: Callable[[Any], asyncio.Task[Any]] = asyncio.create_task
         self.on_end: Callable[[float], None] = lambda stall_s: None
         """Called after each snapshot with the longest time that it blocked the event loop."""
@@ -83,7 +85,7 @@ class SnapshotScheduler:
     def start_if_due(self, log: DurableLog, needs_truncation: bool = False) -> None:
         if self._tasks or log.store.loss:
             return
-        now = runtime.monotonic()
+        now, log.interval_share = runtime.monotonic(), self.turn.interval_share
         retry_at = self._urgent_snapshot_at if self.is_tight() else self._snapshot_at
         if log.wants_snapshot(self.space) and now >= retry_at:
             self.take(log)
@@ -99,10 +101,11 @@ class SnapshotScheduler:
         if self.running is None:
             truncate, log.is_snapshotting = partial(self._try_truncate, log), True
             task = SnapshotTask(self._held, log, self._writer, truncate, self.is_tight)
-            task.idle_time = self.idle_time
+            task.pace = SnapshotPace(self.idle_time)
+            wait_s = 0.0 if self.idle_time.share >= 1 or self.is_tight() else self.turn.wait_s
             self.running, self._result = task, asyncio.Future()
             # Unlike a `finally`, a callback also runs if the task is cancelled before it starts.
-            self._start(task.take()).add_done_callback(partial(self._finish, log, task))
+            self._start(task.take(wait_s)).add_done_callback(partial(self._finish, log, task))
         return asyncio.shield(self._result)
 
     def retry_now(self) -> None:
@@ -143,6 +146,10 @@ class SnapshotScheduler:
         self.on_end(task.stall_s)
 
     async def _try_truncate(self, log: DurableLog) -> None:
+        # Appends wait for the deletion, and freeing a large file takes tens of milliseconds. That
+        # is put off until the file is closed, unless the space is needed now.
+        frees_later = isinstance(log.disk, RealDisk) and not self.is_tight()
+        files = await asyncio.to_thread(log.open_segments) if frees_later else []
         try:
             await self._truncate()
         except StorageError as error:
@@ -152,6 +159,8 @@ class SnapshotScheduler:
         else:
             self._truncate_at = 0.0
             log.failing.on_written("truncation")
+        if files:
+            await asyncio.to_thread(files.clear)
 
 
 def _retry_time(failures: int = 0) -> float:
@@ -176,9 +185,8 @@ class SnapshotTask:
         is_tight: Callable[[], bool] = lambda: False,
     ) -> None:
         self._log, self._writer, self._truncate, self._is_tight = log, writer, truncate, is_tight
-        self.idle_time = IdleTime()
+        self.pace = SnapshotPace(IdleTime())
         self.stall_s = 0.0
-        self.written_bytes = 0
         self.error: StorageError | None = None
         self.is_killed = False
         """Set to simulate a kill: the files of an interrupted snapshot are then left on disk."""
@@ -186,12 +194,16 @@ class SnapshotTask:
         self._loop = asyncio.get_running_loop()
         self._stopped = runtime.Event()
         self._resumed_at = 0.0
+        self._logged_before = 0
 
-    async def take(self) -> dict[str, Any]:
+    async def take(self, wait_s: float = 0.0) -> dict[str, Any]:
         """Write the snapshot, truncate the log, and return statistics or `{"problem": message}`."""
         began = runtime.monotonic()
+        if wait_s:
+            await runtime.sleep(wait_s)
         try:
             snapshot = await self._writer.run(self._log.begin_snapshot)
+            self._logged_before = self._log.log_bytes
             await self._in_thread(snapshot, self._write)
             await self._writer.written()
             await self._in_thread(snapshot, SnapshotWriter.finish)
@@ -241,27 +253,29 @@ class SnapshotTask:
 
         def begin() -> tuple[Sequence[bytes], tuple[Columns, int]]:
             keys = keys_of(held.maps[partition])
-            return keys, copy_slice(held, partition, list(keys[:SLICE_KEYS]))
+            return keys, copy_slice(held, partition, self._some(keys, 0))
 
         keys, (columns, at) = self._on_loop(begin)
         while columns.keys or at < len(keys):
             if columns.keys:
                 yield columns
             size = sum(map(len, filter(None, columns.states)))
-            self.written_bytes += size + sum(map(len, columns.keys))
+            logged = self._log.log_bytes - self._logged_before
+            self.pace.on_slice(len(columns.keys), size + sum(map(len, columns.keys)), logged)
             self._pause()
-            some = list(keys[at : at + SLICE_KEYS])
+            some = self._some(keys, at)
             if not some:
                 break
             columns, consumed = self._on_loop(partial(copy_slice, held, partition, some))
             at += consumed
 
+    def _some(self, keys: Sequence[bytes], at: int) -> list[bytes]:
+        most = SLICE_KEYS if self._is_tight() else min(SLICE_KEYS, self.pace.slice_keys)
+        return list(keys[at : at + most])
+
     def _pause(self) -> None:
-        if self._is_tight():
-            return
-        self._stopped.wait(
-            pause_after(runtime.monotonic() - self._resumed_at, self.idle_time.lesser_share)
-        )
+        if not self._is_tight():
+            self._stopped.wait(self.pace.pause_s(runtime.monotonic() - self._resumed_at))
 
     def _on_loop(self, callback: Callable[[], T]) -> T:
         """Call `callback` on the event loop, which owns the data, and wait for its result."""

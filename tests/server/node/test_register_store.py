@@ -20,7 +20,7 @@ from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.messages.effects import PersistVotes
-from dynamo_ray.core.node import space
+from dynamo_ray.core.node import snapshot_pace, space
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.deltas import DELTA
 from dynamo_ray.server.node import durable_log, snapshots
@@ -636,7 +636,7 @@ def test_closing_register_store_discards_its_unfinished_snapshot(
 ) -> None:
     monkeypatch.setattr(durable_log, "SNAPSHOT_BYTES", 1)
     monkeypatch.setattr(space, "FILE_OVERHEAD", 0)
-    monkeypatch.setattr(snapshots, "pause_after", lambda took_s, share: 5.0)
+    monkeypatch.setattr(snapshot_pace, "pause_after", lambda took_s, share: 5.0)
 
     async def scenario() -> None:
         store = home.start()

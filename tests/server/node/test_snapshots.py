@@ -5,16 +5,18 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
 
 from dynamo_ray.core.messages.effects import Persist
+from dynamo_ray.core.node import snapshot_pace
 from dynamo_ray.core.pace import MAX_PAUSE_S, pause_after
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Limits, Settings, Times
 from dynamo_ray.process import runtime
-from dynamo_ray.server.node import durable_log, snapshots
+from dynamo_ray.server.node import durable_log, health_driver, snapshots
 from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.server.node.snapshots import copy_slice
 from dynamo_ray.storage.codec import Columns
@@ -149,7 +151,7 @@ def test_snapshot_sleeps_between_batches(tmp_path: Path, monkeypatch: pytest.Mon
         shares.append(share)
         return 0.02
 
-    monkeypatch.setattr(snapshots, "pause_after", rest)
+    monkeypatch.setattr(snapshot_pace, "pause_after", rest)
     monkeypatch.setattr(snapshots, "SLICE_KEYS", 100)
 
     async def scenario() -> None:
@@ -244,6 +246,76 @@ def test_snapshot_is_taken_when_the_log_is_large(
     run(scenario())
 
 
+def snapshot_times(cluster, monkeypatch) -> list[float]:
+    """Return a list that gets the time at which each snapshot of ordinary keys begins."""
+    times: list[float] = []
+    for node in cluster.nodes.values():
+
+        def begin(real=node.storage.begin_snapshot):
+            times.append(runtime.monotonic())
+            return real()
+
+        monkeypatch.setattr(node.storage, "begin_snapshot", begin)
+    return times
+
+
+@pytest.mark.parametrize("has_clients", [True, False])
+def test_owners_with_clients_begin_a_requested_snapshot_in_turn(tmp_path, monkeypatch, has_clients):
+    # In virtual time, requests take no time, so a node would not notice those on the fast path.
+    monkeypatch.setenv("DYNAMO_RAY_NATIVE", "0")
+    monkeypatch.setattr(health_driver, "busy_time_s", lambda *_: runtime.monotonic() / 10)
+
+    async def scenario() -> None:
+        async with Loopback(tmp_path, 3, 1, Settings(partitions=2)) as cluster:
+            client, times = await cluster.connect(), snapshot_times(cluster, monkeypatch)
+            for _ in range(20):
+                await client.put("key", b"", w=3)
+                await asyncio.sleep(0.02)
+            await asyncio.sleep(0 if has_clients else 3)
+            taken = await asyncio.gather(*(one.snapshot() for one in cluster.nodes.values()))
+            assert [one["records"] for one in taken] == [1, 1, 1]
+            assert [b - a > 0.2 for a, b in pairwise(times)] == [has_clients] * 2
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("cause", ["age", "size"])
+def test_automatic_snapshots_of_owners_drift_apart(tmp_path, monkeypatch, cause):
+    monkeypatch.setattr(durable_log, "SNAPSHOT_BYTES", 1_000_000 if cause == "size" else 1 << 30)
+    settings = Settings(partitions=2, times=Times(snapshot_s=25.0 if cause == "age" else 3600.0))
+
+    async def scenario() -> None:
+        async with Loopback(tmp_path, 3, 1, settings) as cluster:
+            client, times = await cluster.connect(), snapshot_times(cluster, monkeypatch)
+            for _ in range(52):
+                await client.put("key", os.urandom(20_000), w=3)
+                await asyncio.sleep(0.5)
+            assert len(times) == 3 and all(b - a > 0.4 for a, b in pairwise(times))
+
+    run(scenario())
+
+
+@pytest.mark.skipif(not os.path.isdir("/proc/self/fd"), reason="needs /proc")
+def test_deleted_segments_are_freed_only_once_appends_go_on(tmp_path, monkeypatch):
+    def deleted_but_open() -> list[str]:
+        paths = map(os.path.realpath, Path("/proc/self/fd").iterdir())
+        return [one for one in paths if str(tmp_path) in one and one.endswith("dynr (deleted)")]
+
+    async def scenario() -> None:
+        async with Loopback(tmp_path, nodes=1, coordinators=1, settings=ONE) as cluster:
+            client, node, seen = await cluster.connect(), cluster.nodes["n1"], []
+            real = node.storage.cut_log
+            monkeypatch.setattr(
+                node.storage, "cut_log", lambda: real() and seen.extend(deleted_but_open())
+            )
+            await client.put("key", b"")
+            await node.snapshot()
+            await asyncio.sleep(300)
+            assert seen and not deleted_but_open()
+
+    run(scenario())
+
+
 def test_old_log_segment_is_deleted_only_once_its_puts_can_no_longer_be_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -325,7 +397,7 @@ def test_closing_node_discards_snapshot_and_waits_for_its_thread(
 
     monkeypatch.setattr(SnapshotWriter, "abandon", abandon_slowly)
     if when == "resting":
-        monkeypatch.setattr(snapshots, "pause_after", lambda took_s, share: 30.0)
+        monkeypatch.setattr(snapshot_pace, "pause_after", lambda took_s, share: 30.0)
     else:
         monkeypatch.setattr(snapshots.SnapshotTask, "_pause", lambda task: rest(0.05))
 
