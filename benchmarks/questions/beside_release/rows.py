@@ -16,6 +16,8 @@ class Row(StrEnum):
     PUT_MANY = "put_many of 1000 keys, ms"
     HEALTHY_P99 = "healthy p99, ms"
     HEALTHY = "healthy p99.9, ms"
+    SNAPSHOT = "p99 during snapshots, ms"
+    BACKUP = "p99 during backups, ms"
     KILL = "p99.9 after a kill, ms"
     HANG = "p99.9 in a hang, ms"
     IDLE = "idle processor time, % of a core"

@@ -10,7 +10,7 @@ from statistics import fmean, median, stdev
 from benchmarks.harness.report import number, times
 from benchmarks.questions.beside_release.rows import Row
 
-# The 99.9th percentile of Student's t, by the number of rounds. Chance then marks one of sixteen
+# The 99.9th percentile of Student's t, by the number of rounds. Chance then marks one of eighteen
 # rows in under 2 % of the runs.
 T_BY_ROUNDS = {4: 10.215, 6: 5.893, 8: 4.785, 10: 4.297, 12: 4.025}
 

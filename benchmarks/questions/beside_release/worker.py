@@ -17,6 +17,7 @@ import uvloop
 
 import dynamo_ray
 from benchmarks.harness import workloads
+from benchmarks.harness.checkout import worker_of
 from benchmarks.harness.client_contestant import Served
 from benchmarks.harness.faults import HUNG, KILLED, Fault, run_with
 from benchmarks.harness.processes import anonymous_bytes, ended_children_s, family, taken_s
@@ -108,6 +109,12 @@ def _on_schedule(cluster: dynamo_ray.Cluster, store: Dynamo, keys: list[bytes]) 
     yield Row.PUT, median(healthy.puts_s) * 1e6
     yield Row.HEALTHY_P99, _tail_ms(healthy, 990)
     yield Row.HEALTHY, _tail_ms(healthy, 999)
+    with worker_of(sys.executable, f"{__package__}.jobs") as ask:
+        ask(NAME)
+        for row in Row.SNAPSHOT, Row.BACKUP:
+            ask(row.name.lower())
+            yield row, _tail_ms(run(None), 990)
+            ask("stop")
     yield Row.RESTART, _restart_s(cluster)
     store.wait_until_healthy()
     yield Row.HANG, _tail_ms(run(Fault("node", HUNG)), 999)
