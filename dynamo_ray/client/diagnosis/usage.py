@@ -75,6 +75,10 @@ async def measure_usage(session: Session, prefix: bytes, timeout_s: float) -> Us
     ends_at, failed, busy = loop.time() + timeout_s, dict[str, Reply | None](), set[str]()
     backoff = Backoff(*BUSY_PAUSES_S, runtime.rng(), jitter=(0.5, 1.5))
 
+    def may_reconnect() -> bool:
+        """Return whether a load balancer may still get a coordinator within the time-out."""
+        return session.redialling.is_active and not session.is_connected and loop.time() < ends_at
+
     async def ask(name: str, partitions: list[int], within_s: float) -> None:
         request = prefix, starts, partitions, int(1000 * within_s), count.behind_at(name)
         reply = await relay(session, name, USAGE, request, within_s + ANSWER_S)
@@ -82,7 +86,7 @@ async def measure_usage(session: Session, prefix: bytes, timeout_s: float) -> Us
             count.add(name, reply[1])
         elif reply is not None and reply[0] == Refused.KIND and reply[1][0] == Code.OVERLOADED:
             busy.add(name)
-        else:
+        elif reply is not None or not may_reconnect():
             failed[name] = reply
 
     while (shares := count.shares(failed)) and (
