@@ -321,8 +321,13 @@ class Replay:
         if self._content(number) is None:
             self._unreadable_segment(number)
             return
-        self.segments.append(Segment(number, self.found.position + 1))
-        if self._log_end is None or number <= self._log_end.segment:
+        is_recorded = self._log_end is not None and number <= self._log_end.segment
+        if is_recorded and self._is_unused(number):
+            # Once a new segment follows, this file would pass for an interrupted creation.
+            self._file_changes.append(partial(quarantine.move, self._disk, path))
+        else:
+            self.segments.append(Segment(number, self.found.position + 1))
+        if self._log_end is None or is_recorded:
             text = f"log segment {number} has no valid header and no valid frames"
             self._damage(path, WHOLE_FILE, text, NODE)
         elif self._length(number) > SEGMENT_BYTES:

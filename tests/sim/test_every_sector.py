@@ -41,19 +41,20 @@ def check_all(what: str, cases: Iterable[Any], check: Callable[[Any], int | None
 # The arguments of `Directory`: the seed, its node's end, the durability and the snapshots.
 FIRST = [(1, "closed", "written", 1), (3, "rebooted", "synced", 2)]
 FAILED_WRITE = (8, "killed", "written", 0, 16, 11)  # also the frames, and where a write fails
+MEMORY = (7, "closed", "memory", 2)  # with this durability, each start begins a segment
 MORE = [
     (2, "killed", "written", 0),
     (4, "rebooted", "written", 1),
     (5, "closed", "synced", 0),
     (6, "killed", "synced", 1),
-    (7, "closed", "memory", 2),
+    MEMORY,
 ]
 
 
 @pytest.mark.parametrize(
     ("made", "block"),
     [
-        *(pytest.param(one, 1024, marks=extended) for one in (*FIRST, FAILED_WRITE)),
+        *(pytest.param(one, 1024, marks=extended) for one in (*FIRST, FAILED_WRITE, MEMORY)),
         *(pytest.param(one, 512, marks=slow) for one in (*FIRST, FAILED_WRITE, *MORE)),
     ],
     ids=str,
