@@ -22,4 +22,4 @@ def if_imported(name: str) -> Any:
 
 @atexit.register
 def _keep_imported() -> None:
-    _kept.update({name: if_imported(name) for name in ("numpy", "pyarrow")})
+    _kept.update({name: one for name in ("numpy", "pyarrow") if (one := if_imported(name))})

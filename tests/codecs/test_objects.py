@@ -274,3 +274,12 @@ def test_codec_for_builtin_types_does_not_import_numpy_pyarrow_or_pydantic() -> 
         "c.decode(c.encode([{1}])); assert not {'numpy', 'pyarrow', 'pydantic'} & set(sys.modules)"
     )
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+
+
+def test_exit_handler_can_read_the_first_array_of_its_program() -> None:
+    program = (
+        f"import atexit; atexit.register(lambda: print(c.decode({bytes(encode(np.arange(3)))!r})));"
+        "import dynamo_ray; c = dynamo_ray.codec('objects')"
+    )
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, timeout=60)
+    assert (done.stdout, done.stderr) == (b"[0 1 2]\n", b"")
