@@ -17,6 +17,7 @@ from dynamo_ray.server.node.health_driver import HealthDriver
 
 MAX_STARTS = 64
 MAX_COUNTS = 4
+MAX_IMPATIENT_COUNTS = 64  # a client of release 0.10 fails instead of asking again
 MAX_COUNT_S = 1.0  # after which the client gets what has been counted, and asks for the rest
 BUSY = int(Code.OVERLOADED), "too many others count this node's keys; try again later"
 MALFORMED = int(Code.BAD_REQUEST), "a request for usage is malformed; fix the client that sent it"
@@ -32,7 +33,7 @@ class UsageDriver:
     def on_request(self, connection: Any, call: int, fields: list[Any]) -> None:
         if not _is_valid(fields, self._member):
             reply_to(connection, call, Refused.KIND, MALFORMED)
-        elif len(self._counts) >= MAX_COUNTS:
+        elif len(self._counts) >= (MAX_COUNTS if len(fields) > 4 else MAX_IMPATIENT_COUNTS):
             reply_to(connection, call, Refused.KIND, BUSY)
         else:
             self._counts.append((connection, self._slices(connection, call, fields)))
