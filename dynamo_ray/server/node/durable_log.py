@@ -25,6 +25,7 @@ from dynamo_ray.storage.log import list_segments, segment_path
 from dynamo_ray.storage.recovered import Recovery
 from dynamo_ray.storage.snapshot import SnapshotWriter
 from dynamo_ray.storage.store import Store
+from dynamo_ray.wire.open_files import shortage
 
 SNAPSHOT_BYTES = 64 * 1024 * 1024
 MAX_OPEN = 100
@@ -211,6 +212,8 @@ class DurableLog:
         with suppress(StorageError, OSError):
             for number in list_segments(self.disk)[:MAX_OPEN]:
                 files.append(self.disk.opened(segment_path(number)))
+                if shortage(files[-1].fd):  # the remaining descriptors are for writing
+                    return files[:-1]
         return files
 
     def on_snapshot(self, taken: SnapshotWriter) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import resource
 from collections.abc import Callable
 from itertools import pairwise
 from pathlib import Path
@@ -312,6 +313,27 @@ def test_deleted_segments_are_freed_only_once_appends_go_on(tmp_path, monkeypatc
             await node.snapshot()
             await asyncio.sleep(300)
             assert seen and not deleted_but_open()
+
+    run(scenario())
+
+
+@pytest.mark.skipif(not os.path.isdir("/proc/self/fd"), reason="needs /proc")
+def test_open_segments_leave_descriptors_for_the_other_files(tmp_path):
+    async def scenario() -> None:
+        async with Loopback(tmp_path, nodes=1, coordinators=1, settings=ONE) as cluster:
+            client, node = await cluster.connect(), cluster.nodes["n1"]
+            for _ in range(90):
+                await client.put("key", b"")
+                await node.log.run(node.storage.store._ready.rotate)
+            limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+            in_use = len(os.listdir("/proc/self/fd"))
+            resource.setrlimit(resource.RLIMIT_NOFILE, (in_use + 64, limits[1]))
+            try:
+                segments = node.storage.open_segments()
+                others = [node.storage.disk.opened("IDENTITY") for _ in range(5)]
+            finally:
+                resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+            assert segments and others
 
     run(scenario())
 
