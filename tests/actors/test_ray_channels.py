@@ -12,8 +12,10 @@ from dynamo_ray.actors.hosting import _Caller
 from dynamo_ray.actors.ray_channels import RayChannel
 from dynamo_ray.core.coordination.activity import ClientName
 from dynamo_ray.core.messages.encoding import to_fields
+from dynamo_ray.core.messages.kinds import NAME
 from dynamo_ray.core.messages.messages import ClientGet
 from dynamo_ray.core.messages.options import RequestOptions
+from dynamo_ray.core.messages.watches import ClientPoll
 from dynamo_ray.wire.keys import PEER
 from dynamo_ray.wire.options import ignore
 from tests.support.loopback import Loopback, run
@@ -73,5 +75,18 @@ def test_activity_tells_clients_apart_by_their_names(tmp_path, clock):
                 channel.call(ClientGet.KIND, get, ignore, ignore)
             found = [(one.client, one.reads_per_s) for one in (await sampling).clients]
             assert found == [(names[0], 2), (names[1], 1)]
+
+    run(scenario())
+
+
+def test_poll_of_a_named_client_does_not_hold_a_thread_of_the_actor(tmp_path, monkeypatch):
+    async def scenario():
+        async with Loopback(tmp_path, 3, 1) as cluster:
+            server, holds = cluster.coordinators["c1"], []
+            monkeypatch.setattr(server.watches, "ask", lambda *_, may_hold: holds.append(may_hold))
+            poll = 1 << 50, *to_fields(ClientPoll(bytes(16), 1, True, [b"k"], [1]))
+            for kind, fields in (NAME, ClientName("web", 7)), (ClientPoll.KIND, poll):
+                server.handle(_Caller(PEER, 1 << 50, Future()), 1 << 50, kind, list(fields))
+            assert holds == [False]
 
     run(scenario())

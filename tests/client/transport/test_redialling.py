@@ -113,3 +113,15 @@ def test_usage_without_a_coordinator_does_not_blame_an_old_release(tmp_path):
                 await client.usage()
 
     run(scenario())
+
+
+def test_usage_waits_beyond_a_round_for_the_next_coordinator(tmp_path):
+    async def scenario():
+        async with behind_balancer(tmp_path) as (cluster, client, backends):
+            await cluster.kill_coordinator("c1")
+            counting = asyncio.create_task(client.usage(timeout_s=10))
+            await runtime.sleep(6)
+            del backends[0]
+            assert (await counting).keys == 1
+
+    run(scenario())

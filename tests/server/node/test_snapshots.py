@@ -280,6 +280,30 @@ def test_owners_with_clients_begin_a_requested_snapshot_in_turn(tmp_path, monkey
     run(scenario())
 
 
+@pytest.mark.parametrize("is_tight", [False, True])
+def test_node_with_a_tight_disk_does_not_wait_for_its_turn(tmp_path, monkeypatch, is_tight):
+    async def scenario() -> None:
+        async with Loopback(tmp_path, 1, 1, ONE) as cluster:
+            node, times = cluster.nodes["n1"], snapshot_times(cluster, monkeypatch)
+            scheduler, began = node.housekeeping._snapshots, runtime.monotonic()
+            monkeypatch.setattr(scheduler, "is_tight", lambda: is_tight)
+            scheduler.turn, scheduler.idle_time.share = snapshot_pace.Turn(4, 5), 0.5
+            await node.snapshot()
+            assert (times[0] - began < 0.5) == is_tight
+
+    run(scenario())
+
+
+def test_nodes_know_how_many_share_their_machine(tmp_path):
+    async def scenario() -> None:
+        async with Loopback(tmp_path, 3, 1, Settings(partitions=2)) as cluster:
+            await asyncio.sleep(2)
+            idle_times = [one.node.background.idle_time for one in cluster.nodes.values()]
+            assert [one.nodes_on_host for one in idle_times] == [3, 3, 3]
+
+    run(scenario())
+
+
 @pytest.mark.parametrize("cause", ["age", "size"])
 def test_automatic_snapshots_of_owners_drift_apart(tmp_path, monkeypatch, cause):
     monkeypatch.setattr(durable_log, "SNAPSHOT_BYTES", 1_000_000 if cause == "size" else 1 << 30)
