@@ -54,6 +54,7 @@ def isolated(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 def short_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the connect timeout, for a test in which no attempt has to succeed."""
     monkeypatch.setattr(connecting.sessions, "CONNECT_S", SOON_S)
+    monkeypatch.setattr(connecting.sessions, "CROWD_S", SOON_S)
 
 
 @pytest.fixture

@@ -79,7 +79,7 @@ class Cluster:
         # The fast path reports latencies only at each tick, so keep the first estimate on both.
         self.server.coordinator.speculation.lateness.on_answer = ignore
         self.suspected: frozenset[bytes] = frozenset()
-        self.server.detector = SimpleNamespace(is_long_silent=lambda node, now: False)
+        self.server.detector = SimpleNamespace(is_long_silent=lambda node, now: False, beat_s=0.1)
         self.answers: list[tuple[int, Any]] = []
         # All messages sent to nodes, without their call ids and deadlines.
         self.said: list[tuple[bytes, bytes]] = []
