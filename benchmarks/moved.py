@@ -1,6 +1,6 @@
 """Keeps the commands and imports that earlier releases documented working.
 
-It does not use dynamo_ray.moved, because `--against` imports this package with older releases.
+It does not use the hook of dynamo_ray, because `--against` imports this package with old releases.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ from __future__ import annotations
 import os as _os
 from typing import TYPE_CHECKING
 
-from dynamo_ray import moved
+from dynamo_ray._compat import moved
 from dynamo_ray.core import release
 from dynamo_ray.process.lazy_imports import names_from
 

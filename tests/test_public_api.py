@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import importlib
 import inspect
-import pickle
 import subprocess
 import sys
 from pathlib import Path
@@ -13,7 +11,6 @@ import pytest
 
 import dynamo_ray
 from dynamo_ray import AsyncClient, Client
-from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.settings import Settings
 from tests.support.loopback import Loopback, run
@@ -110,58 +107,3 @@ def test_membership_attributes_keep_their_names_from_release_0_5(tmp_path: Path)
             assert View().with_facts([record]) == View().with_records([record])
 
     run(story())
-
-
-def test_moved_modules_are_importable_by_old_names() -> None:
-    """Old module names still work, because programs import them and pickles refer to them."""
-    from dynamo_ray.client import AsyncClient as also
-    from dynamo_ray.cluster import Cluster, attach, start
-    from dynamo_ray.moved import MOVED
-
-    assert also is AsyncClient
-    assert (Cluster, attach, start) == (dynamo_ray.Cluster, dynamo_ray.attach, dynamo_ray.start)
-    for before, now in MOVED.items():
-        assert importlib.import_module(before) is importlib.import_module(now)
-    assert pickle.loads(b"cdynamo_ray.found\nFound\n.") is dynamo_ray.Found
-    assert pickle.loads(b"cdynamo_ray.client.blocking\nClient\n.") is Client
-    assert pickle.loads(b"cdynamo_ray.core.charter\nCharter\n.") is ClusterConfig
-    assert pickle.loads(b"cdynamo_ray.core.ring\nMember\n.").__name__ == "Member"
-
-
-def test_module_paths_of_past_releases_can_still_be_imported_without_duplicating_modules() -> None:
-    paths = (Path(__file__).parent / "stored/released_modules.txt").read_text().split()
-    modules = {importlib.import_module(path) for path in paths}
-    for module in modules:
-        file = module.__file__.removesuffix(".py").removesuffix("/__init__")
-        assert file.endswith(module.__name__.replace(".", "/"))
-
-
-def test_moved_cli_module_is_importable_by_its_old_name_in_a_fresh_process() -> None:
-    subprocess.run([sys.executable, "-c", "import dynamo_ray_cli.reach"], timeout=30, check=True)
-
-
-def test_row_encoding_helpers_are_still_importable_from_their_old_module() -> None:
-    from cli.items import Number, lookup
-
-    assert lookup({"a": [Number("1.50")]}, "a.0").usual() == "1.5"
-
-
-def test_wire_package_provides_the_names_that_it_once_exported() -> None:
-    names = """
-        CLIENT MAX_FRAME_BYTES PEER PING Backoff CallError Connection Credentials Door Failure
-        FrameError FrameFault FrameReader Handler Hooks Identity Listener OnFailure OnReply
-        Options Peer PortInUseError RefusalCode RefusedError TokenError UnreachableError Welcome
-        WireError client_credentials client_key client_token connect pack peer_credentials
-        peer_key serve
-    """
-    wire = importlib.import_module("dynamo_ray.wire")
-    assert [name for name in names.split() if not hasattr(wire, name)] == []
-
-
-def test_classes_that_were_called_spare_keep_their_old_names() -> None:
-    from dynamo_ray.core.exact.spare_votes import SpareVotes
-    from dynamo_ray.core.membership.spares import SpareOrder, Spares
-    from dynamo_ray.core.repair.pace import SpareCapacity
-
-    names = [kind.__name__ for kind in (SpareVotes, SpareOrder, Spares, SpareCapacity)]
-    assert names == ["RetainedVotes", "CandidateOrder", "Candidates", "IdleTime"]

@@ -33,8 +33,10 @@ RAY_INTERNALS, RAY_OPTIONS = "ray_compat.ray_internals", "ray_compat.ray_options
 SYSTEM = {GREEN, WORKER_THREAD, MEMORY, "process.forks", "process.subprocesses"}
 PROFILES = {"profiles", "profiles.restarts"}
 # Each module of these packages is a layer, as is each package in core/.
-DIVIDED = {"process", "ray_compat"}
-LAYERS |= {name: set() for name in (*DIVIDED, GREEN, MEMORY, LAZY_IMPORTS, RAY_OPTIONS, "moved")}
+DIVIDED = {"process", "_compat", "ray_compat"}
+LAYERS |= {
+    name: set() for name in (*DIVIDED, GREEN, MEMORY, LAZY_IMPORTS, RAY_OPTIONS, "_compat.moved")
+}
 LAYERS["ray_compat.setup_worker"] = set()  # a script
 LAYERS |= {
     RUNTIME: SYSTEM,

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from dynamo_ray.moved import MOVED
+from dynamo_ray._compat.moved import MOVED
 from tests.architecture.layers import (
     EXTERNAL,
     LAYERS,
@@ -88,7 +88,7 @@ def layers(module: Module) -> Complaints:
         return
     allowed = {None, module.layer, *LAYERS[module.layer], *REGISTRATIONS.get(module.path, ())}
     if module.path.endswith("__init__.py"):
-        allowed.add("moved")
+        allowed.add("_compat.moved")
     for line, name in module.imports:
         if layer_of(name) not in allowed:
             yield line, f"{module.layer} may not import {layer_of(name)} ({name})"

@@ -1,5 +1,5 @@
 """The blocking client, which wraps the asynchronous one."""
 
-from dynamo_ray.moved import keep_names
+from dynamo_ray._compat.moved import keep_names
 
 keep_names(__name__, "client")

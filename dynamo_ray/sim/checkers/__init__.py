@@ -1,5 +1,5 @@
 """The history of a simulated run, and the checkers that judge it."""
 
-from dynamo_ray.moved import keep_names
+from dynamo_ray._compat.moved import keep_names
 
 keep_names(__name__, "ordinary_keys")

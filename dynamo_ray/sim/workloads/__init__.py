@@ -1,5 +1,5 @@
 """The clients of a simulated run, and their random operations."""
 
-from dynamo_ray.moved import keep_names
+from dynamo_ray._compat.moved import keep_names
 
 keep_names(__name__, "ordinary_keys")

@@ -1,0 +1,1 @@
+"""What exists only for earlier releases of dynamo_ray, and for other versions of Ray."""

@@ -1,0 +1,126 @@
+"""Keeps the module paths of earlier releases importable, for programs and pickles.
+
+An import hook looks each path up in moved_modules.txt, and returns the module from its new place.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Sequence
+from importlib import import_module
+from importlib.machinery import ModuleSpec, PathFinder
+from importlib.util import find_spec
+from types import CodeType, ModuleType
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from importlib.abc import Loader
+else:
+    Loader = object  # importlib.abc takes as long to import as the rest of `import dynamo_ray`
+
+# The old and new names of classes. A module also has such a class under its old name once it has
+# been imported by an old path.
+_RENAMED = {
+    "Call": "PreparedCall",
+    "Charter": "ClusterConfig",
+    "Door": "ListenerConfig",
+    "Lasting": "Stub",
+    "SpareCapacity": "IdleTime",
+    "SpareOrder": "CandidateOrder",
+    "SpareVotes": "RetainedVotes",
+    "Spares": "Candidates",
+}
+
+
+def _read_table() -> dict[str, str]:
+    # Unlike `open`, the loader also reads from a zip file.
+    loader: Any = __spec__.loader
+    text = loader.get_data(os.path.join(os.path.dirname(__file__), "moved_modules.txt")).decode()
+    return dict(line.split() for line in text.splitlines() if not line.startswith("#"))
+
+
+MOVED = _read_table()
+
+
+def _new_path(path: str) -> str | None:
+    """Return the current path of a module that has moved, alone or with a package above it."""
+    package, _, name = path.rpartition(".")
+    if package == "cli" and "cli.interrupts" in sys.modules:  # ours, in a checkout
+        return MOVED.get(f"dynamo_ray_{path}", "").removeprefix("dynamo_ray_")
+    if not package.startswith("dynamo_ray"):
+        return None
+    if path in MOVED:
+        return MOVED[path]
+    new_package = _new_path(package)
+    return f"{new_package}.{name}" if new_package else None
+
+
+class Moved(Loader):
+    """An import hook that redirects a module's path in earlier releases to its current path."""
+
+    def find_spec(
+        self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        new = _new_path(name)
+        return ModuleSpec(name, self, loader_state=new) if new and find_spec(new) else None
+
+    def get_code(self, name: str) -> CodeType:
+        """Return code that runs a moved module, since older releases call `python -m OLD_PATH`."""
+        run = f"import runpy; runpy.run_module({_new_path(name)!r}, run_name='__main__')"
+        return compile(run, name, "exec")
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        assert module.__spec__ is not None
+        sys.modules[module.__name__] = moved = import_module(module.__spec__.loader_state)
+        if any(path.startswith(f"{module.__name__}.") for path in MOVED):
+            keep_submodules(module.__name__)
+        for old, new in _RENAMED.items():
+            if new in vars(moved):
+                vars(moved).setdefault(old, vars(moved)[new])
+
+
+def keep_submodules(package: str) -> None:
+    """Keep the former submodules of `package` importable, even if it has become a plain module.
+
+    `from package import old` looks for the submodule under the package's current path, which the
+    table does not list. So the package gets a `__getattr__` that tries the old path.
+    """
+    names = vars(sys.modules[package])
+    names.setdefault("__path__", [])
+    earlier = names.get("__getattr__")
+
+    def get(name: str) -> Any:
+        old = f"{package}.{name}"
+        if old in MOVED and PathFinder.find_spec(name, names["__path__"]) is None:
+            return import_module(old)
+        if earlier is None:
+            raise AttributeError(f"module {names['__name__']!r} has no attribute {name!r}")
+        return earlier(name)
+
+    names["__getattr__"] = get
+
+
+def keep_names(package: str, *modules: str) -> None:
+    """Keep old imports working: look up names missing from `package` in the given submodules."""
+
+    def get(name: str) -> Any:
+        # `from package import submodule` asks here first, and must not load the other modules.
+        if not name.startswith("__") and find_spec(f"{package}.{name}") is None:
+            for module in modules:
+                names = vars(import_module(f"{package}.{module}"))
+                for one in (name, _RENAMED.get(name, name)):
+                    if one in names:
+                        return names[one]
+        raise AttributeError(f"module {package!r} has no attribute {name!r}")
+
+    vars(sys.modules[package])["__getattr__"] = get
+
+
+def remember() -> None:
+    """Put the import hook for renamed modules first in sys.meta_path, so no module loads twice."""
+    if not any(isinstance(one, Moved) for one in sys.meta_path):
+        sys.meta_path.insert(0, Moved())
