@@ -23,6 +23,7 @@ from typing import Any
 import ray
 
 from dynamo_ray import steps
+from dynamo_ray._compat import ray_internals
 from dynamo_ray.actors import briefing, identity, placement, pool_setting, scheduling
 from dynamo_ray.actors.actor_stub import KEEPER, restartable
 from dynamo_ray.actors.keeper import roster
@@ -50,7 +51,6 @@ from dynamo_ray.errors import (
     StepFailedError,
 )
 from dynamo_ray.profiles.lookup import SilentClusterError
-from dynamo_ray.ray_compat import ray_internals
 from dynamo_ray.server.node.recovery_progress import describe_recovery
 from dynamo_ray.wire.keys import client_token
 

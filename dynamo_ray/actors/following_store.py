@@ -10,9 +10,9 @@ from dataclasses import astuple
 
 import msgpack
 
+from dynamo_ray._compat import ray_internals
 from dynamo_ray.core.following.journal import Journal, journal_from
 from dynamo_ray.core.following.setting import Following
-from dynamo_ray.ray_compat import ray_internals
 
 NAMESPACE = b"dynamo_ray/following"
 

@@ -27,6 +27,8 @@ from typing import Any
 
 import ray
 
+from dynamo_ray._compat import ray_internals
+from dynamo_ray._compat.ray_internals import FALLBACK_STRATEGY, ActorRecord, has
 from dynamo_ray.actors import disk_names, scheduling
 from dynamo_ray.actors.ray_cluster import head
 from dynamo_ray.actors.replies import replies
@@ -45,8 +47,6 @@ from dynamo_ray.core.membership.machines import (
 )
 from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.errors import DataDirectoryError, DynamoError, StepFailedError
-from dynamo_ray.ray_compat import ray_internals
-from dynamo_ray.ray_compat.ray_internals import FALLBACK_STRATEGY, ActorRecord, has
 from dynamo_ray.server.host import cores
 
 LOOPBACK = "127.0.0.1"

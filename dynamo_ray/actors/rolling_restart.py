@@ -19,6 +19,7 @@ from typing import Any
 
 import ray
 
+from dynamo_ray._compat import ray_internals
 from dynamo_ray.actors import fleet, placement, pool, rate_limits, release_check, scheduling
 from dynamo_ray.actors.fleet import COORDINATOR, NODE, ClusterInfo
 from dynamo_ray.actors.keeper import roster
@@ -39,7 +40,6 @@ from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.core.setting_changes import rate_limits_of, with_values
 from dynamo_ray.core.settings import settings_from
 from dynamo_ray.errors import ClusterNotFoundError, StepFailedError
-from dynamo_ray.ray_compat import ray_internals
 
 ANSWER_S = 5.0
 # Extra time for a live member to report its release, which is slow on a busy machine.

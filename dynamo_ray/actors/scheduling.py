@@ -14,8 +14,8 @@ from typing import Any, TypeVar
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from dynamo_ray._compat import ray_internals
 from dynamo_ray.errors import StepFailedError
-from dynamo_ray.ray_compat import ray_internals
 
 T = TypeVar("T")
 Where = Mapping[str, Any]

@@ -10,6 +10,7 @@ import contextlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, Unpack, overload
 
+from dynamo_ray._compat.old_names import with_old_names
 from dynamo_ray.client.add_ons import AsyncClientAddOns
 from dynamo_ray.client.arguments import (
     K,
@@ -30,7 +31,6 @@ from dynamo_ray.client.base import BaseClient
 from dynamo_ray.client.blocking.direct import DirectCalls
 from dynamo_ray.client.coding import BYTES, Coding, coding_of
 from dynamo_ray.client.exact.api import AsyncExactKeys
-from dynamo_ray.client.old_names import with_old_names
 from dynamo_ray.client.options import Buffer, CopyOptions, TypedCodec
 from dynamo_ray.client.overrides import restored
 from dynamo_ray.client.ranges import AsyncRange, ScanCursor, ScanOptions

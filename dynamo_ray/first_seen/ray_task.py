@@ -13,8 +13,8 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any, NamedTuple
 
+from dynamo_ray._compat import ray_internals
 from dynamo_ray.process import forks, runtime, subprocesses
-from dynamo_ray.ray_compat import ray_internals
 
 CANNOT_KNOW = "first_seen cannot recognise a rerun, which would find its own keys seen, because "
 NO_TASK = (

@@ -14,9 +14,9 @@ import pytest
 import ray
 
 from dynamo_ray import BadRequestError
+from dynamo_ray._compat import ray_internals
 from dynamo_ray.actors import placement, scheduling
 from dynamo_ray.core.membership.machines import Machine
-from dynamo_ray.ray_compat import ray_internals
 
 ROOT = Path(__file__).resolve().parents[2]
 USES = {

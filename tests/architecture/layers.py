@@ -29,15 +29,16 @@ BASE = PURE | {"errors", "leftovers", "steps", "uris"}
 GREEN, WORKER_THREAD, MEMORY = "process.green", "process.worker_thread", "process.memory"
 RUNTIME, LAZY_IMPORTS = "process.runtime", "process.lazy_imports"
 LEASES, MOUNTS = "process.leases", "process.mounts"
-RAY_INTERNALS, RAY_OPTIONS = "ray_compat.ray_internals", "ray_compat.ray_options"
+RAY_INTERNALS, RAY_OPTIONS = "_compat.ray_internals", "_compat.ray_options"
 SYSTEM = {GREEN, WORKER_THREAD, MEMORY, "process.forks", "process.subprocesses"}
 PROFILES = {"profiles", "profiles.restarts"}
 # Each module of these packages is a layer, as is each package in core/.
-DIVIDED = {"process", "_compat", "ray_compat"}
+DIVIDED = {"process", "_compat"}
 LAYERS |= {
     name: set() for name in (*DIVIDED, GREEN, MEMORY, LAZY_IMPORTS, RAY_OPTIONS, "_compat.moved")
 }
-LAYERS["ray_compat.setup_worker"] = set()  # a script
+LAYERS["_compat.setup_worker"] = set()  # a script
+LAYERS["_compat.old_names"] = set()
 LAYERS |= {
     RUNTIME: SYSTEM,
     WORKER_THREAD: {GREEN},
@@ -67,7 +68,7 @@ LAYERS |= {
     | SYSTEM
     | BASE,
     "client": {"native", "wire", "codecs", "codecs.add_ons", "resolvers"}
-    | {LAZY_IMPORTS, RUNTIME, RAY_INTERNALS}
+    | {LAZY_IMPORTS, RUNTIME, RAY_INTERNALS, "_compat.old_names"}
     | SYSTEM
     | BASE,
     "sim.virtual": {"server", "client", "wire", "storage", "native", RUNTIME} | BASE,

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import ray
 
+from dynamo_ray._compat import ray_internals
 from dynamo_ray.actors import fleet, following_store, placement, pool, scheduling
 from dynamo_ray.actors.fleet import COORDINATOR, NODE, ClusterInfo
 from dynamo_ray.actors.following import NodeChanger
@@ -30,7 +31,6 @@ from dynamo_ray.core.keeper.keeper import Action, Keeper, RequestMachines
 from dynamo_ray.core.keeper.observation import KEEPER_ACTOR, Actor, Death, Observation, Survey
 from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.core.membership.slots import placed
-from dynamo_ray.ray_compat import ray_internals
 
 if TYPE_CHECKING:
     from dynamo_ray.server.member import Member

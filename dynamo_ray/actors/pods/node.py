@@ -12,6 +12,7 @@ from typing import Any
 
 import ray
 
+from dynamo_ray._compat import ray_internals
 from dynamo_ray.actors.hosting import HostedServer
 from dynamo_ray.actors.placement import TASK_S
 from dynamo_ray.actors.pods import risks
@@ -21,7 +22,6 @@ from dynamo_ray.core.membership.sites import SPILLING
 from dynamo_ray.process.polling import follow_changes
 from dynamo_ray.profiles.files import NODES, home
 from dynamo_ray.profiles.pod import BEAT_S, Pod, pod_of
-from dynamo_ray.ray_compat import ray_internals
 from dynamo_ray.server.ray_worker import RAYLET, takes_spills
 from dynamo_ray.storage.disk import LOCK, disk_at
 from dynamo_ray.storage.errors import StorageError

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from typing import Any
 
+from dynamo_ray._compat.ray_options import IMPLICIT, StartOptions
 from dynamo_ray.actors import identity
 from dynamo_ray.actors.ray_cluster import joining, local_ray
 from dynamo_ray.actors.ray_cluster.process_state import check_process, is_connected, wanted_address
@@ -16,7 +17,6 @@ from dynamo_ray.errors import BadRequestError, ClusterNotFoundError, WrongTypeEr
 from dynamo_ray.profiles.files import LOCAL_ADDRESS, load_profile
 from dynamo_ray.profiles.lookup import OtherClusterError, is_kept, missing, mount_missing, similar
 from dynamo_ray.profiles.other_machines import is_out_of_reach, other_machine
-from dynamo_ray.ray_compat.ray_options import IMPLICIT, StartOptions
 
 # The options with which `start` or `attach` last joined Ray, as text, by the id of that driver.
 _applied: dict[str, dict[str, str]] = {}

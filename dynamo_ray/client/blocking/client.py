@@ -9,6 +9,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Generic, Literal, Unpack, overload
 
+from dynamo_ray._compat.old_names import with_old_names
 from dynamo_ray.client.add_ons import ClientAddOns
 from dynamo_ray.client.arguments import (
     K,
@@ -35,7 +36,6 @@ from dynamo_ray.client.coding import BYTES, coding_of
 from dynamo_ray.client.exact.api import ExactKeys
 from dynamo_ray.client.lazy_connections import MIN_CONNECT_S as MIN_CONNECT_S
 from dynamo_ray.client.lazy_connections import Opener, not_connected_error
-from dynamo_ray.client.old_names import with_old_names
 from dynamo_ray.client.options import (
     Buffer,
     CopyOptions,

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import Any, Generic, Literal, Unpack, overload
 
+from dynamo_ray._compat.old_names import with_old_names
 from dynamo_ray.client.add_ons import AsyncExactAddOns, ExactAddOns
 from dynamo_ray.client.arguments import (
     Checked,
@@ -43,7 +44,6 @@ from dynamo_ray.client.exact.lock_driver import CONNECT_S
 from dynamo_ray.client.exact.locks import AsyncLock, Lock
 from dynamo_ray.client.exact.operations import ExactResult, found_of
 from dynamo_ray.client.exact.writer import ExactWriter, refusal_of
-from dynamo_ray.client.old_names import with_old_names
 from dynamo_ray.client.options import Buffer, ExactPutManyOptions, ExactPutOptions, TimeoutOption
 from dynamo_ray.client.ranges import AsyncRange, ExactScanOptions, Range, ScanCursor
 from dynamo_ray.client.results import ExactFound, ExactWritten

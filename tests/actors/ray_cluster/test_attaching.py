@@ -16,10 +16,10 @@ from unittest.mock import patch
 import pytest
 import ray
 
+from dynamo_ray._compat import ray_options
+from dynamo_ray._compat.ray_internals import TOKENS, has
 from dynamo_ray.actors.ray_cluster import attaching, local_ray
 from dynamo_ray.errors import AuthenticationError, ClusterNotFoundError
-from dynamo_ray.ray_compat import ray_options
-from dynamo_ray.ray_compat.ray_internals import TOKENS, has
 
 # Ray takes half a minute to start on a busy machine, and `launch` may try twice.
 SLOWLY = pytest.mark.timeout(240)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from dynamo_ray._compat import ray_internals
 from dynamo_ray.actors import fleet, placement
 from dynamo_ray.actors.ray_cluster import head
 from dynamo_ray.cluster.starting import launch, preparing
@@ -11,7 +12,6 @@ from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.errors import DataDirectoryError
-from dynamo_ray.ray_compat import ray_internals
 
 ARGUMENTS = StartArguments({}, 3, (), ())
 

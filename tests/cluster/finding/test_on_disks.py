@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 import dynamo_ray
+from dynamo_ray._compat import ray_internals
 from dynamo_ray.actors import copy_updates
 from dynamo_ray.actors.fleet import ClusterInfo
 from dynamo_ray.cluster import directory
@@ -18,7 +19,6 @@ from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.secret_shares import combine, secret_id, share_of
 from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.profiles.copies import COPY_FILE, read_copy
-from dynamo_ray.ray_compat import ray_internals
 from tests.cluster.test_disks import RAY, Hosts
 
 NEW = b"\0new" * 8

@@ -1,1 +1,0 @@
-"""Compatibility with different versions of Ray. Importing these modules does not load Ray."""
