@@ -9,7 +9,8 @@ from contextlib import contextmanager
 from enum import IntEnum
 from typing import NamedTuple
 
-from dynamo_ray import errors, steps
+from dynamo_ray import errors
+from dynamo_ray.errors import steps
 
 
 class Exit(IntEnum):

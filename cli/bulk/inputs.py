@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from dynamo_ray.client.bulk_write import BulkInput, Item, Refusal
-from dynamo_ray.leftovers import OF_SYSTEMS
+from dynamo_ray.process.leftovers import OF_SYSTEMS
 from dynamo_ray.rows.encoding import DECOMPOSED, is_decomposed
 
 from .compression import plain_extension

@@ -11,7 +11,7 @@ from dataclasses import replace
 from pathlib import Path, PurePosixPath
 
 from dynamo_ray.client.bulk_write import BulkInput, Refusal
-from dynamo_ray.leftovers import is_leftover
+from dynamo_ray.process.leftovers import is_leftover
 from dynamo_ray.uris import SCHEME
 
 from ..exits import CommandError, UsageError

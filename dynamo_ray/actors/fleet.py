@@ -22,7 +22,6 @@ from typing import Any
 
 import ray
 
-from dynamo_ray import steps
 from dynamo_ray._compat import ray_internals
 from dynamo_ray.actors import briefing, identity, placement, pool_setting, scheduling
 from dynamo_ray.actors.actor_stub import KEEPER, restartable
@@ -49,6 +48,7 @@ from dynamo_ray.errors import (
     ClusterNotFoundError,
     DynamoError,
     StepFailedError,
+    steps,
 )
 from dynamo_ray.profiles.lookup import SilentClusterError
 from dynamo_ray.server.node.recovery_progress import describe_recovery

@@ -12,7 +12,6 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from dynamo_ray import steps
 from dynamo_ray.actors import fleet, pool_setting
 from dynamo_ray.actors.fleet import COORDINATOR, ClusterInfo
 from dynamo_ray.actors.keeper import roster
@@ -25,7 +24,7 @@ from dynamo_ray.core.membership.pool import (
     with_leave_records,
 )
 from dynamo_ray.core.membership.rolling import TEMP_COORDINATOR
-from dynamo_ray.errors import ClusterExistsError
+from dynamo_ray.errors import ClusterExistsError, steps
 
 ANSWER_S = 3.0
 LEAVE_S = 5.0

@@ -29,7 +29,6 @@ from itertools import accumulate, compress, groupby, repeat
 from operator import add, not_
 from typing import Any, NamedTuple
 
-from dynamo_ray import steps
 from dynamo_ray.add_ons import composite_of_root
 from dynamo_ray.admin.backup import OnProgress, accessing, verify
 from dynamo_ray.admin.backup_settings import (
@@ -88,7 +87,7 @@ from dynamo_ray.core.scan.retries import StaleRingRetries
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.dates import SKEW_MS
 from dynamo_ray.core.versions.restoring import restorer_id
-from dynamo_ray.errors import BackupRefusedError, RestoreStoppedError, UnavailableError
+from dynamo_ray.errors import BackupRefusedError, RestoreStoppedError, UnavailableError, steps
 from dynamo_ray.process import runtime
 from dynamo_ray.storage.archive import Backup
 from dynamo_ray.storage.disk import Folder

@@ -10,7 +10,6 @@ from typing import Any
 
 import pyarrow as pa
 
-from dynamo_ray import steps
 from dynamo_ray.client.arguments import value_bytes
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.bulk_write import (
@@ -25,7 +24,7 @@ from dynamo_ray.client.bulk_write import (
 from dynamo_ray.cluster.connecting import ConnectArguments, open_async
 from dynamo_ray.cluster.dataset_reading import BASIC_CODECS, JSON_ROWS, TABLE_ROWS, AnyCodec
 from dynamo_ray.codecs.add_ons import SHARED
-from dynamo_ray.errors import BadRequestError, BatchError, DynamoError, WrongTypeError
+from dynamo_ray.errors import BadRequestError, BatchError, DynamoError, WrongTypeError, steps
 from dynamo_ray.rows import catalog
 from dynamo_ray.rows.column_types import ColumnTypes, types_of
 from dynamo_ray.rows.encoding import Unreadable

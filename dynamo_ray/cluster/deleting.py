@@ -22,7 +22,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
-from dynamo_ray import actors, steps
+from dynamo_ray import actors
 from dynamo_ray.actors import identity
 from dynamo_ray.actors.disk_names import delete_name
 from dynamo_ray.actors.ray_cluster import ray_selection
@@ -43,6 +43,7 @@ from dynamo_ray.errors import (
     ClusterExistsError,
     ClusterNotFoundError,
     DataDirectoryError,
+    steps,
 )
 from dynamo_ray.profiles.copies import delete_copy
 from dynamo_ray.profiles.files import (

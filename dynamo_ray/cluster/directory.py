@@ -35,7 +35,7 @@ from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import Placement, placed
 from dynamo_ray.core.setting_changes import with_values
 from dynamo_ray.errors import DataDirectoryError, UnavailableError, parts_of, reword
-from dynamo_ray.leftovers import is_leftover
+from dynamo_ray.process.leftovers import is_leftover
 from dynamo_ray.profiles import copies, stop_marks
 from dynamo_ray.profiles.copies import Content
 from dynamo_ray.profiles.files import (

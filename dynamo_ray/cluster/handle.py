@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any, Unpack, overload
 
-from dynamo_ray import actors, steps
+from dynamo_ray import actors
 from dynamo_ray.actors import pool_setting
 from dynamo_ray.actors.ray_cluster import log_filter
 from dynamo_ray.admin.restore import ClusterInternals
@@ -39,7 +39,7 @@ from dynamo_ray.cluster.starting.start_arguments import check_no_host, coordinat
 from dynamo_ray.codecs import CodecName
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.pool import AUTO, Scaling, serving
-from dynamo_ray.errors import BadRequestError, ClusterNotFoundError, DynamoError
+from dynamo_ray.errors import BadRequestError, ClusterNotFoundError, DynamoError, steps
 from dynamo_ray.profiles import files
 from dynamo_ray.profiles.lookup import OtherClusterError
 from dynamo_ray.profiles.other_machines import is_out_of_reach, other_machine

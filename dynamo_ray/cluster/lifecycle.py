@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import cache, partial
 from typing import Any, Literal, Unpack
 
-from dynamo_ray import actors, steps
+from dynamo_ray import actors
 from dynamo_ray._compat.ray_options import AttachOptions, StartOptions
 from dynamo_ray.actors import rate_limits
 from dynamo_ray.actors.ray_cluster import address_lookup, failed_starts, ray_selection
@@ -41,7 +41,7 @@ from dynamo_ray.cluster.starting.start_rules import REFUSED, RULES, options_that
 from dynamo_ray.core.cluster_state import Act, State, refusal
 from dynamo_ray.core.membership.sites import SPILLING, UNKNOWN_ZONE
 from dynamo_ray.core.settings import Limits, Times, check_names
-from dynamo_ray.errors import ClusterExistsError, ClusterNotFoundError, WrongTypeError
+from dynamo_ray.errors import ClusterExistsError, ClusterNotFoundError, WrongTypeError, steps
 from dynamo_ray.profiles import files, locks, lookup, stop_marks
 from dynamo_ray.profiles.other_machines import check_not_elsewhere, is_out_of_reach, other_machine
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from dynamo_ray import actors, steps
+from dynamo_ray import actors
 from dynamo_ray.actors import rate_limits
 from dynamo_ray.client.arguments import bool_of, seconds_of
 from dynamo_ray.cluster.arguments import plain_list, plain_number, plain_text, short_repr
@@ -38,7 +38,13 @@ from dynamo_ray.core.membership.plan import Plan
 from dynamo_ray.core.membership.replacement import machine_for_replacement
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import Placement, placed
-from dynamo_ray.errors import BadRequestError, StepFailedError, UnavailableError, WrongTypeError
+from dynamo_ray.errors import (
+    BadRequestError,
+    StepFailedError,
+    UnavailableError,
+    WrongTypeError,
+    steps,
+)
 from dynamo_ray.profiles import files
 
 # Polling queries every member and competes with clients, so it slows down during a long wait.

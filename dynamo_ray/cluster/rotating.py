@@ -19,8 +19,8 @@ from dynamo_ray.errors import (
     BadRequestError,
     DataDirectoryError,
 )
+from dynamo_ray.errors.steps import note
 from dynamo_ray.profiles.files import CONFIG_FILE, load_profile, save_profile
-from dynamo_ray.steps import note
 from dynamo_ray.wire.keys import SECRET_BYTES, client_token, token_id
 
 MEMBERS_S = 30.0

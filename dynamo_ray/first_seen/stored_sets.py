@@ -13,11 +13,10 @@ from collections.abc import AsyncIterable, AsyncIterator
 from contextlib import suppress
 from typing import Protocol
 
-from dynamo_ray import steps
 from dynamo_ray.client.results import ExactFound, ExactWritten
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.core.exact.version_floors import has_jumped
-from dynamo_ray.errors import BadRequestError, ConditionFailedError
+from dynamo_ray.errors import BadRequestError, ConditionFailedError, steps
 from dynamo_ray.first_seen.logic import keys
 from dynamo_ray.first_seen.logic.checksums import (
     decode_record,

@@ -14,9 +14,14 @@ from typing import Any, NamedTuple, TypeVar
 
 from langgraph.store.base import Item, PutOp, SearchItem
 
-from dynamo_ray import steps
 from dynamo_ray.client.results import ExactFound
-from dynamo_ray.errors import BadRequestError, KeyTooLargeError, OverloadedError, WrongTypeError
+from dynamo_ray.errors import (
+    BadRequestError,
+    KeyTooLargeError,
+    OverloadedError,
+    WrongTypeError,
+    steps,
+)
 from dynamo_ray.langgraph import item_values, layout
 from dynamo_ray.langgraph.connection import ExactConnection, new_backoff
 from dynamo_ray.langgraph.errors import UnreadableDataError

@@ -22,10 +22,9 @@ from langgraph.checkpoint.base import (
 )
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
-from dynamo_ray import steps
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.blocking.client import Client
-from dynamo_ray.errors import BadRequestError
+from dynamo_ray.errors import BadRequestError, steps
 from dynamo_ray.langgraph import activity, admission
 from dynamo_ray.langgraph.activity import Activity
 from dynamo_ray.langgraph.admission import ERROR, NULL_TASK, PUSH, RESUME, Refusal

@@ -21,10 +21,9 @@ from langgraph.store.base import (
     validate_op_namespace,
 )
 
-from dynamo_ray import steps
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.blocking.client import Client
-from dynamo_ray.errors import BadRequestError, WrongTypeError
+from dynamo_ray.errors import BadRequestError, WrongTypeError, steps
 from dynamo_ray.langgraph import layout, matching
 from dynamo_ray.langgraph.activity import POLL_S
 from dynamo_ray.langgraph.connection import CALL_KEYS, connection_to

@@ -14,13 +14,13 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from pathlib import Path
 
-from dynamo_ray.leftovers import is_leftover
 from dynamo_ray.monitor.access import Access, is_loopback, token_for
 from dynamo_ray.monitor.exposition import CONTENT_TYPE, render_metrics
 from dynamo_ray.monitor.http_server import HttpReply, Request, Server, text_reply
 from dynamo_ray.monitor.polling import Connector, Poller
 from dynamo_ray.monitor.samples import Sample
 from dynamo_ray.monitor.summary import summary_json
+from dynamo_ray.process.leftovers import is_leftover
 
 STALE_S = 10.0
 PAGE = Path(__file__).with_name("page")

@@ -25,8 +25,8 @@ from dynamo_ray.core.scan.partition_scan import Rows, lacking_writes
 from dynamo_ray.core.versions.columns import Shape, rows_with
 from dynamo_ray.core.versions.duplicate_puts import value_versions, visible_state
 from dynamo_ray.core.versions.version import Kind, MalformedStateError, decode, decode_strict
-from dynamo_ray.leftovers import is_leftover
 from dynamo_ray.native.columns import are_canonical, partitions_of, shapes_of
+from dynamo_ray.process.leftovers import is_leftover
 from dynamo_ray.storage.checksummed import read_checksummed, write_checksummed
 from dynamo_ray.storage.codec import Columns
 from dynamo_ray.storage.disk import Folder

@@ -6,7 +6,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from dynamo_ray.leftovers import OF_SYSTEMS, is_leftover
+from dynamo_ray.process.leftovers import OF_SYSTEMS, is_leftover
 
 
 def remove_if_empty(folder: str | Path, dir_fd: int | None = None, *, is_own: bool = False) -> None:

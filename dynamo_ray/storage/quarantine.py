@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from dynamo_ray.leftovers import is_leftover
+from dynamo_ray.process.leftovers import is_leftover
 from dynamo_ray.storage.checksummed import read_checksummed, write_checksummed
 from dynamo_ray.storage.disk import Disk, size_or_zero
 from dynamo_ray.storage.errors import StorageError, UnsafePathError, WriteFailedError

@@ -24,7 +24,7 @@ LAYERS["core.client"] = LAYERS["core.scan"] = LAYERS["core.coordination"]
 LAYERS["core.metrics"] = {"core"}
 LAYERS["add_ons"] = set()
 PURE = set(LAYERS)
-BASE = PURE | {"errors", "leftovers", "steps", "uris"}
+BASE = PURE | {"errors", "errors.steps", "process.leftovers", "uris"}
 
 GREEN, WORKER_THREAD, MEMORY = "process.green", "process.worker_thread", "process.memory"
 RUNTIME, LAZY_IMPORTS = "process.runtime", "process.lazy_imports"
@@ -50,9 +50,9 @@ LAYERS |= {
     "process.forks": {RAY_INTERNALS},
     RAY_INTERNALS: {"errors"},
     "uris": set(),
-    "leftovers": set(),
+    "process.leftovers": set(),
     "errors": {"uris"} | PURE,
-    "steps": {"errors"} | PURE,
+    "errors.steps": {"errors"} | PURE,
     "resolvers": BASE,
     "codecs": BASE,
     "codecs.add_ons": {"resolvers"} | BASE,

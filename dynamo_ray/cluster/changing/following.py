@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import asdict, replace
 from typing import Any
 
-from dynamo_ray import actors, steps
+from dynamo_ray import actors
 from dynamo_ray.actors.following_store import read_setting, write_setting
 from dynamo_ray.cluster import directory
 from dynamo_ray.cluster.directory import StoredCluster
@@ -21,7 +21,7 @@ from dynamo_ray.core.following.setting import Following
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.settings import SettingsError
-from dynamo_ray.errors import BadRequestError
+from dynamo_ray.errors import BadRequestError, steps
 from dynamo_ray.profiles.files import CONFIG_FILE
 
 _log = logging.getLogger("dynamo_ray.start")

@@ -40,8 +40,8 @@ from dynamo_ray.core.setting_changes import (
 )
 from dynamo_ray.core.settings import Settings, SettingsError
 from dynamo_ray.errors import BadRequestError, DataDirectoryError, StepFailedError
+from dynamo_ray.errors.steps import note
 from dynamo_ray.profiles.files import CONFIG_FILE
-from dynamo_ray.steps import note
 
 if TYPE_CHECKING:
     from dynamo_ray.actors.rolling_restart import ObservedCluster

@@ -19,7 +19,6 @@ from dataclasses import asdict, replace
 from math import inf
 from pathlib import Path
 
-from dynamo_ray import steps
 from dynamo_ray.actors import disk_names, fleet, placement, pool, pool_setting, rolling_restart
 from dynamo_ray.actors.following_store import write_setting
 from dynamo_ray.actors.rolling_restart import ObservedCluster
@@ -38,7 +37,7 @@ from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.pool import default_pool, serving
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.spreading import plan_nodes
-from dynamo_ray.errors import DataDirectoryError
+from dynamo_ray.errors import DataDirectoryError, steps
 from dynamo_ray.profiles import files, locks
 
 STALL_S = 600.0  # how long a step may go without progress

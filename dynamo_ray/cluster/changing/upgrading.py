@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
-from dynamo_ray import actors, steps
+from dynamo_ray import actors
 from dynamo_ray.actors.ray_cluster.signal_shield import uninterrupted
 from dynamo_ray.cluster.add_ons import PORTS
 from dynamo_ray.cluster.directory import keep_all, keep_encryption, save_anywhere
@@ -37,7 +37,7 @@ from dynamo_ray.core.membership.rolling import (
 )
 from dynamo_ray.core.release import VERSION
 from dynamo_ray.core.settings import SettingsError
-from dynamo_ray.errors import BadRequestError, StepFailedError
+from dynamo_ray.errors import BadRequestError, StepFailedError, steps
 from dynamo_ray.profiles.files import CONFIG_FILE, save_addresses
 from dynamo_ray.wire.tls.encryption import SECRET
 

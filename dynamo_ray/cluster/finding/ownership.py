@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from dynamo_ray import actors, steps
+from dynamo_ray import actors
 from dynamo_ray.actors import identity
 from dynamo_ray.actors.ray_cluster import ray_selection
 from dynamo_ray.actors.ray_cluster.process_state import is_connected
@@ -15,7 +15,7 @@ from dynamo_ray.cluster.finding import in_ray
 from dynamo_ray.cluster.finding.signs import look
 from dynamo_ray.core.cluster_state import Act
 from dynamo_ray.core.membership.cluster_config import ClusterConfig, data_id
-from dynamo_ray.errors import ClusterExistsError, DataDirectoryError
+from dynamo_ray.errors import ClusterExistsError, DataDirectoryError, steps
 from dynamo_ray.profiles.files import Profile, load_all, load_profile
 from dynamo_ray.profiles.lookup import data_dir_of
 from dynamo_ray.profiles.other_machines import other_machine

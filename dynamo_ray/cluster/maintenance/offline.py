@@ -19,7 +19,7 @@ from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.errors import BadRequestError, DataDirectoryError, DynamoError
-from dynamo_ray.leftovers import is_leftover
+from dynamo_ray.process.leftovers import is_leftover
 from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage import registers
 from dynamo_ray.storage.damage import NODE, Damage

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 
-from dynamo_ray import steps
+from dynamo_ray.errors import steps
 from dynamo_ray.langgraph.admission import position_of
 from dynamo_ray.langgraph.connection import CALL_BYTES
 from dynamo_ray.langgraph.errors import ThreadConflictError

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
-from dynamo_ray import actors, steps
+from dynamo_ray import actors
 from dynamo_ray.actors.ports import bind_error
 from dynamo_ray.admin.status import Status
 from dynamo_ray.client.arguments import bool_of
@@ -31,7 +31,7 @@ from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.levels import Level, published_level
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.pool import serving
-from dynamo_ray.errors import BadRequestError
+from dynamo_ray.errors import BadRequestError, steps
 from dynamo_ray.profiles.files import CONFIG_FILE
 from dynamo_ray.redis import port_setting
 from dynamo_ray.redis.admin.status import RedisStatus, host_of, in_use_text, port_of, redis_status
