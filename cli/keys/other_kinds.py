@@ -10,7 +10,7 @@ import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from dynamo_ray.add_ons import DATABASES_PREFIX
+from dynamo_ray.add_ons.keys import DATABASES_PREFIX
 from dynamo_ray.errors import DynamoError
 
 from .. import render

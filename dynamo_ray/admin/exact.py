@@ -10,7 +10,7 @@ from itertools import repeat
 from operator import itemgetter
 from typing import Any, TypeVar
 
-from dynamo_ray.add_ons import KeyKind, is_value_of, kind_of
+from dynamo_ray.add_ons.keys import KeyKind, is_value_of, kind_of
 from dynamo_ray.admin.scan import Reader, open_reader
 from dynamo_ray.client.arguments import Columns
 from dynamo_ray.client.exact.operations import (

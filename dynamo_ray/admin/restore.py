@@ -29,7 +29,7 @@ from itertools import accumulate, compress, groupby, repeat
 from operator import add, not_
 from typing import Any, NamedTuple
 
-from dynamo_ray.add_ons import composite_of_root
+from dynamo_ray.add_ons.keys import composite_of_root
 from dynamo_ray.admin.backup import OnProgress, accessing, verify
 from dynamo_ray.admin.backup_settings import (
     LackingSettings,

@@ -1,6 +1,6 @@
 """Restores the linearizable keys of a backup. Each write gives its key a higher version number.
 
-A multi-key object such as a LangGraph thread (dynamo_ray/add_ons.py) has a root key that refers to
+A multi-key object such as a LangGraph thread (add_ons/keys.py) has a root key that refers to
 its other keys, the parts. If the root is selected, its parts are restored too. The root is written
 last, so that an interrupted restore never leaves it referring to the wrong parts, and can be rerun.
 An overwrite also deletes the parts that the backup lacks.
@@ -14,7 +14,12 @@ from collections.abc import Collection, Sequence
 from itertools import compress
 from typing import Any
 
-from dynamo_ray.add_ons import composite_of_part, composite_of_root, data_prefixes, tracks_parts
+from dynamo_ray.add_ons.keys import (
+    composite_of_part,
+    composite_of_root,
+    data_prefixes,
+    tracks_parts,
+)
 from dynamo_ray.admin.add_ons import is_in_database, may_be_own
 from dynamo_ray.admin.backup import OnProgress
 from dynamo_ray.admin.clock import Clock

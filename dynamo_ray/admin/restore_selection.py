@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import insort
 from collections.abc import Iterator
 
-from dynamo_ray.add_ons import COLUMNS_PREFIX, composite_of_part, is_thread_or_set
+from dynamo_ray.add_ons.keys import COLUMNS_PREFIX, composite_of_part, is_thread_or_set
 from dynamo_ray.admin.add_ons import DATABASE_PREFIXES, is_in_database
 from dynamo_ray.admin.backup import accessing
 from dynamo_ray.core.scan.listing import ExactColumns

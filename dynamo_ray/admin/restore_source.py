@@ -9,7 +9,7 @@ from itertools import groupby
 from operator import itemgetter, not_
 from typing import TypeVar, cast
 
-from dynamo_ray.add_ons import COLUMNS_PREFIX, kind_of
+from dynamo_ray.add_ons.keys import COLUMNS_PREFIX, kind_of
 from dynamo_ray.admin.add_ons import DATABASE_PREFIXES
 from dynamo_ray.admin.backup import accessing
 from dynamo_ray.admin.restore_selection import within_database

@@ -16,7 +16,7 @@ from types import FrameType
 from typing import Any
 from weakref import WeakValueDictionary
 
-from dynamo_ray.add_ons import TURN_TAG
+from dynamo_ray.add_ons.keys import TURN_TAG
 from dynamo_ray.client.exact.lock_driver import LockDriver
 from dynamo_ray.core.client.lock import Terms
 from dynamo_ray.errors import BadRequestError, DynamoError, LockBusyError

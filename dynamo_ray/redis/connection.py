@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import cast
 
-from dynamo_ray.add_ons import DATABASES_PREFIX
+from dynamo_ray.add_ons.keys import DATABASES_PREFIX
 from dynamo_ray.process import runtime
 from dynamo_ray.redis.direct_input import read_directly
 from dynamo_ray.redis.dispatch import Dispatcher

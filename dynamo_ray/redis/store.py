@@ -10,7 +10,7 @@ from functools import partial
 from itertools import chain, islice
 from typing import Any
 
-from dynamo_ray.add_ons import DATABASES_PREFIX, SETS_PREFIX
+from dynamo_ray.add_ons.keys import DATABASES_PREFIX, SETS_PREFIX
 from dynamo_ray.core.client.exact import may_retry
 from dynamo_ray.core.client.ids import CLIENT_BYTES
 from dynamo_ray.core.membership.cluster_time import TOLERANCE_S

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
-from dynamo_ray.add_ons import COLUMNS_PREFIX
+from dynamo_ray.add_ons.keys import COLUMNS_PREFIX
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.bulk_write import RETRY_FIRST_S, RETRY_FOR_S
 from dynamo_ray.client.retries import retried

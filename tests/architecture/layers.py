@@ -22,7 +22,7 @@ LAYERS["core.node"] = {"core.healing"} | LAYERS["core.healing"]
 LAYERS["core.coordination"] = {"core.messages"} | LAYERS["core.messages"]
 LAYERS["core.client"] = LAYERS["core.scan"] = LAYERS["core.coordination"]
 LAYERS["core.metrics"] = {"core"}
-LAYERS["add_ons"] = set()
+LAYERS["add_ons"] = LAYERS["add_ons.keys"] = set()
 PURE = set(LAYERS)
 BASE = PURE | {"errors", "errors.steps", "process.leftovers", "uris"}
 
@@ -120,7 +120,7 @@ LAYERS |= {
     "first_seen.datasets": {"first_seen", "client", "cluster"} | BASE,
     "first_seen.sim": {"first_seen", "first_seen.logic"} | SIMULATOR,
     "langgraph": {"client", RUNTIME} | BASE,
-    "redis.logic": {"add_ons", "core.client", "core.exact"} | LAYERS["core.exact"],
+    "redis.logic": {"add_ons.keys", "core.client", "core.exact"} | LAYERS["core.exact"],
     "redis": {"redis.logic", "wire", RUNTIME} | BASE,
     "redis.port_setting": {"process.polling", RAY_INTERNALS},
     "redis.port": {"redis", "redis.port_setting", "server", "wire", RUNTIME} | BASE,
@@ -133,7 +133,7 @@ LAYERS |= {
 
 # The only places where the store knows add-ons -> the layers of add-ons that each may import.
 REGISTRATIONS = {
-    "dynamo_ray/add_ons.py": {"first_seen.logic"},
+    "dynamo_ray/add_ons/keys.py": {"first_seen.logic"},
     "dynamo_ray/codecs/add_ons.py": {"crdt.logic", "crdt.payloads"},
     "dynamo_ray/client/add_ons.py": {"crdt", "first_seen", "redis.logic"},
     "dynamo_ray/server/coordinator/add_ons.py": {"first_seen.server", "redis.port"},

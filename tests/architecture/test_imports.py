@@ -66,7 +66,7 @@ def test_checkers_of_the_promises_borrow_nothing_from_the_store() -> None:
 
 
 def test_core_imports_no_add_on_package_even_indirectly() -> None:
-    for layer in PURE - {"add_ons"}:
+    for layer in PURE - {"add_ons.keys"}:
         assert not any(map(add_on_of, reach(layer))), layer
 
 

@@ -15,7 +15,7 @@ from uuid import UUID
 import pytest
 from langgraph.types import Command, interrupt
 
-from dynamo_ray import add_ons
+from dynamo_ray.add_ons import keys as add_on_keys
 from dynamo_ray.langgraph import DynamoRaySaver, DynamoRayStore, UnreadableDataError
 from dynamo_ray.langgraph.threads import heads, records
 from tests.langgraph.harness import chain, checkpoint_of, delta_log, new_prefix, on
@@ -95,7 +95,7 @@ def test_sample_of_format_2_can_be_read(client):
 def test_sample_of_format_3_can_be_read_and_continued(client):
     sample = read_sample(SAMPLE.with_name("format3.json"))
     assert records.unpack(sample[b"three/head/t"])[0] == 3
-    assert add_ons.is_value_of(add_ons.KeyKind.HEAD, sample[b"three/head/t"])
+    assert add_on_keys.is_value_of(add_on_keys.KeyKind.HEAD, sample[b"three/head/t"])
     client.exact.put_many(sample)
     graph = chain(DynamoRaySaver(client, prefix="three"), "more")
     logs = [one.values["log"] for one in graph.get_state_history(on())]
@@ -108,7 +108,9 @@ def test_sample_of_format_3_can_be_read_and_continued(client):
 def test_sample_of_format_4_can_be_read_and_continued(client):
     sample = read_sample(SAMPLE.with_name("format4.json"))
     value = sample[b"four/head/t"]
-    assert records.unpack(value)[0] == 4 and add_ons.is_value_of(add_ons.KeyKind.HEAD, value)
+    assert records.unpack(value)[0] == 4 and add_on_keys.is_value_of(
+        add_on_keys.KeyKind.HEAD, value
+    )
     assert heads.encode_head(*heads.decode_head(value)) == value
     client.exact.put_many(sample)
     graph = chain(DynamoRaySaver(client, prefix="four"), "more")

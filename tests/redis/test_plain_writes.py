@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from dynamo_ray.add_ons import SCRIPTS_PREFIX
+from dynamo_ray.add_ons.keys import SCRIPTS_PREFIX
 from dynamo_ray.core.messages.exact import ExactDone, Kind, Outcome
 from dynamo_ray.core.messages.messages import Code, Failure, Refused
 from dynamo_ray.core.settings import Limits

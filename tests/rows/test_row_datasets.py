@@ -26,7 +26,7 @@ from ray.data.extensions import ArrowTensorArray, ArrowVariableShapedTensorArray
 
 import dynamo_ray
 from dynamo_ray.actors.object_column import object_column
-from dynamo_ray.add_ons import COLUMNS_PREFIX
+from dynamo_ray.add_ons.keys import COLUMNS_PREFIX
 from dynamo_ray.cluster.connecting.by_address import client_at
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import BadRequestError, BatchError, WrongTypeError

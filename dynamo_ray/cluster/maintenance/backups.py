@@ -10,7 +10,7 @@ from collections.abc import Coroutine
 from concurrent.futures import ThreadPoolExecutor, wait
 from typing import Any, TypeVar
 
-from dynamo_ray.add_ons import is_thread_or_set
+from dynamo_ray.add_ons.keys import is_thread_or_set
 from dynamo_ray.admin import backup as backups
 from dynamo_ray.admin.add_ons import DATABASE_PREFIXES
 from dynamo_ray.admin.restore import ClusterInternals

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
-from dynamo_ray.add_ons import SCRIPTS_PREFIX, SHA1_DIGITS
+from dynamo_ray.add_ons.keys import SCRIPTS_PREFIX, SHA1_DIGITS
 from dynamo_ray.process import runtime
 from dynamo_ray.redis.commands.arguments import integer, unknown_subcommand
 from dynamo_ray.redis.commands.plans import Plan

@@ -5,7 +5,7 @@ A key of database 0 is the exact key of the same name. Each other database has a
 
 from __future__ import annotations
 
-from dynamo_ray.add_ons import DATABASES_PREFIX
+from dynamo_ray.add_ons.keys import DATABASES_PREFIX
 
 DATABASES = 16  # as in Redis by default
 PREFIXES = (b"", *(b"%b%d:" % (DATABASES_PREFIX, number) for number in range(1, DATABASES)))
