@@ -23,6 +23,9 @@ from dynamo_ray.core import release
 from dynamo_ray.process.lazy_imports import names_from
 
 if TYPE_CHECKING:
+    from dynamo_ray.add_ons.crdt.async_types import AsyncSharedDict, AsyncSharedFlag, AsyncSharedSet
+    from dynamo_ray.add_ons.crdt.blocking_types import SharedDict, SharedFlag, SharedSet
+    from dynamo_ray.add_ons.crdt.payloads import shared_contents
     from dynamo_ray.admin.status import NodeStatus, Status
     from dynamo_ray.client.async_client import AsyncClient
     from dynamo_ray.client.blocking.client import Client
@@ -38,9 +41,6 @@ if TYPE_CHECKING:
     from dynamo_ray.cluster.lifecycle import attach, start
     from dynamo_ray.codecs import Codec, CodecLike, codec
     from dynamo_ray.core.settings import SettingsError
-    from dynamo_ray.crdt.async_types import AsyncSharedDict, AsyncSharedFlag, AsyncSharedSet
-    from dynamo_ray.crdt.blocking_types import SharedDict, SharedFlag, SharedSet
-    from dynamo_ray.crdt.payloads import shared_contents
     from dynamo_ray.errors import (
         AuthenticationError,
         BackupError,

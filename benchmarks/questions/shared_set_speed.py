@@ -21,7 +21,7 @@ from typing import Protocol, TypeVar
 from benchmarks.harness.ray_cluster import own_ray
 from benchmarks.harness.ray_contestants import Store
 from dynamo_ray import AsyncClient, last_write_wins
-from dynamo_ray.crdt.logic.policy import COMPACTION_PERIOD
+from dynamo_ray.add_ons.crdt.logic.policy import COMPACTION_PERIOD
 
 SIZES = (10, 1000, 10_000)
 VERBS = ("add", "remove", "read")

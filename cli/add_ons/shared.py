@@ -47,7 +47,7 @@ class Shown(NamedTuple):
 
 def shown_siblings(found: Found) -> list[Shown]:
     """Return a key's concurrent values for printing, with the states of a CRDT merged into one."""
-    from dynamo_ray.crdt.payloads import compacted
+    from dynamo_ray.add_ons.crdt.payloads import compacted
 
     siblings = [_shown(sibling) for sibling in compacted(found.siblings)]
     if sum(one.is_shared for one in siblings) < 2:
@@ -72,7 +72,7 @@ def problem_of(siblings: list[Shown]) -> str:
 
 
 def _shown(sibling: Sibling) -> Shown:
-    from dynamo_ray.crdt.payloads import shared_contents
+    from dynamo_ray.add_ons.crdt.payloads import shared_contents
 
     try:
         contents = shared_contents(sibling.value)
@@ -126,7 +126,7 @@ async def check_plain_write(
 
     The check is skipped if `value` is itself a CRDT, or if the key cannot be read.
     """
-    from dynamo_ray.crdt.logic.header import is_shared
+    from dynamo_ray.add_ons.crdt.logic.header import is_shared
 
     if value is not None and is_shared(value):  # a copy of another shared value
         return Checked()

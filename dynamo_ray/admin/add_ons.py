@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Sequence
 from typing import Protocol
 
+from dynamo_ray.add_ons.crdt.logic.header import is_reservation
+from dynamo_ray.add_ons.crdt.restoring import saved_value
 from dynamo_ray.core.versions.clock import Dot
 from dynamo_ray.core.versions.version import State, Version
-from dynamo_ray.crdt.logic.header import is_reservation
-from dynamo_ray.crdt.restoring import saved_value
 from dynamo_ray.redis.admin.status import RedisStatus as RedisStatus
 from dynamo_ray.redis.admin.status import redis_status as redis_status
 from dynamo_ray.redis.logic.databases import PREFIXES

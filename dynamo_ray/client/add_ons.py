@@ -4,9 +4,9 @@ Each add-on declares the client methods that it needs as a Protocol, and calls t
 view of the client that bypasses the codec.
 """
 
-from dynamo_ray.crdt.async_types import AsyncSharedValues
-from dynamo_ray.crdt.blocking_types import SharedValues
-from dynamo_ray.crdt.key import LazyCrdtKey
+from dynamo_ray.add_ons.crdt.async_types import AsyncSharedValues
+from dynamo_ray.add_ons.crdt.blocking_types import SharedValues
+from dynamo_ray.add_ons.crdt.key import LazyCrdtKey
 from dynamo_ray.first_seen.api import AsyncFirstSeen, FirstSeen
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
-from dynamo_ray.crdt import payloads
-from dynamo_ray.crdt.logic import header
+from dynamo_ray.add_ons.crdt import payloads
+from dynamo_ray.add_ons.crdt.logic import header
 from dynamo_ray.resolvers import Sibling
 
 

@@ -6,6 +6,7 @@ from itertools import product
 
 import pytest
 
+from dynamo_ray.add_ons.crdt.logic.header import _RESERVATIONS
 from dynamo_ray.admin import restore_states
 from dynamo_ray.admin.restore_blocks import Planner, compare
 from dynamo_ray.admin.restore_report import DryRunCounts, RestoreResult
@@ -14,7 +15,6 @@ from dynamo_ray.core.versions.clock import Clock
 from dynamo_ray.core.versions.merge import merge
 from dynamo_ray.core.versions.restoring import restorer_id
 from dynamo_ray.core.versions.version import Kind, State, Version, encode
-from dynamo_ray.crdt.logic.header import _RESERVATIONS
 from tests.core.histories import dot
 
 NOW_MS, WRITER = 1000, restorer_id(1, bytes(8))

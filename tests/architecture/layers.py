@@ -1,7 +1,8 @@
 """Which part of the source may import which. Extend these tables only on purpose.
 
 A layer is named by its package or module below dynamo_ray, and a module belongs to the layer with
-the longest matching name. `dynamo_ray` is the __init__ with the public names.
+the longest matching name. The layers of add-ons are named without `add_ons.`. `dynamo_ray` is the
+__init__ with the public names.
 """
 
 from __future__ import annotations
@@ -181,6 +182,8 @@ def layer_of(name: str) -> str | None:
         return "cli"
     if first != "dynamo_ray":
         return None
+    if rest[:1] == ["add_ons"] and {*rest[1:2]} & {*ADD_ONS, "rows"}:
+        rest = rest[1:]
     prefixes = (".".join(rest[:count]) for count in range(len(rest), 0, -1))
     return next((one for one in prefixes if one in LAYERS), "dynamo_ray")
 

@@ -61,7 +61,7 @@ PRIVATE_RAY = re.compile(
 
 RUN_IN_CLIENTS = tuple(
     f"dynamo_ray/{folder}/"
-    for folder in "client/blocking client/exact client/transport core/client crdt wire".split()
+    for folder in "client/blocking client/exact client/transport core/client add_ons/crdt wire".split()
 )
 
 UNPICKLING = {"pickle", "cloudpickle", "marshal", "shelve", "dill"}
@@ -282,14 +282,18 @@ BREAKS = [
     (clients_work_at_exit, "dynamo_ray/wire/peers.py", "due = Deadlines[bytes]()"),
     (add_ons_are_known_only_where_registered, CORE, "import dynamo_ray.first_seen.logic.keys"),
     (add_ons_are_known_only_where_registered, CLI, "def f():\n    from dynamo_ray import redis"),
-    (add_ons_are_known_only_where_registered, LOGIC, "from dynamo_ray.crdt.logic import header"),
+    (
+        add_ons_are_known_only_where_registered,
+        LOGIC,
+        "from dynamo_ray.add_ons.crdt.logic import header",
+    ),
     (no_old_module_path_is_imported, SIM, "from dynamo_ray import runtime"),
     (no_old_module_path_is_imported, CLI, "from .reach import connected"),
     (events_are_typed, CORE, "def on_reply(self, message: Any): ..."),
     (events_are_typed, LOGIC, "def on_reply(self, *, rows: list[typing.Any]): ..."),
     (logic_is_pure, LOGIC, "import asyncio"),
     (logic_is_pure, "dynamo_ray/langgraph/logic/new.py", "from .. import connection"),
-    (repeatable, "dynamo_ray/crdt/sim/clients.py", "import time"),
+    (repeatable, "dynamo_ray/add_ons/crdt/sim/clients.py", "import time"),
     (layers, "dynamo_ray/client/add_ons.py", "from dynamo_ray.first_seen import server"),
     (layers, "dynamo_ray/sim/virtual/world.py", "from .. import cluster"),
     (layers, "dynamo_ray/core/gossip/bus.py", ""),

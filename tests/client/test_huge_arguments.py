@@ -13,8 +13,8 @@ import pytest
 
 import dynamo_ray
 from dynamo_ray import BadRequestError, DynamoError, ValueTooLargeError
+from dynamo_ray.add_ons.crdt import contents
 from dynamo_ray.client import bounds
-from dynamo_ray.crdt import contents
 from tests.client.contract import fresh
 from tests.support.loopback import Threaded
 

@@ -18,7 +18,7 @@ import pytest
 import dynamo_ray
 from cli.demo.demo_steps import put_counts
 from dynamo_ray import CONCURRENT, AsyncClient, Client
-from dynamo_ray.crdt.logic.header import is_shared
+from dynamo_ray.add_ons.crdt.logic.header import is_shared
 from dynamo_ray.native import module
 from tests.support.manual import PAGES, README, ROOT, RUN, program
 

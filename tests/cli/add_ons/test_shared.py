@@ -23,8 +23,8 @@ from dynamo_ray import (
 from dynamo_ray.admin.restore import ClusterInternals
 from dynamo_ray.cluster.connecting.by_address import client_at
 from dynamo_ray.core.settings import Settings
+from tests.add_ons.crdt.samples import UNREADABLE, uncompacted_set
 from tests.cli.conftest import known_as
-from tests.crdt.samples import UNREADABLE, uncompacted_set
 from tests.support.loopback import Threaded
 
 pytestmark = pytest.mark.extended

@@ -1,5 +1,6 @@
 """Tests of which idle entries may leave a key's clock (rules bounded-clocks and backup-grace)."""
 
+from dynamo_ray.add_ons.crdt.logic.header import MAGIC
 from dynamo_ray.core.replica.pruned_entries import PrunedEntries
 from dynamo_ray.core.versions.duplicate_puts import mark_of, with_mark
 from dynamo_ray.core.versions.garbage import Due, Pruning, pruning_of
@@ -11,7 +12,6 @@ from dynamo_ray.core.versions.pruning import (
 )
 from dynamo_ray.core.versions.shared_rows import SHARED_MAGIC
 from dynamo_ray.core.versions.version import decode
-from dynamo_ray.crdt.logic.header import MAGIC
 from tests.core.histories import dot, seen, state, version, writer
 
 LIVE = version(dot("a", 1), b"v")._replace(wall_ms=50_000)
