@@ -25,7 +25,13 @@ from __future__ import annotations
 from enum import Enum, auto
 from hashlib import sha256
 
-from dynamo_ray.first_seen.logic.keys import ID_PREFIX, LOG_PREFIX, PREFIX, logs_of, set_of_log
+from dynamo_ray.add_ons.first_seen.logic.keys import (
+    ID_PREFIX,
+    LOG_PREFIX,
+    PREFIX,
+    logs_of,
+    set_of_log,
+)
 
 SETS_PREFIX = PREFIX
 # Redis' databases from 1 on. Coordinators of release 0.7 neither list, flush nor write keys under

@@ -7,7 +7,7 @@ view of the client that bypasses the codec.
 from dynamo_ray.add_ons.crdt.async_types import AsyncSharedValues
 from dynamo_ray.add_ons.crdt.blocking_types import SharedValues
 from dynamo_ray.add_ons.crdt.key import LazyCrdtKey
-from dynamo_ray.first_seen.api import AsyncFirstSeen, FirstSeen
+from dynamo_ray.add_ons.first_seen.api import AsyncFirstSeen, FirstSeen
 
 
 def exact_namespaces() -> dict[bytes, str]:

@@ -93,7 +93,7 @@ def probe(ray_here):
     @ray.remote(num_cpus=0)
     class Probe:
         def look(self):
-            from dynamo_ray.first_seen.ray_task import current_run
+            from dynamo_ray.add_ons.first_seen.ray_task import current_run
 
             ray_internals.tell_driver.__wrapped__(ray_internals.task_worker(), "hello", 0.0)
             ray_internals.tell_ancestors_driver.__wrapped__("hello", 20)

@@ -36,7 +36,7 @@ ALLOWED = {
         "wire/tls/certificates.py",
     ],
     "in Redis's protocol, an error's first word is its code": ["redis/"],
-    "the simulator checks what users read": ["first_seen/sim/"],
+    "the simulator checks what users read": ["add_ons/first_seen/sim/"],
 }
 PLACES = [place for places in ALLOWED.values() for place in places]
 

@@ -280,7 +280,11 @@ LOGIC = "dynamo_ray/redis/logic/cell.py"
 # (rule, path, source). The path determines the layer of the sample module.
 BREAKS = [
     (clients_work_at_exit, "dynamo_ray/wire/peers.py", "due = Deadlines[bytes]()"),
-    (add_ons_are_known_only_where_registered, CORE, "import dynamo_ray.first_seen.logic.keys"),
+    (
+        add_ons_are_known_only_where_registered,
+        CORE,
+        "import dynamo_ray.add_ons.first_seen.logic.keys",
+    ),
     (add_ons_are_known_only_where_registered, CLI, "def f():\n    from dynamo_ray import redis"),
     (
         add_ons_are_known_only_where_registered,
@@ -294,7 +298,7 @@ BREAKS = [
     (logic_is_pure, LOGIC, "import asyncio"),
     (logic_is_pure, "dynamo_ray/langgraph/logic/new.py", "from .. import connection"),
     (repeatable, "dynamo_ray/add_ons/crdt/sim/clients.py", "import time"),
-    (layers, "dynamo_ray/client/add_ons.py", "from dynamo_ray.first_seen import server"),
+    (layers, "dynamo_ray/client/add_ons.py", "from dynamo_ray.add_ons.first_seen import server"),
     (layers, "dynamo_ray/sim/virtual/world.py", "from .. import cluster"),
     (layers, "dynamo_ray/core/gossip/bus.py", ""),
     (layers, "dynamo_ray/process/signals.py", ""),

@@ -20,12 +20,12 @@ from pathlib import Path
 
 import pytest
 
+from dynamo_ray.add_ons.first_seen import client as first_seen
+from dynamo_ray.add_ons.first_seen.ray_task import TaskRun
 from dynamo_ray.client.exact.api import AsyncExactKeys
 from dynamo_ray.cluster.starting.preparing import create_or_read
 from dynamo_ray.cluster.starting.start_arguments import StartArguments
-from dynamo_ray.first_seen import client as first_seen
-from dynamo_ray.first_seen.ray_task import TaskRun
-from tests.first_seen.test_calls import on_cluster
+from tests.add_ons.first_seen.test_calls import on_cluster
 from tests.stored.reading import get_exact_when_available
 from tests.support.loopback import Loopback
 from tests.support.loopback import run_for_real as run

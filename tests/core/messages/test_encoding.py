@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dynamo_ray.add_ons.first_seen.logic.messages import AddKeys, KeysAdded
 from dynamo_ray.core.messages.encoding import _CLASSES, BadMessageError, from_fields, to_fields
 from dynamo_ray.core.messages.exact import (
     ClientExact,
@@ -89,7 +90,6 @@ from dynamo_ray.core.messages.repair import (
 )
 from dynamo_ray.core.messages.watches import ClientPoll, Notices, Poll
 from dynamo_ray.core.versions.expiry import KEEP_TTL, MAX_ENCODED_TTL
-from dynamo_ray.first_seen.logic.messages import AddKeys, KeysAdded
 
 ID = b"i" * 16
 PUT = ClientPut([b"k"], [b"v"], [None], [ID], [0])

@@ -14,14 +14,14 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Generic, NamedTuple, TypeVar
 
+from dynamo_ray.add_ons.first_seen.logic import segments
+from dynamo_ray.add_ons.first_seen.logic.callers import takes_over
+from dynamo_ray.add_ons.first_seen.logic.index import KeyIndex
+from dynamo_ray.add_ons.first_seen.logic.messages import DAMAGED, MAX_INDEX_BYTES, KeysAdded
+from dynamo_ray.add_ons.first_seen.logic.segments import Entry, MalformedSegmentError, split_digests
 from dynamo_ray.core.client.batching import BatchPolicy, BatchQueue
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.values import value
-from dynamo_ray.first_seen.logic import segments
-from dynamo_ray.first_seen.logic.callers import takes_over
-from dynamo_ray.first_seen.logic.index import KeyIndex
-from dynamo_ray.first_seen.logic.messages import DAMAGED, MAX_INDEX_BYTES, KeysAdded
-from dynamo_ray.first_seen.logic.segments import Entry, MalformedSegmentError, split_digests
 
 To = TypeVar("To")  # where the answer to a request goes
 # Limits on the work of one step, so that it blocks the coordinator for at most about 10 ms.

@@ -6,23 +6,23 @@ import asyncio
 from collections.abc import Hashable, Sequence
 from functools import partial
 
+from dynamo_ray.add_ons.first_seen.logic.cache import LogCache
+from dynamo_ray.add_ons.first_seen.logic.checksummed_log import (
+    ChecksummedLog,
+    Effect,
+    ReadChecksum,
+    WriteChecksum,
+)
+from dynamo_ray.add_ons.first_seen.logic.keys import CHECKSUM
+from dynamo_ray.add_ons.first_seen.logic.log import Append, Read, Reply
+from dynamo_ray.add_ons.first_seen.logic.messages import DIGEST_BYTES, AddKeys
+from dynamo_ray.add_ons.first_seen.logic.segments import Entry, segment_key
 from dynamo_ray.core.client.exact import ExactClient, ExactWrite, read_request, usable_ms_in
 from dynamo_ray.core.client.ids import CLIENT_BYTES
 from dynamo_ray.core.coordination.activity import ClientName
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind, Outcome
 from dynamo_ray.core.messages.messages import Refused
 from dynamo_ray.core.metrics.families import Rows
-from dynamo_ray.first_seen.logic.cache import LogCache
-from dynamo_ray.first_seen.logic.checksummed_log import (
-    ChecksummedLog,
-    Effect,
-    ReadChecksum,
-    WriteChecksum,
-)
-from dynamo_ray.first_seen.logic.keys import CHECKSUM
-from dynamo_ray.first_seen.logic.log import Append, Read, Reply
-from dynamo_ray.first_seen.logic.messages import DIGEST_BYTES, AddKeys
-from dynamo_ray.first_seen.logic.segments import Entry, segment_key
 from dynamo_ray.process import runtime
 from dynamo_ray.server.coordinator.service import Answer, Handler, Service, ServiceHost
 

@@ -10,13 +10,13 @@ import asyncio
 from contextlib import suppress
 from dataclasses import replace
 
+from dynamo_ray.add_ons.first_seen.client import PreparedCall, digests_of
+from dynamo_ray.add_ons.first_seen.logic.cache import LogCache
+from dynamo_ray.add_ons.first_seen.logic.callers import CALL_BYTES, PROCESS_BYTES, caller
+from dynamo_ray.add_ons.first_seen.logic.keys import ID_PREFIX, logs_of
+from dynamo_ray.add_ons.first_seen.logic.messages import DAMAGED
+from dynamo_ray.add_ons.first_seen.sim.checks import Batch, check_first_seen
 from dynamo_ray.errors import DynamoError
-from dynamo_ray.first_seen.client import PreparedCall, digests_of
-from dynamo_ray.first_seen.logic.cache import LogCache
-from dynamo_ray.first_seen.logic.callers import CALL_BYTES, PROCESS_BYTES, caller
-from dynamo_ray.first_seen.logic.keys import ID_PREFIX, logs_of
-from dynamo_ray.first_seen.logic.messages import DAMAGED
-from dynamo_ray.first_seen.sim.checks import Batch, check_first_seen
 from dynamo_ray.sim.checkers.ordinary_keys import Verdict
 from dynamo_ray.sim.cluster import SimCluster
 from dynamo_ray.sim.plan import Plan, draw_plan

@@ -16,6 +16,7 @@ from typing import Any
 
 import pyarrow as pa
 
+from dynamo_ray.add_ons.first_seen.client import PreparedCall, digests_of, prepare_call
 from dynamo_ray.client.arguments import Key
 from dynamo_ray.client.bulk_write import RETRY_FOR_S
 from dynamo_ray.client.retries import retried
@@ -24,7 +25,6 @@ from dynamo_ray.cluster.dataset_writing import missing_column
 from dynamo_ray.cluster.datasets import arguments_for_tasks
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.errors import BadRequestError, WrongTypeError
-from dynamo_ray.first_seen.client import PreparedCall, digests_of, prepare_call
 
 DIGEST, GROUP = "__dynamo_ray_digest", "__dynamo_ray_group"
 PARTITION_BYTES = 64 << 20

@@ -9,8 +9,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from dynamo_ray.first_seen import client, ray_task
-from dynamo_ray.first_seen.logic.callers import takes_over
+from dynamo_ray.add_ons.first_seen import client, ray_task
+from dynamo_ray.add_ons.first_seen.logic.callers import takes_over
 from dynamo_ray.process import runtime, subprocesses
 
 

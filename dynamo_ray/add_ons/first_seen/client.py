@@ -11,6 +11,24 @@ from hashlib import blake2b
 from operator import index
 from typing import Any, NamedTuple
 
+from dynamo_ray.add_ons.first_seen.logic.callers import (
+    CALL_BYTES,
+    PROCESS_BYTES,
+    caller,
+    named_caller,
+)
+from dynamo_ray.add_ons.first_seen.logic.keys import ID_PREFIX
+from dynamo_ray.add_ons.first_seen.logic.messages import (
+    DAMAGED,
+    DIGEST_BYTES,
+    MAX_DIGESTS,
+    MAX_INDEX_BYTES,
+    AddKeys,
+    KeysAdded,
+)
+from dynamo_ray.add_ons.first_seen.logic.segments import digests_that_fit
+from dynamo_ray.add_ons.first_seen.ray_task import current_run, warn
+from dynamo_ray.add_ons.first_seen.stored_sets import DamagedSetError, RawExactKeys, StoredSet
 from dynamo_ray.client.arguments import Key, key_bytes, types_of
 from dynamo_ray.client.bounds import check_length, read_into, text_bytes
 from dynamo_ray.client.results import ExactFound
@@ -31,19 +49,6 @@ from dynamo_ray.errors import (
     parts_of,
     reword,
 )
-from dynamo_ray.first_seen.logic.callers import CALL_BYTES, PROCESS_BYTES, caller, named_caller
-from dynamo_ray.first_seen.logic.keys import ID_PREFIX
-from dynamo_ray.first_seen.logic.messages import (
-    DAMAGED,
-    DIGEST_BYTES,
-    MAX_DIGESTS,
-    MAX_INDEX_BYTES,
-    AddKeys,
-    KeysAdded,
-)
-from dynamo_ray.first_seen.logic.segments import digests_that_fit
-from dynamo_ray.first_seen.ray_task import current_run, warn
-from dynamo_ray.first_seen.stored_sets import DamagedSetError, RawExactKeys, StoredSet
 from dynamo_ray.process import runtime
 
 TIME_OUTS = 5  # how many default time-outs a request may take, with its retries

@@ -8,13 +8,13 @@ from hashlib import blake2b
 
 import pytest
 
+from dynamo_ray.add_ons.first_seen.logic import cache, log, segments
+from dynamo_ray.add_ons.first_seen.logic.callers import caller, named_caller
+from dynamo_ray.add_ons.first_seen.logic.index import RECORD_BYTES, KeyIndex
+from dynamo_ray.add_ons.first_seen.logic.log import Append, Read, Reply, SeenLog
+from dynamo_ray.add_ons.first_seen.logic.messages import KeysAdded
+from dynamo_ray.add_ons.first_seen.logic.segments import Entry
 from dynamo_ray.core.messages.messages import Code, Refused
-from dynamo_ray.first_seen.logic import cache, log, segments
-from dynamo_ray.first_seen.logic.callers import caller, named_caller
-from dynamo_ray.first_seen.logic.index import RECORD_BYTES, KeyIndex
-from dynamo_ray.first_seen.logic.log import Append, Read, Reply, SeenLog
-from dynamo_ray.first_seen.logic.messages import KeysAdded
-from dynamo_ray.first_seen.logic.segments import Entry
 
 LOST = Refused(Code.UNKNOWN)
 

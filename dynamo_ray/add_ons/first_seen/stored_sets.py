@@ -13,21 +13,21 @@ from collections.abc import AsyncIterable, AsyncIterator
 from contextlib import suppress
 from typing import Protocol
 
-from dynamo_ray.client.results import ExactFound, ExactWritten
-from dynamo_ray.client.time_budget import TimeBudget
-from dynamo_ray.core.exact.version_floors import has_jumped
-from dynamo_ray.errors import BadRequestError, ConditionFailedError, steps
-from dynamo_ray.first_seen.logic import keys
-from dynamo_ray.first_seen.logic.checksums import (
+from dynamo_ray.add_ons.first_seen.logic import keys
+from dynamo_ray.add_ons.first_seen.logic.checksums import (
     decode_record,
     empty_record,
     encode_record,
     first_record,
 )
-from dynamo_ray.first_seen.logic.keys import CHECKSUM, VOID
-from dynamo_ray.first_seen.logic.messages import DAMAGED
-from dynamo_ray.first_seen.logic.segments import FIRST_SEGMENT, segment_key
-from dynamo_ray.first_seen.ray_task import warn
+from dynamo_ray.add_ons.first_seen.logic.keys import CHECKSUM, VOID
+from dynamo_ray.add_ons.first_seen.logic.messages import DAMAGED
+from dynamo_ray.add_ons.first_seen.logic.segments import FIRST_SEGMENT, segment_key
+from dynamo_ray.add_ons.first_seen.ray_task import warn
+from dynamo_ray.client.results import ExactFound, ExactWritten
+from dynamo_ray.client.time_budget import TimeBudget
+from dynamo_ray.core.exact.version_floors import has_jumped
+from dynamo_ray.errors import BadRequestError, ConditionFailedError, steps
 from dynamo_ray.process import runtime
 
 DELETE_KEYS = 1000

@@ -8,12 +8,12 @@ import itertools
 import pytest
 
 from dynamo_ray import BadRequestError
-from dynamo_ray.first_seen import stored_sets
-from dynamo_ray.first_seen.logic import keys, segments
-from dynamo_ray.first_seen.logic.cache import LogCache
-from dynamo_ray.first_seen.logic.checksums import decode_record
-from dynamo_ray.first_seen.logic.segments import Entry, segment_key
-from tests.first_seen.test_calls import first_seen, on_cluster, stored_keys
+from dynamo_ray.add_ons.first_seen import stored_sets
+from dynamo_ray.add_ons.first_seen.logic import keys, segments
+from dynamo_ray.add_ons.first_seen.logic.cache import LogCache
+from dynamo_ray.add_ons.first_seen.logic.checksums import decode_record
+from dynamo_ray.add_ons.first_seen.logic.segments import Entry, segment_key
+from tests.add_ons.first_seen.test_calls import first_seen, on_cluster, stored_keys
 
 pytestmark = pytest.mark.extended
 

@@ -12,7 +12,7 @@ import struct
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from dynamo_ray.first_seen.logic.messages import CALLER_BYTES, DIGEST_BYTES
+from dynamo_ray.add_ons.first_seen.logic.messages import CALLER_BYTES, DIGEST_BYTES
 
 FORMAT = b"\x01"
 ENTRY_HEAD = struct.Struct(f">{CALLER_BYTES}sI")

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from dynamo_ray.first_seen.logic.messages import CALLER_BYTES, DIGEST_BYTES
-from dynamo_ray.first_seen.logic.segments import Entry, split_digests
+from dynamo_ray.add_ons.first_seen.logic.messages import CALLER_BYTES, DIGEST_BYTES
+from dynamo_ray.add_ons.first_seen.logic.segments import Entry, split_digests
 
 NUMBER_BYTES = 4
 RECORD_BYTES = DIGEST_BYTES + NUMBER_BYTES

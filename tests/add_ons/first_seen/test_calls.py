@@ -20,6 +20,9 @@ from dynamo_ray import (
     UnavailableError,
     WrongTypeError,
 )
+from dynamo_ray.add_ons.first_seen import client as first_seen
+from dynamo_ray.add_ons.first_seen.logic.keys import CHECKSUM
+from dynamo_ray.add_ons.first_seen.logic.messages import AddKeys
 from dynamo_ray.client import bounds
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.transport import failover
@@ -27,9 +30,6 @@ from dynamo_ray.core.messages import encoding
 from dynamo_ray.core.messages.exact import ExactDone, Outcome
 from dynamo_ray.core.messages.messages import Code, Failure, Refused
 from dynamo_ray.core.settings import settings_from
-from dynamo_ray.first_seen import client as first_seen
-from dynamo_ray.first_seen.logic.keys import CHECKSUM
-from dynamo_ray.first_seen.logic.messages import AddKeys
 from tests.support.loopback import Loopback, run
 
 

@@ -14,7 +14,7 @@ from ray.cluster_utils import Cluster
 from ray.job_config import JobConfig
 
 import dynamo_ray
-from dynamo_ray.first_seen import datasets
+from dynamo_ray.add_ons.first_seen import datasets
 
 ROWS = 50_000
 MEMORY = {"object_store_memory": 100 * 2**20}

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections import OrderedDict
 
-from dynamo_ray.first_seen.logic.checksummed_log import ChecksummedLog
-from dynamo_ray.first_seen.logic.messages import MAX_INDEX_BYTES
+from dynamo_ray.add_ons.first_seen.logic.checksummed_log import ChecksummedLog
+from dynamo_ray.add_ons.first_seen.logic.messages import MAX_INDEX_BYTES
 
 IDLE_S = 600.0
 LOG_BYTES = 4000  # of a set, besides its index

@@ -5,20 +5,20 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from dynamo_ray.client.arguments import Key
-from dynamo_ray.client.blocking.methods import BlockingMethods, documented_like, wraps_async
-from dynamo_ray.client.time_budget import TimeBudget
-from dynamo_ray.client.transport.batching import BatchOptions
-from dynamo_ray.client.transport.shared_sessions import SharedSession
-from dynamo_ray.core.client.timeouts import overall_s
-from dynamo_ray.first_seen.client import (
+from dynamo_ray.add_ons.first_seen.client import (
     PreparedCall,
     SeenSet,
     Unfinished,
     checked_text,
     prepare_call,
 )
-from dynamo_ray.first_seen.stored_sets import RawExactKeys
+from dynamo_ray.add_ons.first_seen.stored_sets import RawExactKeys
+from dynamo_ray.client.arguments import Key
+from dynamo_ray.client.blocking.methods import BlockingMethods, documented_like, wraps_async
+from dynamo_ray.client.time_budget import TimeBudget
+from dynamo_ray.client.transport.batching import BatchOptions
+from dynamo_ray.client.transport.shared_sessions import SharedSession
+from dynamo_ray.core.client.timeouts import overall_s
 
 
 class AsyncFirstSeen:

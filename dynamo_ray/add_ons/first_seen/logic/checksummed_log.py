@@ -15,19 +15,19 @@ from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
-from dynamo_ray.core.messages.messages import Code, Refused
-from dynamo_ray.core.values import value
-from dynamo_ray.first_seen.logic.checksums import (
+from dynamo_ray.add_ons.first_seen.logic.checksums import (
     ChecksumRecord,
     chained,
     decode_record,
     empty_record,
     encode_record,
 )
-from dynamo_ray.first_seen.logic.keys import needs_checksum
-from dynamo_ray.first_seen.logic.log import MAX_PAGE, Append, Read, Reply, SeenLog, Waiter
-from dynamo_ray.first_seen.logic.messages import DAMAGED, KeysAdded
-from dynamo_ray.first_seen.logic.segments import Entry
+from dynamo_ray.add_ons.first_seen.logic.keys import needs_checksum
+from dynamo_ray.add_ons.first_seen.logic.log import MAX_PAGE, Append, Read, Reply, SeenLog, Waiter
+from dynamo_ray.add_ons.first_seen.logic.messages import DAMAGED, KeysAdded
+from dynamo_ray.add_ons.first_seen.logic.segments import Entry
+from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.core.values import value
 
 
 @value

@@ -15,7 +15,7 @@ import struct
 from hashlib import blake2b
 from typing import NamedTuple
 
-from dynamo_ray.first_seen.logic.segments import FIRST_SEGMENT
+from dynamo_ray.add_ons.first_seen.logic.segments import FIRST_SEGMENT
 
 FORMAT = 1
 FIELDS = struct.Struct(">BQ16sQ")

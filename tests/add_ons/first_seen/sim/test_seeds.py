@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from dynamo_ray.add_ons.first_seen.logic import log
+from dynamo_ray.add_ons.first_seen.sim.checks import Batch, check_first_seen
+from dynamo_ray.add_ons.first_seen.sim.clients import DAMAGED
 from dynamo_ray.client.exact.api import AsyncExactKeys
 from dynamo_ray.errors import BadRequestError
-from dynamo_ray.first_seen.logic import log
-from dynamo_ray.first_seen.sim.checks import Batch, check_first_seen
-from dynamo_ray.first_seen.sim.clients import DAMAGED
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import run_first_seen_seed, run_seed
 

@@ -119,7 +119,9 @@ def test_driver_is_warned_if_a_ray_tasks_subprocess_deduplicates_without_an_idem
 ):
     @ray.remote(num_cpus=0)
     def work():
-        program = "import dynamo_ray.first_seen.client as f; f.prepare_call([], 'name', None)"
+        program = (
+            "import dynamo_ray.add_ons.first_seen.client as f; f.prepare_call([], 'name', None)"
+        )
         subprocess.run([sys.executable, "-c", program], check=True, capture_output=True, timeout=60)
 
     ray.get(work.remote(), timeout=120)
