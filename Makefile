@@ -14,7 +14,7 @@ spread := -n $(cores) --maxprocesses 4 --dist worksteal --in-memory
 # One worker more, for tests that wait in real time.
 spread_wider := $(spread) -n $(shell expr $(cores) + 1)
 extended := -m 'extended and not (ray or slow)'
-simulations := tests/sim tests/core/exact $(wildcard tests/*/sim tests/add_ons/*/sim) tests/native/test_serving_mutants.py
+simulations := tests/sim tests/core/exact $(wildcard tests/add_ons/*/sim) tests/native/test_serving_mutants.py
 # Tests with Ray run one at a time, because their time-outs are sensitive to load.
 on_ray := $(run) pytest -m 'ray and not slow'
 first_on_ray := tests/test_docs.py::test_readme_snippets_run_as_printed_and_start_ray_themselves

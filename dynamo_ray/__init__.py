@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     from dynamo_ray.add_ons.crdt.blocking_types import SharedDict, SharedFlag, SharedSet
     from dynamo_ray.add_ons.crdt.payloads import shared_contents
     from dynamo_ray.add_ons.first_seen.datasets import drop_seen
+    from dynamo_ray.add_ons.redis.admin.status import RedisStatus
+    from dynamo_ray.add_ons.redis.admin.urls import redis_url
     from dynamo_ray.admin.status import NodeStatus, Status
     from dynamo_ray.client.async_client import AsyncClient
     from dynamo_ray.client.blocking.client import Client
@@ -74,8 +76,6 @@ if TYPE_CHECKING:
         ValueTooLargeError,
         WrongTypeError,
     )
-    from dynamo_ray.redis.admin.status import RedisStatus
-    from dynamo_ray.redis.admin.urls import redis_url
     from dynamo_ray.resolvers import Resolver, Sibling, keep_all, last_write_wins, union_of_sets
 
 

@@ -242,7 +242,7 @@ def pytest_sessionstart(session: pytest.Session) -> None:
 @pytest.hookimpl(trylast=True)
 def pytest_sessionfinish(session: pytest.Session) -> None:
     """Kill processes that the tests left running, and fail the run if there are any. Linux only."""
-    if lua := sys.modules.get("dynamo_ray.redis.lua.workers"):
+    if lua := sys.modules.get("dynamo_ray.add_ons.redis.lua.workers"):
         lua.close_processes()  # they would last as long as this process
     left = _wait_for_leaked_processes(os.environ.pop(MARK), GRACE_S) if MARK in os.environ else {}
     for pid in left:

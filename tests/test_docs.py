@@ -25,10 +25,10 @@ from cli.main import _application
 from docs import generate_api
 from dynamo_ray.add_ons.crdt.sim.checks import check_shared
 from dynamo_ray.add_ons.first_seen.sim.checks import check_first_seen
+from dynamo_ray.add_ons.redis.sim.clients import check_redis
 from dynamo_ray.core.membership.machines import MACHINE, ZONE
 from dynamo_ray.core.messages.messages import Code
 from dynamo_ray.core.settings import Settings
-from dynamo_ray.redis.sim.clients import check_redis
 from dynamo_ray.sim.checkers.history import History
 from dynamo_ray.sim.checkers.mints import Mints
 from dynamo_ray.sim.checkers.ordinary_keys import CHECKERS

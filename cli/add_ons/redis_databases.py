@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Any
 
 from dynamo_ray.add_ons.keys import DATABASES_PREFIX, SETS_PREFIX
+from dynamo_ray.add_ons.redis.logic.databases import DATABASES, PREFIXES, database_of
+from dynamo_ray.add_ons.redis.logic.own_keys import is_in_database, may_be_own
 from dynamo_ray.errors import BatchError
-from dynamo_ray.redis.logic.databases import DATABASES, PREFIXES, database_of
-from dynamo_ray.redis.logic.own_keys import is_in_database, may_be_own
 
 from ..exits import UsageError
 from ..options import EXACT_KEYS, key_bytes, option

@@ -19,9 +19,9 @@ from ..exits import Exit, UsageError
 from ..options import JSON, Change, Target, flag, option
 
 if TYPE_CHECKING:
+    from dynamo_ray.add_ons.redis.admin.status import RedisStatus
     from dynamo_ray.cluster.handle import Cluster
     from dynamo_ray.profiles.files import Profile
-    from dynamo_ray.redis.admin.status import RedisStatus
 
 NO_SCRIPTS = (
     "Lua scripts, which most Redis locks use, are refused: run `pip install lupa` on every"
@@ -111,9 +111,9 @@ def _show(name: str, status: RedisStatus, with_problems: bool) -> None:
 
 
 def status_after_start(profile: Profile) -> RedisStatus:
+    from dynamo_ray.add_ons.redis.admin.status import RedisStatus
     from dynamo_ray.cluster.connecting.by_address import status
     from dynamo_ray.cluster.directory import redis_port_in
-    from dynamo_ray.redis.admin.status import RedisStatus
 
     with suppress(DynamoError):  # the cluster has started, even if this fails
         if profile.data_dir and redis_port_in(Path(profile.data_dir)):

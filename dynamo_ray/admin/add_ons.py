@@ -7,13 +7,13 @@ from typing import Protocol
 
 from dynamo_ray.add_ons.crdt.logic.header import is_reservation
 from dynamo_ray.add_ons.crdt.restoring import saved_value
+from dynamo_ray.add_ons.redis.admin.status import RedisStatus as RedisStatus
+from dynamo_ray.add_ons.redis.admin.status import redis_status as redis_status
+from dynamo_ray.add_ons.redis.logic.databases import PREFIXES
+from dynamo_ray.add_ons.redis.logic.own_keys import is_in_database as is_in_database
+from dynamo_ray.add_ons.redis.logic.own_keys import may_be_own as may_be_own
 from dynamo_ray.core.versions.clock import Dot
 from dynamo_ray.core.versions.version import State, Version
-from dynamo_ray.redis.admin.status import RedisStatus as RedisStatus
-from dynamo_ray.redis.admin.status import redis_status as redis_status
-from dynamo_ray.redis.logic.databases import PREFIXES
-from dynamo_ray.redis.logic.own_keys import is_in_database as is_in_database
-from dynamo_ray.redis.logic.own_keys import may_be_own as may_be_own
 
 DATABASE_PREFIXES = PREFIXES
 

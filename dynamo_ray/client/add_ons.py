@@ -12,7 +12,7 @@ from dynamo_ray.add_ons.first_seen.api import AsyncFirstSeen, FirstSeen
 
 def exact_namespaces() -> dict[bytes, str]:
     """Return the prefixes under which add-ons keep exact keys apart, with their names."""
-    from dynamo_ray.redis.logic.databases import PREFIXES
+    from dynamo_ray.add_ons.redis.logic.databases import PREFIXES
 
     return {prefix: f"redis {number}" for number, prefix in enumerate(PREFIXES) if prefix}
 

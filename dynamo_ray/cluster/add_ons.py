@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Protocol
 
+from dynamo_ray.add_ons.redis.admin import port_changes
 from dynamo_ray.cluster.directory import StoredCluster
 from dynamo_ray.cluster.starting.start_arguments import StartArguments
-from dynamo_ray.redis.admin import port_changes
 
 
 class ClusterAddOns(port_changes.RedisMethods):

@@ -12,7 +12,7 @@ from dynamo_ray.add_ons.crdt.sim.history import NO_CALLS as NO_CALLS
 from dynamo_ray.add_ons.crdt.sim.history import SharedCounts as SharedCounts
 from dynamo_ray.add_ons.crdt.sim.history import counts_of
 from dynamo_ray.add_ons.first_seen.sim.clients import FirstSeenWorkload, draw_first_seen_plan
-from dynamo_ray.redis.sim.clients import RedisWorkload
+from dynamo_ray.add_ons.redis.sim.clients import RedisWorkload
 from dynamo_ray.sim.checkers.ordinary_keys import Verdict
 from dynamo_ray.sim.cluster import SimCluster
 from dynamo_ray.sim.plan import Plan

@@ -35,7 +35,7 @@ ALLOWED = {
         "storage/remote/",
         "wire/tls/certificates.py",
     ],
-    "in Redis's protocol, an error's first word is its code": ["redis/"],
+    "in Redis's protocol, an error's first word is its code": ["add_ons/redis/"],
     "the simulator checks what users read": ["add_ons/first_seen/sim/"],
 }
 PLACES = [place for places in ALLOWED.values() for place in places]

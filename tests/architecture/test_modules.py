@@ -46,7 +46,7 @@ IN_VIRTUAL_TIME = {"time", "random", "threading", "secrets", "uuid"}
 SIMULATED = {"server", "wire", "redis", "redis.port", "first_seen.server"}
 NOT_SIMULATED = {
     "dynamo_ray/server/node/log_sync_watchdog.py",  # runs as a separate process
-    "dynamo_ray/redis/lua/fork_server.py",  # runs as a separate process
+    "dynamo_ray/add_ons/redis/lua/fork_server.py",  # runs as a separate process
     "dynamo_ray/server/process_metrics.py",  # measures the real process
     "dynamo_ray/server/gossip_driver.py",  # imports Random only as a type
     "dynamo_ray/wire/peers.py",  # imports Random only as a type
@@ -275,7 +275,7 @@ def test_layer_tables_name_only_existing_layers() -> None:
 DOC = '"""What it is for."""\n'
 
 CORE, SIM, CLI = "dynamo_ray/core/membership/ring.py", "dynamo_ray/sim/cluster.py", "cli/main.py"
-LOGIC = "dynamo_ray/redis/logic/cell.py"
+LOGIC = "dynamo_ray/add_ons/redis/logic/cell.py"
 
 # (rule, path, source). The path determines the layer of the sample module.
 BREAKS = [

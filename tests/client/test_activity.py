@@ -14,7 +14,7 @@ from dynamo_ray.core.messages.messages import Refused
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.native import module
 from dynamo_ray.wire.keys import client_credentials, read_only_token
-from tests.redis.harness import serving
+from tests.add_ons.redis.harness import serving
 from tests.support.loopback import Loopback, run
 
 FEW = Settings(partitions=16)

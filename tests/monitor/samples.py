@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+from dynamo_ray.add_ons.redis.admin.status import redis_status
 from dynamo_ray.admin.status import NodeStatus, Status
 from dynamo_ray.core.membership.absence import Absence
 from dynamo_ray.core.metrics.histogram import Histogram
 from dynamo_ray.monitor.samples import Sample
-from dynamo_ray.redis.admin.status import redis_status
 
 OWNERS = (("n1", "n2", "n3"),) * 8
 

@@ -27,10 +27,10 @@ from ray.data.extensions import ArrowTensorArray, ArrowVariableShapedTensorArray
 import dynamo_ray
 from dynamo_ray.actors.object_column import object_column
 from dynamo_ray.add_ons.keys import COLUMNS_PREFIX
+from dynamo_ray.add_ons.redis.logic.own_keys import is_own
 from dynamo_ray.cluster.connecting.by_address import client_at
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import BadRequestError, BatchError, WrongTypeError
-from dynamo_ray.redis.logic.own_keys import is_own
 from dynamo_ray.rows.instances import listed
 from dynamo_ray.rows.reading import TableBuilder
 from tests.cli.bulk.loading import loaded

@@ -16,7 +16,7 @@ from dynamo_ray.wire.handshake import AcceptingHandshake
 from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import client_credentials, key_id, read_only_token
 from dynamo_ray.wire.tls.encryption import ENVIRONMENT, HAS_TLS_PSK
-from tests.redis.harness import serving
+from tests.add_ons.redis.harness import serving
 from tests.server.new_secret import NEW, NEW_CREDENTIALS, find_new, hand_out, members
 from tests.support.loopback import Loopback, run, run_for_real, until
 

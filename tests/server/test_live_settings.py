@@ -14,8 +14,8 @@ from dynamo_ray.core.membership.rolling import outage_of
 from dynamo_ray.core.setting_changes import needing_restart, with_values
 from dynamo_ray.core.settings import MIB, Limits, Settings, Times
 from dynamo_ray.errors import DynamoError
+from tests.add_ons.redis.harness import serving
 from tests.admin.backups import back_up
-from tests.redis.harness import serving
 from tests.support.loopback import Loopback, run, until
 
 LOW = Settings(partitions=1, limits=Limits(key_bytes=4, value_bytes=4, siblings=1, hint_bytes=1))

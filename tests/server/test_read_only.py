@@ -8,6 +8,7 @@ from contextlib import closing
 import pytest
 
 import dynamo_ray
+from dynamo_ray.add_ons.redis.commands.table import COMMANDS
 from dynamo_ray.admin.repair import repair
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.transport.session import Session
@@ -16,7 +17,6 @@ from dynamo_ray.core.messages.exact import ClientExact, Kind
 from dynamo_ray.core.messages.kinds import COPIED, COPY, REPAIR
 from dynamo_ray.core.messages.read_only import ONLY_READS, only_reads
 from dynamo_ray.errors import BadRequestError, ReadOnlyTokenError
-from dynamo_ray.redis.commands.table import COMMANDS
 from dynamo_ray.server import member
 from dynamo_ray.wire.errors import RefusedError
 from dynamo_ray.wire.handshake_protocol import connect
@@ -28,7 +28,7 @@ from dynamo_ray.wire.keys import (
     client_token,
     read_only_token,
 )
-from tests.redis.harness import serving
+from tests.add_ons.redis.harness import serving
 from tests.support.loopback import in_both_ways, run, run_for_real
 
 

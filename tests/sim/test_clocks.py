@@ -12,6 +12,7 @@ from itertools import product
 
 import pytest
 
+from dynamo_ray.add_ons.redis.sim.clients import RedisWorker
 from dynamo_ray.admin.scan import open_reader
 from dynamo_ray.core.client import call as client_call
 from dynamo_ray.core.client.ids import IdGenerator
@@ -20,7 +21,6 @@ from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.membership.cluster_time import ClusterTime
 from dynamo_ray.errors import DynamoError
 from dynamo_ray.process import runtime
-from dynamo_ray.redis.sim.clients import RedisWorker
 from dynamo_ray.server.time_driver import TimeDriver
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.add_ons.redis.harness import serving
 from tests.admin.sites import Site
-from tests.redis.harness import serving
 from tests.support.loopback import run
 
 

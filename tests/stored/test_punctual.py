@@ -15,7 +15,7 @@ import pytest
 from dynamo_ray.cluster.starting.preparing import create_or_read
 from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.core.exact.owner import ExactOwner
-from tests.redis.harness import Error, RedisCluster
+from tests.add_ons.redis.harness import Error, RedisCluster
 from tests.support.loopback import run_for_real as run
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from dynamo_ray.add_ons.first_seen.server import FirstSeenRequests
-from dynamo_ray.redis.port import RedisPort
+from dynamo_ray.add_ons.redis.port import RedisPort
 from dynamo_ray.server.coordinator.service import ServiceHost
 
 

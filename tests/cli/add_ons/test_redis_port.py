@@ -97,6 +97,6 @@ def test_start_checks_the_port_before_it_launches_ray(
         done = dr("start", "carts", "--redis-port", str(port))
     assert done.code == 2 and f"another program uses port {port}" in done.err and not fake.started
     # Another test may take the port as soon as it is free.
-    monkeypatch.setattr("dynamo_ray.redis.admin.port_changes.bind_error", lambda *_: None)
+    monkeypatch.setattr("dynamo_ray.add_ons.redis.admin.port_changes.bind_error", lambda *_: None)
     assert f"Redis port {port}" in dr("start", "carts", "--redis-port", str(port)).err
     assert fake.started[0][1]["redis_port"] == port

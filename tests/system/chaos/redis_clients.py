@@ -15,7 +15,7 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from dynamo_ray.redis.sim.commands import (
+from dynamo_ray.add_ons.redis.sim.commands import (
     Command,
     ErrorReply,
     NotSentError,

@@ -9,7 +9,7 @@ from collections import Counter
 
 import pytest
 
-from tests.redis.harness import free_port
+from tests.add_ons.redis.harness import free_port
 from tests.system.chaos.clusters import hurt, wait
 from tests.system.chaos.redis_clients import RedisRecorder
 

@@ -12,6 +12,7 @@ import pytest
 from dynamo_ray.actors import rolling_restart
 from dynamo_ray.actors.fleet import ClusterInfo
 from dynamo_ray.actors.rolling_restart import ObservedCluster
+from dynamo_ray.add_ons.redis import port_setting
 from dynamo_ray.cluster.changing import upgrading
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.levels import LATEST
@@ -21,7 +22,6 @@ from dynamo_ray.core.membership.rolling import GONE, MemberState, in_order
 from dynamo_ray.core.release import VERSION
 from dynamo_ray.core.settings import Settings, SettingsError
 from dynamo_ray.errors import BadRequestError, UnavailableError
-from dynamo_ray.redis import port_setting
 
 OLD = "0.1.0"
 MEMBERS = tuple(Member(bytes([i] * 8), f"n{i}") for i in (1, 2, 3))
