@@ -9,8 +9,8 @@ from decimal import Decimal
 from enum import Enum, auto
 from typing import Any
 
+from dynamo_ray.add_ons.rows.encoding import Number, RowEncoder
 from dynamo_ray.client.bulk_write import Item
-from dynamo_ray.rows.encoding import Number, RowEncoder
 
 from ..exits import UsageError
 

@@ -14,9 +14,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from dynamo_ray.add_ons.rows.encoding import DECOMPOSED, is_decomposed
 from dynamo_ray.client.bulk_write import BulkInput, Item, Refusal
 from dynamo_ray.process.leftovers import OF_SYSTEMS
-from dynamo_ray.rows.encoding import DECOMPOSED, is_decomposed
 
 from .compression import plain_extension
 from .items import Columns, SizeLimits

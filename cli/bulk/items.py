@@ -11,9 +11,15 @@ from itertools import count
 from typing import Any
 from unicodedata import normalize
 
+from dynamo_ray.add_ons.rows.encoding import *  # noqa: F403 (programs import these names from here)
+from dynamo_ray.add_ons.rows.encoding import (
+    DECOMPOSED,
+    KEPT_BYTES,
+    UNUSUAL_KEYS,
+    RowEncoder,
+    lookup,
+)
 from dynamo_ray.client.bulk_write import BulkInput, Item, Refusal
-from dynamo_ray.rows.encoding import *  # noqa: F403 (programs import these names from here)
-from dynamo_ray.rows.encoding import DECOMPOSED, KEPT_BYTES, UNUSUAL_KEYS, RowEncoder, lookup
 
 from ..add_ons.redis_databases import Destination
 from ..exits import UsageError

@@ -14,8 +14,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
+from dynamo_ray.add_ons.rows.encoding import NON_FINITE_NOTE, PANDAS, Decoder, lookup
 from dynamo_ray.client.bulk_write import BulkInput, Item, Refusal
-from dynamo_ray.rows.encoding import NON_FINITE_NOTE, PANDAS, Decoder, lookup
 
 from ..exits import CommandError
 from . import batch_writes

@@ -16,9 +16,9 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from dynamo_ray.add_ons.rows.column_reader import ColumnReader, Leaf, UnknownZoneError
+from dynamo_ray.add_ons.rows.parquet_metadata import UNREADABLE, WriterMetadata
 from dynamo_ray.client.bulk_write import BulkInput, Refusal
-from dynamo_ray.rows.column_reader import ColumnReader, Leaf, UnknownZoneError
-from dynamo_ray.rows.parquet_metadata import UNREADABLE, WriterMetadata
 
 from ..exits import CommandError, Exit, UsageError
 from .inputs import Source

@@ -10,7 +10,7 @@ from decimal import Decimal
 from typing import Any
 from uuid import UUID
 
-from dynamo_ray.rows.encoding import Number
+from dynamo_ray.add_ons.rows.encoding import Number
 
 DYNAMODB = "DynamoDB items, stored as plain JSON without their type names"
 MONGODB = "MongoDB documents, stored as plain JSON without wrappers such as $oid"

@@ -12,6 +12,9 @@ from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 
+from dynamo_ray.add_ons.rows import catalog
+from dynamo_ray.add_ons.rows.column_types import ColumnTypes
+from dynamo_ray.add_ons.rows.row_codecs import row_converter
 from dynamo_ray.admin.scan import open_reader
 from dynamo_ray.client.results import shown_at
 from dynamo_ray.cluster.connecting import ConnectArguments, admin_session, iterate, open_async
@@ -20,12 +23,9 @@ from dynamo_ray.codecs import codec as codec_named
 from dynamo_ray.codecs.add_ons import SHARED
 from dynamo_ray.errors import ConflictError, DynamoError, UnavailableError, WrongTypeError
 from dynamo_ray.resolvers import Sibling, conflict_of, resolved_bytes
-from dynamo_ray.rows import catalog
-from dynamo_ray.rows.column_types import ColumnTypes
-from dynamo_ray.rows.row_codecs import row_converter
 
 if TYPE_CHECKING:  # it needs numpy, which only Ray Data brings
-    from dynamo_ray.rows.reading import TableBuilder
+    from dynamo_ray.add_ons.rows.reading import TableBuilder
 
 AnyCodec = CodecName | type[Any] | Codec[Any] | CodecLike[Any]
 # With keys and values, these codecs pass bytes to a resolver, and let pyarrow choose the types.
@@ -58,7 +58,7 @@ class ReadSpec:
 
 
 async def for_whole_rows(read: ReadSpec, key: tuple[str, ...], given: ColumnTypes) -> ReadSpec:
-    from dynamo_ray.rows.reading import TableBuilder, json_row
+    from dynamo_ray.add_ons.rows.reading import TableBuilder, json_row
 
     is_json = read.codec in JSON_ROWS
     async with await open_async(read.arguments) as client:
@@ -79,7 +79,7 @@ def with_one_schema(read: ReadSpec, partitions: int, in_tasks: Callable[..., Any
     The recorded types are not enough, because `put`, `update` and `load` do not change them.
     `in_tasks` makes a Dataset from a function like `tables`.
     """
-    from dynamo_ray.rows.inference import Found
+    from dynamo_ray.add_ons.rows.inference import Found
 
     assert read.rows is not None
     found = None
@@ -207,6 +207,6 @@ def _table(read: ReadSpec, keys: list[bytes], values: list[Any], has_shared: boo
     if read.codec in BASIC_CODECS:
         with suppress(pa.ArrowException, OverflowError):
             return pa.table({"key": pa.array(keys, pa.binary()), "value": values})
-    from dynamo_ray.rows.inference import inferred_array
+    from dynamo_ray.add_ons.rows.inference import inferred_array
 
     return pa.table({"key": pa.array(keys, pa.binary()), "value": inferred_array(values)})

@@ -10,6 +10,11 @@ from typing import Any
 
 import pyarrow as pa
 
+from dynamo_ray.add_ons.rows import catalog
+from dynamo_ray.add_ons.rows.column_types import ColumnTypes, types_of
+from dynamo_ray.add_ons.rows.encoding import Unreadable
+from dynamo_ray.add_ons.rows.row_codecs import row_encoder
+from dynamo_ray.add_ons.rows.writing import key_columns, keys_of, python_cells, row_items
 from dynamo_ray.client.arguments import value_bytes
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.bulk_write import (
@@ -25,11 +30,6 @@ from dynamo_ray.cluster.connecting import ConnectArguments, open_async
 from dynamo_ray.cluster.dataset_reading import BASIC_CODECS, JSON_ROWS, TABLE_ROWS, AnyCodec
 from dynamo_ray.codecs.add_ons import SHARED
 from dynamo_ray.errors import BadRequestError, BatchError, DynamoError, WrongTypeError, steps
-from dynamo_ray.rows import catalog
-from dynamo_ray.rows.column_types import ColumnTypes, types_of
-from dynamo_ray.rows.encoding import Unreadable
-from dynamo_ray.rows.row_codecs import row_encoder
-from dynamo_ray.rows.writing import key_columns, keys_of, python_cells, row_items
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +80,7 @@ async def _write_rows(client: AsyncClient, writing: WriteSpec, given: Iterable[p
     recorded: list[ColumnTypes] = []
 
     async def parts() -> AsyncIterator[Iterable[Item | Failure]]:
-        from dynamo_ray.rows.ray_lists import with_lists  # it needs numpy
+        from dynamo_ray.add_ons.rows.ray_lists import with_lists  # it needs numpy
 
         for block in filter(len, given):
             table = block if writing.codec == "cloudpickle" else with_lists(block, is_json)
@@ -132,7 +132,7 @@ def missing_column(what: str, names: Sequence[str], wanted: Sequence[str]) -> st
 
 
 def _items(writing: WriteSpec, given: Iterable[pa.Table]) -> Iterator[Item | Failure]:
-    from dynamo_ray.rows.ray_lists import with_lists  # it needs numpy
+    from dynamo_ray.add_ons.rows.ray_lists import with_lists  # it needs numpy
 
     key_column, value_column = writing.columns
     encode = row_encoder(writing.codec) if writing.codec is not None else value_bytes

@@ -11,6 +11,9 @@ from typing import Any, Unpack, cast
 
 import pyarrow as pa
 
+from dynamo_ray.add_ons.rows import catalog
+from dynamo_ray.add_ons.rows.column_types import types_of
+from dynamo_ray.add_ons.rows.writing import key_columns
 from dynamo_ray.admin.scan import warn_of_partial_result
 from dynamo_ray.admin.status import status
 from dynamo_ray.client.arguments import Key, bool_of, key_bytes, quorum_of, timeout_of, ttl_ms_of
@@ -38,9 +41,6 @@ from dynamo_ray.cluster.dataset_writing import WriteSpec, missing_column, sum_co
 from dynamo_ray.codecs import CodecName
 from dynamo_ray.codecs import codec as codec_named
 from dynamo_ray.errors import BadRequestError, DynamoError, WrongTypeError
-from dynamo_ray.rows import catalog
-from dynamo_ray.rows.column_types import types_of
-from dynamo_ray.rows.writing import key_columns
 
 # A driver of an earlier release pickles these names, `tables` and `write_tables` into its tasks.
 Reading, Writing = ReadSpec, WriteSpec

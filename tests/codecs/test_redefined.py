@@ -14,7 +14,7 @@ import pydantic
 import pytest
 
 from dynamo_ray import BadRequestError, WrongTypeError, codec
-from dynamo_ray.rows.row_codecs import row_encoder
+from dynamo_ray.add_ons.rows.row_codecs import row_encoder
 
 CAUSE = "redefined or reloaded"
 OBJECTS = codec("objects")

@@ -15,7 +15,7 @@ import pytest
 
 import dynamo_ray
 from dynamo_ray import WrongTypeError, codec
-from dynamo_ray.rows.inference import inferred_array
+from dynamo_ray.add_ons.rows.inference import inferred_array
 from dynamo_ray.testing import InProcessCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]

@@ -29,8 +29,8 @@ from cli.bulk.parquet_rows import ParquetSink
 from cli.bulk.part_files import open_source
 from cli.bulk.text_files import InputFile, TextReader
 from cli.exits import CommandError, Exit
+from dynamo_ray.add_ons.rows.encoding import DECOMPOSED, NESTED, PADDED
 from dynamo_ray.client.bulk_write import Item, Refusal
-from dynamo_ray.rows.encoding import DECOMPOSED, NESTED, PADDED
 from tests.support.leftovers import litter
 
 SMALL = SizeLimits(key_bytes=20, value_bytes=50)

@@ -13,13 +13,13 @@ from uuid import UUID
 
 import pyarrow as pa
 
+from dynamo_ray.add_ons.rows import times
+from dynamo_ray.add_ons.rows.column_reader import ColumnReader, Leaf, masked, read_lists
+from dynamo_ray.add_ons.rows.column_types import LISTS, PICKLED, ColumnType, described, is_vector
+from dynamo_ray.add_ons.rows.encoding import NON_FINITE_NOTE, UNUSUAL_KEYS, RowEncoder, Unreadable
+from dynamo_ray.add_ons.rows.parquet_metadata import WriterMetadata
 from dynamo_ray.client.bulk_write import Failure, Item
 from dynamo_ray.errors import BadRequestError, DynamoError, WrongTypeError
-from dynamo_ray.rows import times
-from dynamo_ray.rows.column_reader import ColumnReader, Leaf, masked, read_lists
-from dynamo_ray.rows.column_types import LISTS, PICKLED, ColumnType, described, is_vector
-from dynamo_ray.rows.encoding import NON_FINITE_NOTE, UNUSUAL_KEYS, RowEncoder, Unreadable
-from dynamo_ray.rows.parquet_metadata import WriterMetadata
 
 BATCH_ROWS = 256
 NULL_KEY = "drop the row, or set its key"

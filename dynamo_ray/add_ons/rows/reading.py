@@ -12,9 +12,8 @@ from typing import Any
 
 import pyarrow as pa
 
-from dynamo_ray.errors import DynamoError, WrongTypeError
-from dynamo_ray.rows.arrays import MISMATCH, typed_array
-from dynamo_ray.rows.column_types import (
+from dynamo_ray.add_ons.rows.arrays import MISMATCH, typed_array
+from dynamo_ray.add_ons.rows.column_types import (
     BYTES,
     FLOATS,
     INTEGERS,
@@ -25,9 +24,10 @@ from dynamo_ray.rows.column_types import (
     shown,
     with_doubles,
 )
-from dynamo_ray.rows.encoding import RowEncoder, lookup
-from dynamo_ray.rows.inference import Found
-from dynamo_ray.rows.writing import python_cells
+from dynamo_ray.add_ons.rows.encoding import RowEncoder, lookup
+from dynamo_ray.add_ons.rows.inference import Found
+from dynamo_ray.add_ons.rows.writing import python_cells
+from dynamo_ray.errors import DynamoError, WrongTypeError
 
 KEY_FIELD = rb"((?:[^:\\]|\\.)*):"
 

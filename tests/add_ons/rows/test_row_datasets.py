@@ -28,17 +28,17 @@ import dynamo_ray
 from dynamo_ray.actors.object_column import object_column
 from dynamo_ray.add_ons.keys import COLUMNS_PREFIX
 from dynamo_ray.add_ons.redis.logic.own_keys import is_own
+from dynamo_ray.add_ons.rows.instances import listed
+from dynamo_ray.add_ons.rows.reading import TableBuilder
 from dynamo_ray.cluster.connecting.by_address import client_at
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import BadRequestError, BatchError, WrongTypeError
-from dynamo_ray.rows.instances import listed
-from dynamo_ray.rows.reading import TableBuilder
 from tests.cli.bulk.loading import loaded
 from tests.support.loopback import Threaded
 
 pytestmark = pytest.mark.extended
 
-SAMPLE = Path(__file__).parents[1] / "stored" / "rows" / "rows.json"
+SAMPLE = Path(__file__).parents[2] / "stored" / "rows" / "rows.json"
 DAY, NUMBERS = date(2026, 3, 4), count()
 CUBE = np.arange(12, dtype="float32").reshape(3, 2, 2) / 10
 EVERY = pa.table(

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from pydantic import BaseModel
 
+from dynamo_ray.add_ons.rows import instances
 from dynamo_ray.codecs.converters import MismatchError
 from dynamo_ray.codecs.typed import for_type
-from dynamo_ray.rows import instances
 
 
 class Short(BaseModel):

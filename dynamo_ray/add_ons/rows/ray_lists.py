@@ -8,10 +8,10 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from dynamo_ray.rows.column_types import BYTES, NULL, OBJECT, TEXT, described, is_vector
-from dynamo_ray.rows.inference import inferred_array
-from dynamo_ray.rows.instances import listed
-from dynamo_ray.rows.writing import vectors
+from dynamo_ray.add_ons.rows.column_types import BYTES, NULL, OBJECT, TEXT, described, is_vector
+from dynamo_ray.add_ons.rows.inference import inferred_array
+from dynamo_ray.add_ons.rows.instances import listed
+from dynamo_ray.add_ons.rows.writing import vectors
 
 
 def with_lists(table: pa.Table, is_json: bool) -> pa.Table:

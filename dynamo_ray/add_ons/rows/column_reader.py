@@ -20,9 +20,9 @@ from uuid import UUID
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from dynamo_ray.rows import times
-from dynamo_ray.rows.encoding import Decoder, JsonText, Unreadable
-from dynamo_ray.rows.parquet_metadata import WriterMetadata
+from dynamo_ray.add_ons.rows import times
+from dynamo_ray.add_ons.rows.encoding import Decoder, JsonText, Unreadable
+from dynamo_ray.add_ons.rows.parquet_metadata import WriterMetadata
 
 types = pa.types
 # Converts an array. The second array is the same one with INT96 times in milliseconds, if any.

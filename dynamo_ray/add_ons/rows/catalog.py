@@ -11,12 +11,12 @@ from contextlib import suppress
 from typing import TypeVar
 
 from dynamo_ray.add_ons.keys import COLUMNS_PREFIX
+from dynamo_ray.add_ons.rows.column_types import ColumnTypes, merged
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.bulk_write import RETRY_FIRST_S, RETRY_FOR_S
 from dynamo_ray.client.retries import retried
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.errors import BadRequestError, ConditionFailedError, WrongTypeError
-from dynamo_ray.rows.column_types import ColumnTypes, merged
 
 T = TypeVar("T")
 FORMAT = 1

@@ -9,8 +9,8 @@ import pytest
 from pydantic import BaseModel, Field, computed_field, create_model
 
 from dynamo_ray import codec
+from dynamo_ray.add_ons.rows.row_codecs import row_converter, row_encoder
 from dynamo_ray.errors import WrongTypeError
-from dynamo_ray.rows.row_codecs import row_converter, row_encoder
 
 
 def made(kind, **row):

@@ -19,9 +19,8 @@ import numpy as np
 import pyarrow as pa
 
 from dynamo_ray.actors.object_column import object_column, ragged_tensor_type, tensor_type
-from dynamo_ray.codecs.objects import DICTS
-from dynamo_ray.rows import times
-from dynamo_ray.rows.column_types import (
+from dynamo_ray.add_ons.rows import times
+from dynamo_ray.add_ons.rows.column_types import (
     BYTES,
     FLOATS,
     INTEGERS,
@@ -30,6 +29,7 @@ from dynamo_ray.rows.column_types import (
     TEXT,
     ColumnType,
 )
+from dynamo_ray.codecs.objects import DICTS
 
 # What `typed_array` raises for a value that does not fit the type.
 MISMATCH = (ValueError, TypeError, ArithmeticError, pa.ArrowNotImplementedError)

@@ -6,12 +6,12 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
+from dynamo_ray.add_ons.rows.instances import from_cell
 from dynamo_ray.codecs import codec
 from dynamo_ray.codecs.converters import MismatchError
 from dynamo_ray.codecs.records import field_names
 from dynamo_ray.codecs.typed import TypedCodec
 from dynamo_ray.errors import WrongTypeError
-from dynamo_ray.rows.instances import from_cell
 
 
 def row_encoder(given: Any, key: Sequence[str] = ()) -> Callable[[Any], bytes]:

@@ -11,9 +11,8 @@ import numpy as np
 import pyarrow as pa
 
 from dynamo_ray.actors.object_column import object_column
-from dynamo_ray.codecs.objects import ModelFields
-from dynamo_ray.rows.arrays import MISMATCH, typed_array
-from dynamo_ray.rows.column_types import (
+from dynamo_ray.add_ons.rows.arrays import MISMATCH, typed_array
+from dynamo_ray.add_ons.rows.column_types import (
     FLOATS,
     INTEGERS,
     LISTS,
@@ -26,6 +25,7 @@ from dynamo_ray.rows.column_types import (
     is_plain,
     with_doubles,
 )
+from dynamo_ray.codecs.objects import ModelFields
 
 MAX_FIELDS = 1000  # beyond that, the keys are data, and a struct would hold little but nulls
 LARGE_INT: ColumnType = ["int64", "beyond float64"]
