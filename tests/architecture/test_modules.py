@@ -87,7 +87,7 @@ def layers(module: Module) -> Complaints:
         yield 1, f"{module.layer} is new: give it a row in LAYERS, on purpose"
         return
     allowed = {None, module.layer, *LAYERS[module.layer], *REGISTRATIONS.get(module.path, ())}
-    if module.path.endswith("__init__.py"):
+    if module.path.endswith(("__init__.py", "dynamo_ray/langgraph.py")):
         allowed.add("_compat.moved")
     for line, name in module.imports:
         if layer_of(name) not in allowed:
@@ -296,7 +296,7 @@ BREAKS = [
     (events_are_typed, CORE, "def on_reply(self, message: Any): ..."),
     (events_are_typed, LOGIC, "def on_reply(self, *, rows: list[typing.Any]): ..."),
     (logic_is_pure, LOGIC, "import asyncio"),
-    (logic_is_pure, "dynamo_ray/langgraph/logic/new.py", "from .. import connection"),
+    (logic_is_pure, "dynamo_ray/add_ons/langgraph/logic/new.py", "from .. import connection"),
     (repeatable, "dynamo_ray/add_ons/crdt/sim/clients.py", "import time"),
     (layers, "dynamo_ray/client/add_ons.py", "from dynamo_ray.add_ons.first_seen import server"),
     (layers, "dynamo_ray/sim/virtual/world.py", "from .. import cluster"),

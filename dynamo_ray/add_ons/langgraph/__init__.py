@@ -1,0 +1,12 @@
+"""A checkpointer and a store for LangGraph, on exact keys.
+
+Its public names are in dynamo_ray/langgraph.py.
+"""
+
+try:
+    import langgraph.checkpoint.base  # noqa: F401
+except ModuleNotFoundError as error:
+    raise ModuleNotFoundError(
+        "dynamo_ray.langgraph needs the package langgraph-checkpoint; run: pip install langgraph",
+        name=error.name,
+    ) from error

@@ -1,0 +1,26 @@
+"""A checkpointer and a store for LangGraph, on exact keys. See docs/using/langgraph.md."""
+
+from dynamo_ray._compat.moved import keep_submodules
+from dynamo_ray.add_ons.langgraph.errors import (
+    ThreadBusyError,
+    ThreadConflictError,
+    ThreadMovedOnError,
+    TurnLostError,
+    UnreadableDataError,
+)
+from dynamo_ray.add_ons.langgraph.saver import DynamoRaySaver
+from dynamo_ray.add_ons.langgraph.store import DynamoRayStore
+from dynamo_ray.add_ons.langgraph.turn import Turn
+
+__all__ = [
+    "DynamoRaySaver",
+    "DynamoRayStore",
+    "ThreadBusyError",
+    "ThreadConflictError",
+    "ThreadMovedOnError",
+    "Turn",
+    "TurnLostError",
+    "UnreadableDataError",
+]
+
+keep_submodules(__name__)
