@@ -61,7 +61,14 @@ PRIVATE_RAY = re.compile(
 
 RUN_IN_CLIENTS = tuple(
     f"dynamo_ray/{folder}/"
-    for folder in "client/blocking client/exact client/transport core/client add_ons/crdt wire".split()
+    for folder in (
+        "client/blocking",
+        "client/exact",
+        "client/transport",
+        "core/client",
+        "wire",
+        "add_ons/crdt",
+    )
 )
 
 UNPICKLING = {"pickle", "cloudpickle", "marshal", "shelve", "dill"}

@@ -12,7 +12,7 @@ from langgraph.runtime import RunControl
 from langgraph.types import Command, interrupt
 
 from dynamo_ray import BadRequestError
-from dynamo_ray.add_ons.langgraph import ThreadBusyError, ThreadMovedOnError
+from dynamo_ray.langgraph import ThreadBusyError, ThreadMovedOnError
 from tests.add_ons.langgraph.harness import DURABILITIES, Log, chain, leftovers, on, twin
 
 NULL_TASK = str(uuid.UUID(int=0))

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from dynamo_ray.add_ons.langgraph import ThreadMovedOnError
+from dynamo_ray.langgraph import ThreadMovedOnError
 from tests.add_ons.langgraph.harness import contents, leftovers, on, step, twin
 
 

@@ -11,9 +11,9 @@ import pytest
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.graph import MessagesState
 
-from dynamo_ray.add_ons.langgraph import ThreadMovedOnError
 from dynamo_ray.add_ons.langgraph.threads import heads, history, paging, records, splitting
 from dynamo_ray.core.messages.read_replies import MAX_VALUE_BYTES
+from dynamo_ray.langgraph import ThreadMovedOnError
 from tests.add_ons.langgraph.harness import (
     chain,
     checkpoint_of,

@@ -4,10 +4,10 @@ from random import Random
 
 import pytest
 
-from dynamo_ray.add_ons.langgraph import UnreadableDataError
 from dynamo_ray.add_ons.langgraph.threads import paging, records
 from dynamo_ray.add_ons.langgraph.threads.heads import PackedEntries, decode_head, encode_head
 from dynamo_ray.add_ons.langgraph.threads.thread import State
+from dynamo_ray.langgraph import UnreadableDataError
 from tests.add_ons.langgraph.harness import chain, on
 from tests.add_ons.langgraph.test_decisions import EMPTY, checkpoint, encoded, grown, writes
 

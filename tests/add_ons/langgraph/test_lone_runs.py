@@ -18,8 +18,8 @@ from langgraph.graph import START, StateGraph
 from langgraph.types import Command, interrupt
 
 import dynamo_ray
-from dynamo_ray.add_ons.langgraph import ThreadMovedOnError
 from dynamo_ray.add_ons.langgraph.activity import Activity
+from dynamo_ray.langgraph import ThreadMovedOnError
 from tests.add_ons.langgraph.conftest import in_a_thread
 from tests.add_ons.langgraph.harness import (
     DURABILITIES,

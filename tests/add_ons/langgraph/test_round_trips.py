@@ -5,8 +5,9 @@ from collections import Counter
 
 import pytest
 
-from dynamo_ray.add_ons.langgraph import UnreadableDataError, activity, run
+from dynamo_ray.add_ons.langgraph import activity, run
 from dynamo_ray.add_ons.langgraph.threads import page_listing
+from dynamo_ray.langgraph import UnreadableDataError
 from tests.add_ons.langgraph.harness import (
     Log,
     chain,

@@ -320,7 +320,7 @@ def test_bad_argument_is_explained(saver, client, call, message):
 
 
 def test_import_without_langgraph_installed_says_how_to_install_it():
-    code = "import sys; sys.modules['langgraph'] = None; import dynamo_ray.add_ons.langgraph"
+    code = "import sys; sys.modules['langgraph'] = None; import dynamo_ray.langgraph"
     result = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=60
     )

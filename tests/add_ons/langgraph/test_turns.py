@@ -8,10 +8,10 @@ from contextvars import Context
 import pytest
 from langgraph.types import Command, interrupt
 
-from dynamo_ray.add_ons.langgraph import ThreadBusyError, ThreadMovedOnError, TurnLostError
 from dynamo_ray.add_ons.langgraph.threads import paging
 from dynamo_ray.core.membership.levels import REVISIONS, Level
 from dynamo_ray.errors import BadRequestError, UnavailableError
+from dynamo_ray.langgraph import ThreadBusyError, ThreadMovedOnError, TurnLostError
 from tests.add_ons.langgraph.harness import (
     chain,
     checkpoint_of,

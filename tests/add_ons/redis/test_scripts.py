@@ -178,7 +178,7 @@ def test_lua_worker_starts_even_if_an_installed_package_shadows_a_stdlib_module(
 ):
     (tmp_path / "enum.py").write_text("raise ImportError('this is enum34')")
     monkeypatch.setattr(workers, "_PACKAGES", str(tmp_path))
-    monkeypatch.syspath_prepend(Path(runner.__file__).parents[2])
+    monkeypatch.syspath_prepend(Path(runner.__file__).parents[4])
     workers.close_processes()
     assert evaluate("return 1") == 1
 
