@@ -17,6 +17,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from dynamo_ray.core.handoff.contact import Contact
+from dynamo_ray.core.handoff.pace import Handoff
 from dynamo_ray.core.membership.drained import record_id
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Ring
@@ -40,9 +42,7 @@ from dynamo_ray.core.messages.unions import (
 )
 from dynamo_ray.core.node.write_admission import WriteAdmission
 from dynamo_ray.core.pace import NEXT_TICK, IdleTime, Pacer, RateLimiter
-from dynamo_ray.core.repair.contact import Contact
 from dynamo_ray.core.repair.emptying import Emptying
-from dynamo_ray.core.repair.handoff import Handoff
 from dynamo_ray.core.repair.reap import Reaper
 from dynamo_ray.core.repair.rebuild import Rebuild
 from dynamo_ray.core.repair.rounds import RepairSchedule

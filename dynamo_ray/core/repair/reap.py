@@ -36,7 +36,7 @@ ticks (node/background.py), so its keys wait too.
 Two things stop the rounds for all keys, however old:
 
     A node is down. The others wait until it is back, removed or replaced. A node that has left is
-        not asked, so it must not deliver its hints (repair/contact.py). Nor do they wait for a
+        not asked, so it must not deliver its hints (handoff/contact.py). Nor do they wait for a
         drained node that has published that it is empty (repair/emptying.py).
     A node runs a release before Level.EARLY_REMOVAL. Only such nodes then lead removals, and this
         one confirms their keys only after `times.grace_s`.

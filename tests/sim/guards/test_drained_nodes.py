@@ -9,11 +9,11 @@ from unittest import mock
 
 import pytest
 
+from dynamo_ray.core.handoff.contact import Contact
 from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.membership.plan import rebalance_moves
 from dynamo_ray.core.node.disk_check import DiskCheck
 from dynamo_ray.core.node.node import Node
-from dynamo_ray.core.repair.contact import Contact
 from dynamo_ray.server.node.disk_check import DiskCheckDriver
 from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.sim.faults.old_disk import VolumeSnapshot

@@ -2,9 +2,9 @@
 
 import pytest
 
+from dynamo_ray.core.handoff.contact import Contact
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.messages.effects import ExchangeViews
-from dynamo_ray.core.repair.contact import Contact
 
 ME, A, B = b"me", b"a", b"b"
 
