@@ -22,7 +22,7 @@ PyObject *find_stale(PyObject *module, PyObject *args);
 PyObject *digests(PyObject *module, PyObject *args);
 PyObject *entries(PyObject *module, PyObject *args);
 
-/* The method `garbage` of a Table, for core/repair/sweep.py. */
+/* The method `garbage` of a Table, for core/tombstones/scanner.py. */
 PyObject *table_garbage(PyObject *table, PyObject *args);
 
 /* The methods of a Table for core/replica/fingerprints.py and blocks.py. */

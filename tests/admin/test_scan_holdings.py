@@ -12,8 +12,8 @@ from dynamo_ray.admin.scan import open_reader
 from dynamo_ray.core.membership.levels import REVISIONS, Level
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.slots import placed
-from dynamo_ray.core.repair.backed_up import NO_BACKUP
 from dynamo_ray.core.scan.holdings import nodes_to_ask
+from dynamo_ray.core.tombstones.backed_up import NO_BACKUP
 from dynamo_ray.server.node.server import NodeServer
 from tests.admin.test_scan import ONE, all_of
 from tests.admin.test_scan_moves import KEYS, before_question, forget, move, with_two_copies

@@ -12,8 +12,8 @@ import pytest
 from dynamo_ray.core import lateness
 from dynamo_ray.core.exact import proposer
 from dynamo_ray.core.node import trend
-from dynamo_ray.core.repair.reap import Reaper
 from dynamo_ray.core.replica.recent_put_ids import RecentPuts
+from dynamo_ray.core.tombstones.collector import Reaper
 from dynamo_ray.server.coordinator.server import CoordinatorServer
 from tests.sim.long_use import COORDINATORS, LIVE_KEYS, NODES, Day, Routine, live_through
 

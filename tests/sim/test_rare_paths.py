@@ -7,7 +7,7 @@ import pytest
 from dynamo_ray.client.transport.operations import GetOperations
 from dynamo_ray.core.membership import rolling
 from dynamo_ray.core.node.node import Node
-from dynamo_ray.core.repair import forget
+from dynamo_ray.core.tombstones import local_steps
 from dynamo_ray.sim.plan import draw_mixed_plan
 from dynamo_ray.sim.run import run_seed
 from dynamo_ray.sim.virtual.world import World
@@ -25,7 +25,7 @@ BUGS = {
     ),
     "a stand-in with a copy confirms a removal": (
         *("undelivered_hints", "nothing_revived"),
-        *(forget._holds, "return held is None", "return True"),
+        *(local_steps._holds, "return held is None", "return True"),
     ),
     "a backup reads no stand-in": (
         *("undelivered_hints", "values_kept"),

@@ -1,7 +1,7 @@
 """The phase that a node publishes, so that others need not wait for it once it is drained.
 
 Earlier releases reject a membership record with further fields, so the phase is in the lowest bits
-of the revision. core/repair/emptying.py decides when it changes.
+of the revision. core/tombstones/emptying.py decides when it changes.
 """
 
 from __future__ import annotations

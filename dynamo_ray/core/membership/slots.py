@@ -86,7 +86,7 @@ class Placement:
 
     @cached_property
     def empty(self) -> frozenset[NodeId]:
-        """The unused nodes that have published that they hold nothing (repair/emptying.py)."""
+        """The unused nodes that have published that they hold nothing (tombstones/emptying.py)."""
         if not self.unused or not all_know_phases(self.view):
             return frozenset()
         records = self.view.nodes()

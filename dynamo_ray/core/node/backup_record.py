@@ -1,4 +1,4 @@
-"""Keeps a node's record of the backups (core/repair/backed_up.py) complete.
+"""Keeps a node's record of the backups (core/tombstones/backed_up.py) complete.
 
 Where a backup may have gone unrecorded, the node assumes one that holds all keys so far. That only
 keeps some tombstones for longer, while a missing backup could revive deleted keys.
@@ -13,7 +13,7 @@ from dynamo_ray.core.membership.levels import Level, published_level
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.node.node import Node
-from dynamo_ray.core.repair.backed_up import NO_BACKUP, ROUNDING_MS, UNKNOWN
+from dynamo_ray.core.tombstones.backed_up import NO_BACKUP, ROUNDING_MS, UNKNOWN
 from dynamo_ray.core.versions.clock import KEY_EPOCH_BYTES, NODE_BYTES, writer_id
 
 LAST_KEY_EPOCH = 256**KEY_EPOCH_BYTES - 1

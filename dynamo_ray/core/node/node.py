@@ -3,7 +3,7 @@
     request ─► checks ─► Mint, Merge, Fetch ─► core/replica/replica.py   a put or a get
                   │      an exact key ───────► exact_keys.py
                refused   a scan or a repair ─► ranges.py, repair_requests.py
-    tick ─► background.py: hints, anti-entropy, transfers, and tombstones (core/repair/reap.py)
+    tick ─► background.py: hints, anti-entropy, transfers, and tombstones (core/tombstones/collector.py)
 
 Each part returns effects. `finish` gives them to the server, except replies that must wait for the
 log (held_replies.py), and requests of the node to itself.
@@ -72,9 +72,9 @@ from dynamo_ray.core.node.repair_requests import RepairRequests
 from dynamo_ray.core.node.request_checks import check_deadline, is_client_work, is_corrupt_block
 from dynamo_ray.core.node.write_admission import READ_ONLY, WriteAdmission
 from dynamo_ray.core.pace import NEXT_TICK
-from dynamo_ray.core.repair.emptying import DRAINED
 from dynamo_ray.core.replica.replica import CORRUPT, Replica
 from dynamo_ray.core.settings import Durability, Settings
+from dynamo_ray.core.tombstones.emptying import DRAINED
 
 VIEW_NOT_SAVED = Refused(
     Code.NOT_READY, "the node has not yet saved the latest membership view to disk; try again"

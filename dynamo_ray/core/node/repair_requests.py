@@ -39,9 +39,9 @@ from dynamo_ray.core.repair.compare import (
     is_valid_comparison,
     is_valid_fingerprint_request,
 )
-from dynamo_ray.core.repair.forget import confirm, reap
 from dynamo_ray.core.replica.pages import page_of
 from dynamo_ray.core.replica.replica import Replica
+from dynamo_ray.core.tombstones.local_steps import confirm, reap
 
 UNKNOWN_REQUEST = Refused(Code.BAD_REQUEST, "a storage node does not handle this type of request")
 

@@ -5,7 +5,7 @@ repair/sync.py runs it.
 """
 
 # An old state that arrives after the key's tombstone was removed would resurrect the key. So a
-# comparison never waits while it holds a state, and repair/reap.py waits for messages in flight to
+# comparison never waits while it holds a state, and tombstones/collector.py waits for messages in flight to
 # expire before it removes a tombstone (rule whole-blocks).
 
 from __future__ import annotations

@@ -48,7 +48,7 @@ from dynamo_ray.core.versions.version import (
 # the clock would already cover the new version.
 MARK = bytes(NODE_BYTES)  # no node has this id
 TIME_BYTES = 6
-# The limit per clock on marks whose put has no version left. It is needed because repair/reap.py
+# The limit per clock on marks whose put has no version left. It is needed because tombstones/collector.py
 # removes no marks while a node is down, and none from a shared value in use.
 MAX_IDLE_MARKS = 64
 # Of those, this many places are reserved for a reader's marks of resent puts. Such a put's first

@@ -18,9 +18,9 @@ from dynamo_ray.core.messages.repair import (
     MergeBlock,
 )
 from dynamo_ray.core.repair import block_comparison, compare
-from dynamo_ray.core.repair.forget import drop
 from dynamo_ray.core.replica import fingerprints
 from dynamo_ray.core.replica.blocks import BLOCK_BYTES, BLOCK_KEYS
+from dynamo_ray.core.tombstones.local_steps import drop
 from dynamo_ray.core.versions.merge import merge
 from dynamo_ray.core.versions.version import hide_expired
 from tests.core.histories import dot, state, version

@@ -5,9 +5,9 @@ from dataclasses import replace
 import pytest
 
 from dynamo_ray.core.membership.cluster_time import ClusterTime
-from dynamo_ray.core.repair import forget, reap
-from dynamo_ray.core.repair.backed_up import BackedUp
 from dynamo_ray.core.replica import dot_allocator
+from dynamo_ray.core.tombstones import collector, local_steps
+from dynamo_ray.core.tombstones.backed_up import BackedUp
 from dynamo_ray.core.versions import garbage, self_contained
 from dynamo_ray.process import runtime
 from dynamo_ray.server.node.backup_driver import BackupDriver
@@ -103,7 +103,7 @@ def entries_dated_too_early(patch):
 
 
 def entries_not_compared(patch):
-    for module in reap, forget:
+    for module in collector, local_steps:
         patch.setattr(module, "digest_of_writers", lambda state, writers: b"same")
 
 

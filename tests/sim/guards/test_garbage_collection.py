@@ -16,12 +16,9 @@ from dynamo_ray.core.messages.repair import (
 )
 from dynamo_ray.core.node import repair_requests
 from dynamo_ray.core.node.node import Node
-from dynamo_ray.core.repair import (
-    forget,
-    reap,
-)
 from dynamo_ray.core.repair.comparison import Comparison
 from dynamo_ray.core.replica import replica
+from dynamo_ray.core.tombstones import collector, local_steps
 from dynamo_ray.core.versions.version import (
     State,
     decode,
@@ -141,10 +138,10 @@ def _holding(always: Callable[[replica.Replica, int], bool]) -> Callable[[Patch]
 
         def confirm(self: replica.Replica, to: object, message: Confirm, *more) -> object:
             with pytest.MonkeyPatch.context() as inside:
-                inside.setattr(forget, "_holds", holds)
+                inside.setattr(local_steps, "_holds", holds)
                 return confirmed(self, to, message, *more)
 
-        original, confirmed = forget._holds, forget.confirm
+        original, confirmed = local_steps._holds, local_steps.confirm
         patch.setattr(repair_requests, "confirm", confirm)
 
     return remove
@@ -157,11 +154,11 @@ others_not_asked = _holding(lambda self, partition: partition not in self.owned)
 def changed_state_reaped(patch: Patch) -> None:
     def reap(self: replica.Replica, to: object, message: Reap, *more) -> object:
         with pytest.MonkeyPatch.context() as inside:
-            inside.setattr(forget, "_holds", lambda self, key, p, *known: key in self.maps[p])
+            inside.setattr(local_steps, "_holds", lambda self, key, p, *known: key in self.maps[p])
             return original(self, to, message, *more)
 
-    original = forget.reap
-    patch.setattr(repair_requests, "reap", reap)
+    original = local_steps.reap
+    patch.setattr(repair_requests, "reap", collector)
 
 
 def unreachable_nodes_not_asked(patch: Patch) -> None:
@@ -169,19 +166,19 @@ def unreachable_nodes_not_asked(patch: Patch) -> None:
         self._members = [one.node for one in self._ring.members if one.node not in unreachable]
         original(self, wall_ms, passed_ms, frozenset())
 
-    original = reap.Reaper.on_time
-    patch.setattr(reap.Reaper, "on_time", on_time)
+    original = collector.Reaper.on_time
+    patch.setattr(collector.Reaper, "on_time", on_time)
 
 
 def unconfirmed_state_reaped(patch: Patch) -> None:
-    def patched_reap(self: reap.Reaper, batch: reap.ReapBatch) -> object:
+    def patched_reap(self: collector.Reaper, batch: collector.ReapBatch) -> object:
         for row, (partition, key) in enumerate(zip(batch.partitions, batch.keys, strict=True)):
             if state := self._replica.maps[partition].get(key):
-                batch.digests[row] = reap.digest(state)
+                batch.digests[row] = collector.digest(state)
         return original(self, batch)
 
-    original = reap.Reaper._reap
-    patch.setattr(reap.Reaper, "_reap", patched_reap)
+    original = collector.Reaper._reap
+    patch.setattr(collector.Reaper, "_reap", patched_reap)
 
 
 def operations_never_end(patch: Patch) -> None:
@@ -189,17 +186,17 @@ def operations_never_end(patch: Patch) -> None:
 
 
 def purged_too_soon(patch: Patch) -> None:
-    patch.setattr(reap, "DROP_AFTER_S", -1000)
+    patch.setattr(collector, "DROP_AFTER_S", -1000)
 
 
 def asked_once(patch: Patch) -> None:
-    def on_confirmed(self: reap.Reaper, *arguments) -> object:
+    def on_confirmed(self: collector.Reaper, *arguments) -> object:
         if self._round is not None:
             self._round.batch.is_confirmed = True
         return original(self, *arguments)
 
-    original = reap.Reaper.on_confirmed
-    patch.setattr(reap.Reaper, "on_confirmed", on_confirmed)
+    original = collector.Reaper.on_confirmed
+    patch.setattr(collector.Reaper, "on_confirmed", on_confirmed)
 
 
 def confirmed_before_the_fsync(patch: Patch) -> None:
@@ -207,7 +204,7 @@ def confirmed_before_the_fsync(patch: Patch) -> None:
         (reply,) = original(self, to, message, *more)
         return [replace(reply, durable=False)]
 
-    original = forget.confirm
+    original = local_steps.confirm
     patch.setattr(repair_requests, "confirm", confirm)
 
 

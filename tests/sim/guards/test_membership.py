@@ -26,10 +26,10 @@ from dynamo_ray.core.repair import (
     transfer_source,
     transfer_target,
 )
-from dynamo_ray.core.repair.emptying import Emptying
 from dynamo_ray.core.replica import replica
 from dynamo_ray.core.replica.unpersisted import Changes
 from dynamo_ray.core.settings import Settings
+from dynamo_ray.core.tombstones.emptying import Emptying
 from dynamo_ray.server.node import server as servers
 from dynamo_ray.server.node.storage import NodeStorage
 from dynamo_ray.sim.faults.schedule import Fault

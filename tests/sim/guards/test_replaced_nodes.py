@@ -23,7 +23,7 @@ from dynamo_ray.core.coordination.operation import Operation
 from dynamo_ray.core.handoff.contact import Contact
 from dynamo_ray.core.membership.detector import FailureDetector
 from dynamo_ray.core.node.write_admission import READ_ONLY, WriteAdmission
-from dynamo_ray.core.repair.backed_up import BackedUp
+from dynamo_ray.core.tombstones.backed_up import BackedUp
 from dynamo_ray.errors import UnavailableError
 from dynamo_ray.server.gossip_driver import GossipDriver
 from dynamo_ray.sim.faults.nemesis import inject

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dynamo_ray.core.repair.backed_up import BackedUp
+from dynamo_ray.core.tombstones.backed_up import BackedUp
 from dynamo_ray.sim.workloads.long import LongRun, long_plan, run_long
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(0)]

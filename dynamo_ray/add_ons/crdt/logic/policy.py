@@ -29,7 +29,7 @@ SMALL_BYTES = 4096
 # refused first tries again after these pauses, which is much cheaper than a read.
 RETRY_PAUSES_S = 0.1, 0.2, 0.4, 0.8
 NOTICE_S = 10.0  # after this long, the writer of a compaction notice is taken for dead
-REMEMBERED_S = 15.0  # nodes keep an expired sibling this long (core/repair/reap.py)
+REMEMBERED_S = 15.0  # nodes keep an expired sibling this long (core/tombstones/collector.py)
 FRESH_S = 10.0  # the greatest age of a read whose items a compaction may write back
 STAGGER_S = 2.0  # the longest random wait before a compaction for whose notice there is no room
 RENEWAL_S = 3.0  # a change waits for another client's renewal at most one to two times this long

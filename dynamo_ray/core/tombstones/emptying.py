@@ -21,7 +21,7 @@ from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.effects import Effect, Send
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.repair import Confirm, Confirmed
-from dynamo_ray.core.repair.backed_up import BackedUp
+from dynamo_ray.core.tombstones.backed_up import BackedUp
 
 AGAIN_MS = 500
 DRAINED = Refused(Code.NOT_READY, "the node is drained, and takes no copies; try another node")

@@ -16,9 +16,9 @@ from dynamo_ray.core.messages.messages import Merge, Refused
 from dynamo_ray.core.messages.repair import Confirmed
 from dynamo_ray.core.node.fast_path import FastPathHooks
 from dynamo_ray.core.node.node import Node
-from dynamo_ray.core.repair.emptying import DRAINED
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
+from dynamo_ray.core.tombstones.emptying import DRAINED
 from dynamo_ray.core.versions.clock import WRITER_BYTES, clock
 from dynamo_ray.core.versions.version import State, encode
 

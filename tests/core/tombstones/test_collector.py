@@ -16,13 +16,13 @@ from dynamo_ray.core.messages.repair import Confirm, Confirmed, Reap
 from dynamo_ray.core.node.features import NodeFeatures
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.pace import RateLimiter
-from dynamo_ray.core.repair import reap as reaping
-from dynamo_ray.core.repair import sweep
-from dynamo_ray.core.repair.backed_up import NO_BACKUP, BackedUp
 from dynamo_ray.core.repair.rounds import RepairSchedule
 from dynamo_ray.core.repair.sync import AntiEntropy
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings, Times
+from dynamo_ray.core.tombstones import collector as reaping
+from dynamo_ray.core.tombstones import scanner
+from dynamo_ray.core.tombstones.backed_up import NO_BACKUP, BackedUp
 from dynamo_ray.core.versions.duplicate_puts import mark_of, with_mark
 from dynamo_ray.core.versions.garbage import Fate, fate_of
 from dynamo_ray.core.versions.self_contained import SELF_CONTAINED
@@ -40,14 +40,14 @@ TOMBSTONE = state(GONE)
 LATE = 1_000 + GRACE_MS
 NOBODY: frozenset[bytes] = frozenset()
 DROP_MS = 15_000
-STEP_BYTES = sweep.STEP_COST * sweep.BYTES_PER_COST
+STEP_BYTES = scanner.STEP_COST * scanner.BYTES_PER_COST
 
 
 @pytest.fixture(autouse=True)
 def scan_at_every_tick(monkeypatch):
-    monkeypatch.setattr(sweep, "SCAN_S", 1e-3)
-    monkeypatch.setattr(sweep, "CLOCK_SCAN_S", 1e-3)
-    monkeypatch.setattr(sweep, "MAX_HASTE", 1)
+    monkeypatch.setattr(scanner, "SCAN_S", 1e-3)
+    monkeypatch.setattr(scanner, "CLOCK_SCAN_S", 1e-3)
+    monkeypatch.setattr(scanner, "MAX_HASTE", 1)
     monkeypatch.setattr(reaping, "FILL_MS", 0)
     monkeypatch.setattr(reaping, "KEYS_PER_NODE", 0)
 
@@ -441,8 +441,8 @@ def test_owner_confirms_a_block_only_for_whole_partitions_and_delivered_keys(obs
 
 
 def test_wakes_for_other_work_do_not_multiply_the_timers_of_a_scan(monkeypatch) -> None:
-    monkeypatch.setattr(sweep, "STEP_COST", 1)
-    at = node(**{str(number): TOMBSTONE for number in range(10 * sweep.DICT_SLICE)})
+    monkeypatch.setattr(scanner, "STEP_COST", 1)
+    at = node(**{str(number): TOMBSTONE for number in range(10 * scanner.DICT_SLICE)})
     tick(at, 0, LATE)
     assert [len(at.background.sweeper.on_wake(now_ms)) for now_ms in (0, 0, 2, 2, 2)] == [
         0,
@@ -510,7 +510,7 @@ def test_stand_in_gets_the_keys_only_if_it_holds_some_of_the_partition(with_copy
 def test_answer_without_keys_waits_for_the_fsync_and_has_the_record_of_backups() -> None:
     at = node(D, k=TOMBSTONE)
     at.background.reaper.backed_up.add([writer("b")], 1_000)
-    at.finish(sweep.drop(at.replica, 0, [b"k"], 0))
+    at.finish(scanner.drop(at.replica, 0, [b"k"], 0))
     assert at.on_request("a", Confirm([], [], [], unlisted=[0]), 0, 0, 0) == []
     assert at.on_appended(1) == [Fsync()]
     backups = at.background.reaper.backed_up.encode()

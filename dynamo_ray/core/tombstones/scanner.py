@@ -1,4 +1,4 @@
-"""Scans a node's keys for garbage, drops the expired ones, and passes the rest to repair/reap.py.
+"""Scans a node's keys for garbage, drops the expired ones, and passes the rest to tombstones/collector.py.
 
 Two scans run side by side. One looks for dead keys every few seconds, and works as fast as it finds
 any, so that it keeps up with any rate of writes. The other looks for clocks to prune, at a fixed
@@ -13,10 +13,10 @@ from typing import Any
 
 from dynamo_ray.core.messages.effects import Effect, Wake
 from dynamo_ray.core.pace import NEXT_TICK
-from dynamo_ray.core.repair.forget import drop, purge
-from dynamo_ray.core.repair.reap import Reaper
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Times
+from dynamo_ray.core.tombstones.collector import Reaper
+from dynamo_ray.core.tombstones.local_steps import drop, purge
 from dynamo_ray.core.versions.garbage import Garbage, garbage_in
 
 SCAN_S, CLOCK_SCAN_S, FULL_SCAN_S = 5.0, 30.0, 1.0  # between scans; the last if memory is full

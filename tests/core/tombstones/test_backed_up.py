@@ -2,7 +2,7 @@
 
 import random
 
-from dynamo_ray.core.repair.backed_up import NO_BACKUP, BackedUp
+from dynamo_ray.core.tombstones.backed_up import NO_BACKUP, BackedUp
 from dynamo_ray.core.versions.garbage import Due
 
 

@@ -1,0 +1,1 @@
+"""Tombstone collection: removes deleted and expired keys, once no older copy can come back."""
