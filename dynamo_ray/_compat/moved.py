@@ -26,6 +26,7 @@ _RENAMED = {
     "Charter": "ClusterConfig",
     "Door": "ListenerConfig",
     "Lasting": "Stub",
+    "Release": "Confirmation",
     "SpareCapacity": "IdleTime",
     "SpareOrder": "CandidateOrder",
     "SpareVotes": "RetainedVotes",

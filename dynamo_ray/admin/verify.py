@@ -24,9 +24,9 @@ from dynamo_ray.core.messages.repair import (
     Enumerated,
     SubtreeDigests,
 )
-from dynamo_ray.core.repair.transfer_source import MAX_RETRY_CLOSED_MS
 from dynamo_ray.core.replica.merkle import BUCKETS_PER_BRANCH, WIDTH, bucket_of, differing
 from dynamo_ray.core.scan.retries import StaleRingRetries
+from dynamo_ray.core.transfer.source import MAX_RETRY_CLOSED_MS
 from dynamo_ray.wire.keys import Credentials
 
 CONCURRENCY = 4

@@ -1,7 +1,7 @@
 """Commands that add, drain, remove and replace storage nodes (Dynamo §4.8.1, §4.9).
 
 A command only adds transfer requests to the membership view and polls for progress. The nodes move
-the data themselves (core/repair/transfer_source.py), so a command can safely be interrupted and
+the data themselves (core/transfer/source.py), so a command can safely be interrupted and
 rerun. Several commands may run at once, because each keeps replanning until the ring is balanced.
 """
 

@@ -19,8 +19,9 @@ LAYERS: dict[str, set[str]] = {
 LAYERS["core.replica"] = LAYERS["core.exact"] = {"core.messages"} | LAYERS["core.messages"]
 LAYERS["core.repair"] = {"core.replica", "core.exact"} | LAYERS["core.replica"]
 LAYERS["core.handoff"] = LAYERS["core.tombstones"] = LAYERS["core.repair"]
-LAYERS["core.healing"] = {"core.repair"} | LAYERS["core.repair"]
-LAYERS["core.node"] = {"core.healing", "core.handoff", "core.tombstones"} | LAYERS["core.healing"]
+LAYERS["core.transfer"] = LAYERS["core.healing"] = {"core.repair"} | LAYERS["core.repair"]
+LAYERS["core.node"] = {"core.healing", "core.handoff", "core.tombstones", "core.transfer"}
+LAYERS["core.node"] |= LAYERS["core.healing"]
 LAYERS["core.coordination"] = {"core.messages"} | LAYERS["core.messages"]
 LAYERS["core.client"] = LAYERS["core.scan"] = LAYERS["core.coordination"]
 LAYERS["core.metrics"] = {"core"}

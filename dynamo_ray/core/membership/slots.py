@@ -10,7 +10,7 @@ Slot number `partition * N + i` is the partition's i-th copy. Its entry in the v
 and a generation, and the higher generation wins a merge. A transfer request counts only while the
 slot has the request's generation, so each of these new entries ends it:
 
-    (g, A) ──A has transferred the slot to B──► (g + 1, B)     repair/transfer_source.py
+    (g, A) ──A has transferred the slot to B──► (g + 1, B)     transfer/source.py
            ──A cancels the request────────────► (g + 1, A)     `cancellations`
            ──A has left, and C inherits───────► (G, C)         `inherited`
 

@@ -45,13 +45,13 @@ from dynamo_ray.core.pace import NEXT_TICK, IdleTime, Pacer, RateLimiter
 from dynamo_ray.core.repair.rebuild import Rebuild
 from dynamo_ray.core.repair.rounds import RepairSchedule
 from dynamo_ray.core.repair.sync import AntiEntropy
-from dynamo_ray.core.repair.transfer_source import TransferSource
-from dynamo_ray.core.repair.transfer_target import TransferTarget
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.tombstones.collector import Reaper
 from dynamo_ray.core.tombstones.emptying import Emptying
 from dynamo_ray.core.tombstones.scanner import Sweeper
+from dynamo_ray.core.transfer.source import TransferSource
+from dynamo_ray.core.transfer.target import TransferTarget
 
 BURST_MS = 5  # makes up for timers that fire late
 

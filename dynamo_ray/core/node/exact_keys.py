@@ -32,9 +32,9 @@ from dynamo_ray.core.node.background import BackgroundWork
 from dynamo_ray.core.node.log_wait import LogWait
 from dynamo_ray.core.node.write_admission import READ_ONLY, WriteAdmission
 from dynamo_ray.core.pace import NEXT_TICK, NO_TICK, PriorityLimiter
-from dynamo_ray.core.repair.transfer_target import UNKNOWN_TRANSFER
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
+from dynamo_ray.core.transfer.target import UNKNOWN_TRANSFER
 
 EXACT_NOT_READY = Refused(
     Code.NOT_READY, "the node does not serve exact keys yet; try another node"

@@ -257,7 +257,7 @@ class Node(Process):
     # ---- receiving slots
 
     def on_transfer(self, to: Any, message: Any) -> None:
-        """Handle a message of an incoming slot transfer, as repair/transfer_target.py does."""
+        """Handle a message of an incoming slot transfer, as transfer/target.py does."""
         partition = message.partition
         session = self.sessions.get(partition)
         if partition in self.placement.owned(self.node):
@@ -281,7 +281,7 @@ class Node(Process):
 
 
 class Move:
-    """The source's side of one slot transfer, simplified from repair/transfer_source.py."""
+    """The source's side of one slot transfer, simplified from transfer/source.py."""
 
     def __init__(self, source: Node, partition: int, slot: int, transfer_request: Any) -> None:
         self.source, self.partition, self.slot, self.transfer_request = (

@@ -12,14 +12,11 @@ from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.messages import Fetched
 from dynamo_ray.core.node.held_replies import HeldReplies
 from dynamo_ray.core.node.unlogged import LogBacklog
-from dynamo_ray.core.repair import (
-    rebuild,
-    transfer_source,
-    transfer_target,
-)
+from dynamo_ray.core.repair import rebuild
 from dynamo_ray.core.replica import replica
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.replica.unpersisted import WriteQueue
+from dynamo_ray.core.transfer import source, target
 from dynamo_ray.server.node.storage import NodeStorage
 from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.network import LinkQuality
@@ -269,16 +266,16 @@ def unreadable_segment_skipped(patch: Patch) -> None:
 
 
 def newcomers_count(patch: Patch) -> None:
-    def on_placement(self: transfer_source.TransferSource, placement: Placement) -> None:
+    def on_placement(self: source.TransferSource, placement: Placement) -> None:
         doubted = self._replica.doubted
         original(self, placement)
         self._replica.doubted = doubted
 
-    original = transfer_source.TransferSource.on_placement
-    patch.setattr(transfer_source.TransferSource, "on_placement", on_placement)
+    original = source.TransferSource.on_placement
+    patch.setattr(source.TransferSource, "on_placement", on_placement)
     nothing_doubted(patch)
     everything = property(lambda self: frozenset(range(1000)))
-    patch.setattr(transfer_target.TransferTarget, "promised", everything)
+    patch.setattr(target.TransferTarget, "promised", everything)
 
 
 GUARDS = (

@@ -20,16 +20,13 @@ from dynamo_ray.core.messages.repair import (
     TransferCommitted,
 )
 from dynamo_ray.core.node import node
-from dynamo_ray.core.repair import (
-    release,
-    replacement,
-    transfer_source,
-    transfer_target,
-)
 from dynamo_ray.core.replica import replica
 from dynamo_ray.core.replica.unpersisted import Changes
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.tombstones.emptying import Emptying
+from dynamo_ray.core.transfer import confirmation, replacement
+from dynamo_ray.core.transfer import source as transfer_source
+from dynamo_ray.core.transfer import target as transfer_target
 from dynamo_ray.server.node import server as servers
 from dynamo_ray.server.node.storage import NodeStorage
 from dynamo_ray.sim.faults.schedule import Fault
@@ -262,10 +259,12 @@ def committed_before_the_fsync(patch: Patch) -> None:
 
 
 def confirmation_not_awaited(patch: Patch) -> None:
-    def on_published(self: release.Release, target: bytes, commit: CommitTransfer) -> None:
+    def on_published(
+        self: confirmation.Confirmation, target: bytes, commit: CommitTransfer
+    ) -> None:
         self._replica.transferred_to[commit.partition] = target
 
-    patch.setattr(release.Release, "on_published", on_published)
+    patch.setattr(confirmation.Confirmation, "on_published", on_published)
 
 
 def unowned_copies_dropped(patch: Patch) -> None:

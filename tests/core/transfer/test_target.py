@@ -18,8 +18,8 @@ from dynamo_ray.core.messages.repair import (
     TransferCommitted,
 )
 from dynamo_ray.core.node.status import strays
-from dynamo_ray.core.repair.transfer_target import DELETED_PER_TICK, SESSION_MS
 from dynamo_ray.core.replica import forest
+from dynamo_ray.core.transfer.target import DELETED_PER_TICK, SESSION_MS
 from tests.core.histories import incarnation
 from tests.core.replica.test_merkle import from_scratch, root
 from tests.core.transfers import (

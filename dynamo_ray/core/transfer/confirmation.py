@@ -21,7 +21,7 @@ from dynamo_ray.core.messages.unions import NodeRequest, PeerResult
 from dynamo_ray.core.replica.replica import Replica
 
 
-class Release:
+class Confirmation:
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._questions: dict[int, Send[CommitTransfer]] = {}  # by partition

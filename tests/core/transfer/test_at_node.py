@@ -42,16 +42,16 @@ from dynamo_ray.core.messages.repair import (
     TransferCommitted,
 )
 from dynamo_ray.core.node.node import Node
-from dynamo_ray.core.repair.transfer_source import TransferSource
-from dynamo_ray.core.repair.transfer_target import (
+from dynamo_ray.core.replica.replica import Replica
+from dynamo_ray.core.settings import Settings
+from dynamo_ray.core.transfer.source import TransferSource
+from dynamo_ray.core.transfer.target import (
     ALREADY_OWNED,
     ALREADY_RECEIVING,
     GRANT_FAILED,
     UNKNOWN_TRANSFER,
     TransferTarget,
 )
-from dynamo_ray.core.replica.replica import Replica
-from dynamo_ray.core.settings import Settings
 from tests.core.histories import dot, incarnation, node_id, placement, state, version
 
 A, B, C, D = map(node_id, "abcd")

@@ -29,7 +29,8 @@ from dynamo_ray.core.messages.repair import (
     TransferCommitted,
 )
 from dynamo_ray.core.pace import TRANSFER_SHARE
-from dynamo_ray.core.repair.transfer_source import (
+from dynamo_ray.core.replica.blocks import BLOCK_KEYS
+from dynamo_ray.core.transfer.source import (
     MAX_BATCH_SLOTS,
     MAX_CHANGED_KEYS,
     MAX_CLOSED_MS,
@@ -38,8 +39,7 @@ from dynamo_ray.core.repair.transfer_source import (
     RETRY_MS,
     SILENCE_MS,
 )
-from dynamo_ray.core.repair.transfer_target import SESSION_MS
-from dynamo_ray.core.replica.blocks import BLOCK_KEYS
+from dynamo_ray.core.transfer.target import SESSION_MS
 from tests.core.histories import incarnation
 from tests.core.transfers import (
     ALONE,
@@ -288,7 +288,7 @@ def test_transfer_is_not_throttled_if_writes_arrive_faster_than_keys_are_sent(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """With pauses, too many changes would remain at closing, and the transfer would never end."""
-    monkeypatch.setattr("dynamo_ray.core.repair.transfer_source.MAX_CLOSED_MS", 300)
+    monkeypatch.setattr("dynamo_ray.core.transfer.source.MAX_CLOSED_MS", 300)
     names = sorted(keys(1000))
     at = World(ALONE, {A: [keys(1000)]}, transfer_requests=TO_B)
     at.nodes[A].background.source._sources = 8

@@ -33,13 +33,13 @@ from dynamo_ray.core.messages.repair import CommitTransfer, Offer, Offered, Tran
 from dynamo_ray.core.messages.unions import NodeRequest, PeerResult
 from dynamo_ray.core.pace import TRANSFER_SHARE, Pacer, RateLimiter, transfer_ms
 from dynamo_ray.core.repair.comparison import Direction
-from dynamo_ray.core.repair.contention import competing_sources, in_sending_order
-from dynamo_ray.core.repair.release import Release
-from dynamo_ray.core.repair.replacement import SlotReplacement
 from dynamo_ray.core.repair.rounds import ComparisonTask
 from dynamo_ray.core.repair.sync import AntiEntropy
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
+from dynamo_ray.core.transfer.confirmation import Confirmation
+from dynamo_ray.core.transfer.contention import competing_sources, in_sending_order
+from dynamo_ray.core.transfer.replacement import SlotReplacement
 
 MAX_LAG_KEYS = 100  # few enough keys to hash and send while writes are blocked
 # How long writes may be blocked. The time doubles whenever it was too short, up to the second
@@ -327,7 +327,7 @@ class TransferSource:
     Of the transfers that are not yet READY, only the oldest copies ordinary keys.
 
     One `Publish` is open at a time. It also carries the entries that cancel impossible requests,
-    and those of slots that this node inherits from a departed one (repair/replacement.py). `closed`
+    and those of slots that this node inherits from a departed one (transfer/replacement.py). `closed`
     holds the partitions of the closed transfers, and those that are being inherited.
     """
 
@@ -367,7 +367,7 @@ class TransferSource:
         self._cancellations: dict[int, Slot] = {}
         self._inheriting = SlotReplacement(replica.node)
         self._publishing: Mapping[int, Slot] = {}
-        self._release = Release(replica)
+        self._release = Confirmation(replica)
         self.closed: frozenset[int] = frozenset()
         """The partitions for which this node currently refuses writes."""
 
