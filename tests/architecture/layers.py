@@ -17,9 +17,11 @@ LAYERS: dict[str, set[str]] = {
     "core.messages": {"core", "core.versions", "core.membership"},
 }
 LAYERS["core.replica"] = LAYERS["core.exact"] = {"core.messages"} | LAYERS["core.messages"]
-LAYERS["core.repair"] = {"core.replica", "core.exact"} | LAYERS["core.replica"]
-LAYERS["core.handoff"] = LAYERS["core.tombstones"] = LAYERS["core.repair"]
-LAYERS["core.transfer"] = LAYERS["core.healing"] = {"core.repair"} | LAYERS["core.repair"]
+LAYERS["core.anti_entropy"] = {"core.replica", "core.exact"} | LAYERS["core.replica"]
+LAYERS["core.handoff"] = LAYERS["core.tombstones"] = LAYERS["core.anti_entropy"]
+LAYERS["core.transfer"] = LAYERS["core.healing"] = {"core.anti_entropy"} | LAYERS[
+    "core.anti_entropy"
+]
 LAYERS["core.node"] = {"core.healing", "core.handoff", "core.tombstones", "core.transfer"}
 LAYERS["core.node"] |= LAYERS["core.healing"]
 LAYERS["core.coordination"] = {"core.messages"} | LAYERS["core.messages"]

@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
+from dynamo_ray.core.anti_entropy.rebuild import Rebuild
 from dynamo_ray.core.membership.membership import View, merge_views
 from dynamo_ray.core.membership.ring import Member, partition_of
 from dynamo_ray.core.messages.effects import Grant
 from dynamo_ray.core.messages.messages import Refused
 from dynamo_ray.core.messages.repair import CommitTransfer, Offer, TransferCommitted
-from dynamo_ray.core.repair.rebuild import Rebuild
 from dynamo_ray.core.settings import Settings, Times
 from dynamo_ray.server.gossip_driver import GossipDriver
 from dynamo_ray.server.member import monotonic_ms

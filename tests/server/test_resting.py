@@ -7,8 +7,8 @@ from math import inf
 
 import pytest
 
+from dynamo_ray.core.anti_entropy.schedule import RepairSchedule
 from dynamo_ray.core.messages.conditions import HINTS_FULL
-from dynamo_ray.core.repair.rounds import RepairSchedule
 from dynamo_ray.native import has_poller
 from dynamo_ray.process import runtime
 from dynamo_ray.server.member import Member

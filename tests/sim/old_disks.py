@@ -11,10 +11,10 @@ from dataclasses import replace
 from typing import Any
 from unittest import mock
 
+from dynamo_ray.core.anti_entropy.schedule import RepairSchedule
 from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.node.disk_check import ALONE_MS
-from dynamo_ray.core.repair.rounds import RepairSchedule
 from dynamo_ray.errors import DynamoError
 from dynamo_ray.server.node.durable_log import DurableLog
 from dynamo_ray.server.node.storage import opening_of

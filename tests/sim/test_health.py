@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from dynamo_ray.admin.restore import ClusterInternals, _Restorer, peer_connections
+from dynamo_ray.core.anti_entropy.schedule import RepairSchedule
 from dynamo_ray.core.membership.health import problems
 from dynamo_ray.core.membership.missed_copies import MissedCopies
 from dynamo_ray.core.messages.messages import Merge
-from dynamo_ray.core.repair.rounds import RepairSchedule
 from dynamo_ray.server.node.server import NodeServer
 from tests.sim.old_disks import Story, story
 

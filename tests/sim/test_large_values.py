@@ -6,8 +6,8 @@ from collections import Counter
 
 import pytest
 
+from dynamo_ray.core.anti_entropy.schedule import RepairSchedule
 from dynamo_ray.core.membership.levels import Level
-from dynamo_ray.core.repair.rounds import RepairSchedule
 from dynamo_ray.sim.faults import releases
 from dynamo_ray.sim.virtual import network
 from tests.sim.old_disks import KEY, story

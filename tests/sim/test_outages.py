@@ -5,10 +5,10 @@ import asyncio
 import pytest
 
 from dynamo_ray import UnavailableError
+from dynamo_ray.core.anti_entropy.schedule import RepairSchedule
 from dynamo_ray.core.client import call as client_call
 from dynamo_ray.core.coordination.coordinator import Coordinator
 from dynamo_ray.core.node import unlogged
-from dynamo_ray.core.repair.rounds import RepairSchedule
 from dynamo_ray.server.node import housekeeping
 from dynamo_ray.sim.faults.nemesis import inject
 from dynamo_ray.sim.faults.schedule import Fault

@@ -12,6 +12,8 @@ from types import SimpleNamespace
 import pytest
 
 from dynamo_ray.client.transport import failover
+from dynamo_ray.core.anti_entropy.rebuild import Rebuild
+from dynamo_ray.core.anti_entropy.schedule import RepairSchedule
 from dynamo_ray.core.client import call as client_call
 from dynamo_ray.core.coordination.coordinator import Coordinator
 from dynamo_ray.core.coordination.open_mints import OpenMints
@@ -20,8 +22,6 @@ from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.messages.encoding import to_fields
 from dynamo_ray.core.messages.messages import ClientPut, Mint
 from dynamo_ray.core.messages.options import RequestOptions
-from dynamo_ray.core.repair.rebuild import Rebuild
-from dynamo_ray.core.repair.rounds import RepairSchedule
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.errors import OperationTimeoutError
 from dynamo_ray.sim.faults.nemesis import inject

@@ -13,8 +13,8 @@ from dataclasses import dataclass, replace
 
 import pytest
 
+from dynamo_ray.core.anti_entropy.schedule import RepairSchedule
 from dynamo_ray.core.coordination.speculation import Speculation
-from dynamo_ray.core.repair.rounds import RepairSchedule
 from dynamo_ray.core.versions.version import MalformedStateError
 from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.plan import Plan

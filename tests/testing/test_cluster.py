@@ -163,7 +163,7 @@ def test_side_without_an_owner_deletes_only_what_a_context_names(cluster):
 
 
 def test_heal_reaches_an_owner_that_got_no_hint(cluster, monkeypatch):
-    monkeypatch.setattr("dynamo_ray.core.repair.rounds.RepairSchedule.next", lambda _: None)
+    monkeypatch.setattr("dynamo_ray.core.anti_entropy.schedule.RepairSchedule.next", lambda _: None)
     client = connect("shop", timeout_s=30)
     cluster.advance(60)
     cluster.split(owners=False)

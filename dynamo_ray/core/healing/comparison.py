@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from dynamo_ray.core.anti_entropy.block_comparison import MAX_HASHING_TRIPS
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.registers import KeyRef
 from dynamo_ray.core.healing.fingerprints import digests_of
 from dynamo_ray.core.healing.steps import Ask, HealingError, Pause, Steps, require
 from dynamo_ray.core.messages.paxos import Ballots, CompareRegisters, ListRegisters, RegisterDigests
-from dynamo_ray.core.repair.block_comparison import MAX_HASHING_TRIPS
 from dynamo_ray.core.replica.fingerprints import (
     FINGERPRINT,
     Fingerprints,

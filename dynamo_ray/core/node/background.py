@@ -1,6 +1,6 @@
 """Runs the work that a node does unasked on its ordinary keys, at the pace that clients leave.
 
-    work                                 part            file in core/repair/
+    work                                 part            file in core/anti_entropy/
     hinted handoff (Dynamo §4.6)         contact         contact.py, handoff.py
     anti-entropy (§4.7)                  rounds, sync    rounds.py, sync.py
     the rebuild of doubted partitions    rebuild         rebuild.py
@@ -17,6 +17,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from dynamo_ray.core.anti_entropy.initiator import AntiEntropy
+from dynamo_ray.core.anti_entropy.rebuild import Rebuild
+from dynamo_ray.core.anti_entropy.schedule import RepairSchedule
 from dynamo_ray.core.handoff.contact import Contact
 from dynamo_ray.core.handoff.pace import Handoff
 from dynamo_ray.core.membership.drained import record_id
@@ -42,9 +45,6 @@ from dynamo_ray.core.messages.unions import (
 )
 from dynamo_ray.core.node.write_admission import WriteAdmission
 from dynamo_ray.core.pace import NEXT_TICK, IdleTime, Pacer, RateLimiter
-from dynamo_ray.core.repair.rebuild import Rebuild
-from dynamo_ray.core.repair.rounds import RepairSchedule
-from dynamo_ray.core.repair.sync import AntiEntropy
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.tombstones.collector import Reaper

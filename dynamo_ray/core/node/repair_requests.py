@@ -5,6 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Never
 
+from dynamo_ray.core.anti_entropy.responder import (
+    BAD_COMPARISON,
+    answer_comparison,
+    answer_fingerprints,
+    is_valid_comparison,
+    is_valid_fingerprint_request,
+)
 from dynamo_ray.core.messages.effects import (
     Effect,
     Reply,
@@ -32,13 +39,6 @@ from dynamo_ray.core.messages.unions import (
     RepairRequest,
 )
 from dynamo_ray.core.node.background import BackgroundWork
-from dynamo_ray.core.repair.compare import (
-    BAD_COMPARISON,
-    answer_comparison,
-    answer_fingerprints,
-    is_valid_comparison,
-    is_valid_fingerprint_request,
-)
 from dynamo_ray.core.replica.pages import page_of
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.tombstones.local_steps import confirm, reap

@@ -22,6 +22,9 @@ from collections.abc import Callable, Iterator, Mapping
 from enum import Enum
 from typing import Any
 
+from dynamo_ray.core.anti_entropy.base import Direction
+from dynamo_ray.core.anti_entropy.initiator import AntiEntropy
+from dynamo_ray.core.anti_entropy.schedule import ComparisonTask
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.vote_transfer import VoteTransfer
 from dynamo_ray.core.membership.membership import Slot, TransferRequest, View
@@ -32,9 +35,6 @@ from dynamo_ray.core.messages.paxos import TransferRegisters
 from dynamo_ray.core.messages.repair import CommitTransfer, Offer, Offered, TransferCommitted
 from dynamo_ray.core.messages.unions import NodeRequest, PeerResult
 from dynamo_ray.core.pace import TRANSFER_SHARE, Pacer, RateLimiter, transfer_ms
-from dynamo_ray.core.repair.comparison import Direction
-from dynamo_ray.core.repair.rounds import ComparisonTask
-from dynamo_ray.core.repair.sync import AntiEntropy
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.transfer.confirmation import Confirmation

@@ -1,4 +1,4 @@
-"""Records on disk that a node has rebuilt partitions (core/repair/rebuild.py)."""
+"""Records on disk that a node has rebuilt partitions (core/anti_entropy/rebuild.py)."""
 
 from __future__ import annotations
 

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dynamo_ray.core.anti_entropy import responder
 from dynamo_ray.core.messages.repair import Copy, Enumerate, Scan
-from dynamo_ray.core.repair import compare
 from dynamo_ray.core.replica import key_index, pages
 from dynamo_ray.core.replica.merkle import BUCKETS, bucket_of
 from dynamo_ray.core.replica.pages import is_ascending, page_of
@@ -82,13 +82,13 @@ def test_abandoned_paged_read_hides_no_key_from_the_next_read() -> None:
 def test_enumeration_scans_the_whole_partition_only_for_a_few_pages(
     monkeypatch: pytest.MonkeyPatch, every: int
 ) -> None:
-    monkeypatch.setattr(compare, "PAGE_KEYS", 10)
-    monkeypatch.setattr(compare, "MAX_SORTED_KEYS", 40)
+    monkeypatch.setattr(responder, "PAGE_KEYS", 10)
+    monkeypatch.setattr(responder, "MAX_SORTED_KEYS", 40)
     reader, buckets = of(*(b"%d" % i for i in range(1500))), list(range(0, BUCKETS, every))
     scans, keys_in, read = [], reader.forest.keys_in, [b""]
     monkeypatch.setattr(reader.forest, "keys_in", lambda *args: scans.append(1) or keys_in(*args))
     for _ in range(200):
-        [reply] = compare.answer_comparison(reader, "co", Enumerate(0, buckets, read[-1]))
+        [reply] = responder.answer_comparison(reader, "co", Enumerate(0, buckets, read[-1]))
         read += reply.message.keys
         if reply.message.last:
             break

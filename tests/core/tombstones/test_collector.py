@@ -6,6 +6,8 @@ from typing import Any
 
 import pytest
 
+from dynamo_ray.core.anti_entropy.initiator import AntiEntropy
+from dynamo_ray.core.anti_entropy.schedule import RepairSchedule
 from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member, Ring
@@ -16,8 +18,6 @@ from dynamo_ray.core.messages.repair import Confirm, Confirmed, Reap
 from dynamo_ray.core.node.features import NodeFeatures
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.pace import RateLimiter
-from dynamo_ray.core.repair.rounds import RepairSchedule
-from dynamo_ray.core.repair.sync import AntiEntropy
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings, Times
 from dynamo_ray.core.tombstones import collector as reaping

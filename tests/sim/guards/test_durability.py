@@ -7,12 +7,12 @@ from dataclasses import replace
 
 import pytest
 
+from dynamo_ray.core.anti_entropy import rebuild
 from dynamo_ray.core.coordination import get
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.messages import Fetched
 from dynamo_ray.core.node.held_replies import HeldReplies
 from dynamo_ray.core.node.unlogged import LogBacklog
-from dynamo_ray.core.repair import rebuild
 from dynamo_ray.core.replica import replica
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.replica.unpersisted import WriteQueue

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from dynamo_ray.core.anti_entropy.base import Comparison
 from dynamo_ray.core.coordination import coordinator, requests
 from dynamo_ray.core.messages.effects import Send
 from dynamo_ray.core.messages.messages import Merge
@@ -16,7 +17,6 @@ from dynamo_ray.core.messages.repair import (
 )
 from dynamo_ray.core.node import repair_requests
 from dynamo_ray.core.node.node import Node
-from dynamo_ray.core.repair.comparison import Comparison
 from dynamo_ray.core.replica import replica
 from dynamo_ray.core.tombstones import collector, local_steps
 from dynamo_ray.core.versions.version import (

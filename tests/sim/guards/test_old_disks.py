@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
+from dynamo_ray.core.anti_entropy.schedule import RepairSchedule
 from dynamo_ray.core.healing.healer import Healer
 from dynamo_ray.core.node import disk_check
 from dynamo_ray.core.node.disk_check import ConfirmedBookmarks, DiskCheck
 from dynamo_ray.core.node.disk_history import DiskHistory
 from dynamo_ray.core.node.node import Node
-from dynamo_ray.core.repair.rounds import RepairSchedule
 from dynamo_ray.server.node import disk_check as driver
 from dynamo_ray.server.node.durable_log import DurableLog
 from dynamo_ray.server.node.server import NodeServer

@@ -6,11 +6,8 @@ from dataclasses import replace
 
 import pytest
 
+from dynamo_ray.core.anti_entropy import block_comparison, schedule
 from dynamo_ray.core.node import node
-from dynamo_ray.core.repair import (
-    block_comparison,
-    rounds,
-)
 from dynamo_ray.core.replica import fingerprints, hints, replica
 from dynamo_ray.sim.faults.schedule import Fault
 from tests.sim.guards.scenarios import (
@@ -86,7 +83,7 @@ def nothing_is_marked(patch: Patch) -> None:
 
 def downtime_ignored(patch: Patch) -> None:
     for event in ("on_interrupted", "on_absent", "on_missed"):
-        patch.setattr(rounds.RepairSchedule, event, lambda *rest: None)
+        patch.setattr(schedule.RepairSchedule, event, lambda *rest: None)
 
 
 def hints_not_redirected(patch: Patch) -> None:

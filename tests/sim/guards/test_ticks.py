@@ -2,8 +2,8 @@
 
 import pytest
 
+from dynamo_ray.core.anti_entropy.schedule import RepairSchedule
 from dynamo_ray.core.pace import NO_TICK
-from dynamo_ray.core.repair.rounds import RepairSchedule
 from tests.sim.test_hedging import started
 
 pytestmark = pytest.mark.extended

@@ -3,7 +3,7 @@
 The nodes first compare the roots and leaves of their hash trees. For the leaves that differ, the
 receiver lists its fingerprints, and gets blocks of the states whose fingerprints it lacks.
 
-    this node                                the peer (repair/compare.py)
+    this node                                the peer (repair/responder.py)
     CompareLeaves: my root               ──► its leaves, unless its root is the same
     pull  FetchBlock: my fingerprints    ──► a block of its other states; repeated until the last
     push  ListFingerprints               ──► its fingerprints
@@ -14,6 +14,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from dynamo_ray.core.anti_entropy.base import (
+    Comparison,
+    ComparisonError,
+    Direction,
+    Steps,
+    Wait,
+    require,
+)
+from dynamo_ray.core.anti_entropy.merkle_comparison import MerkleComparison
 from dynamo_ray.core.messages.repair import (
     CompareLeaves,
     FetchBlock,
@@ -23,15 +32,6 @@ from dynamo_ray.core.messages.repair import (
     MergeBlock,
 )
 from dynamo_ray.core.pace import block_keys
-from dynamo_ray.core.repair.comparison import (
-    Comparison,
-    ComparisonError,
-    Direction,
-    Steps,
-    Wait,
-    require,
-)
-from dynamo_ray.core.repair.merkle_comparison import MerkleComparison
 from dynamo_ray.core.replica.blocks import BLOCK_KEYS
 from dynamo_ray.core.replica.fingerprints import (
     FINGERPRINT,

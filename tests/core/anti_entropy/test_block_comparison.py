@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from dynamo_ray.core.anti_entropy import block_comparison, responder
 from dynamo_ray.core.messages.messages import Code, Merge, Merged, Refused
 from dynamo_ray.core.messages.repair import (
     CompareLeaves,
@@ -17,7 +18,6 @@ from dynamo_ray.core.messages.repair import (
     ListFingerprints,
     MergeBlock,
 )
-from dynamo_ray.core.repair import block_comparison, compare
 from dynamo_ray.core.replica import fingerprints
 from dynamo_ray.core.replica.blocks import BLOCK_BYTES, BLOCK_KEYS
 from dynamo_ray.core.tombstones.local_steps import drop
@@ -64,7 +64,7 @@ def moved(world):
 
 def use_small_blocks(monkeypatch):
     monkeypatch.setattr(block_comparison, "BLOCK_KEYS", 3)
-    monkeypatch.setattr(compare, "BLOCK_KEYS", 3)
+    monkeypatch.setattr(responder, "BLOCK_KEYS", 3)
     monkeypatch.setattr(block_comparison, "LISTED_KEYS", 40)
 
 

@@ -16,14 +16,14 @@ from __future__ import annotations
 
 from collections import deque
 
+from dynamo_ray.core.anti_entropy.base import Comparison, Direction, Traffic
+from dynamo_ray.core.anti_entropy.initiator import AntiEntropy
+from dynamo_ray.core.anti_entropy.schedule import ComparisonTask
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import Effect, RecordComplete, Send
 from dynamo_ray.core.messages.messages import Merge, Merged
 from dynamo_ray.core.messages.unions import NodeRequest, PeerResult
 from dynamo_ray.core.pace import NEVER, RateLimiter
-from dynamo_ray.core.repair.comparison import Comparison, Direction, Traffic
-from dynamo_ray.core.repair.rounds import ComparisonTask
-from dynamo_ray.core.repair.sync import AntiEntropy
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
 

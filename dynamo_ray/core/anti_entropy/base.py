@@ -1,7 +1,7 @@
 """The base class of a comparison, which makes two nodes' copies of a partition equal.
 
 A comparison is a generator. It yields a request and gets its reply, or yields a `Wait`.
-repair/sync.py runs it.
+repair/initiator.py runs it.
 """
 
 # An old state that arrives after the key's tombstone was removed would resurrect the key. So a
@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from enum import Enum, Flag, auto
 from typing import TypeVar
 
+from dynamo_ray.core.anti_entropy.schedule import ComparisonTask
 from dynamo_ray.core.messages.effects import Send
 from dynamo_ray.core.messages.messages import (
     COLUMNS,
@@ -28,7 +29,6 @@ from dynamo_ray.core.messages.messages import (
 from dynamo_ray.core.messages.repair import Copied
 from dynamo_ray.core.messages.unions import NodeRequest, PeerResult
 from dynamo_ray.core.pace import RateLimiter
-from dynamo_ray.core.repair.rounds import ComparisonTask
 from dynamo_ray.core.replica.blocks import is_well_formed, read_block
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.versions.version import has_value

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dynamo_ray.core.anti_entropy import merkle_comparison
 from dynamo_ray.core.membership.ring import Member, Ring
 from dynamo_ray.core.messages.effects import Persist, Renew, SendReply, SendToPeer
 from dynamo_ray.core.messages.messages import Code, Fetch, Fetched, Merge, Merged, Refused
@@ -24,7 +25,6 @@ from dynamo_ray.core.messages.repair import (
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.node.space import DiskSpace
 from dynamo_ray.core.node.status import repair_status
-from dynamo_ray.core.repair import merkle_comparison
 from dynamo_ray.core.replica.blocks import BLOCK_BYTES
 from dynamo_ray.core.replica.merkle import BRANCHES, WIDTH, bucket_of
 from dynamo_ray.core.replica.replica import Replica
@@ -178,7 +178,7 @@ def test_anti_entropy_messages_are_bounded_in_keys_and_bytes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(merkle_comparison, "PAGE_KEYS", 3)
-    monkeypatch.setattr("dynamo_ray.core.repair.compare.PAGE_KEYS", 5)
+    monkeypatch.setattr("dynamo_ray.core.anti_entropy.responder.PAGE_KEYS", 5)
     large = state(version(dot("a", 1), bytes(BLOCK_BYTES // 2)))
     a = {b"a%02d" % i: OLD for i in range(8)} | {b"big%d" % i: large for i in range(3)}
     b = {b"b%02d" % i: OLD for i in range(8)} | {b"huge%d" % i: large for i in range(3)}
@@ -407,7 +407,7 @@ def test_peer_whose_tree_is_never_ready_does_not_stop_the_repair_of_other_peers(
 def test_node_at_its_hard_limit_gives_keys_to_anti_entropy_but_takes_none(
     monkeypatch: pytest.MonkeyPatch, full: bytes, lack: str
 ) -> None:
-    monkeypatch.setattr("dynamo_ray.core.repair.compare.PAGE_KEYS", 2)
+    monkeypatch.setattr("dynamo_ray.core.anti_entropy.responder.PAGE_KEYS", 2)
     held = {node: {b"%d%s" % (i, node): OLD for i in range(6)} for node in (A, B)}
     world = pair(dict(held[A]), dict(held[B]))
     admission = world.nodes[full].admission

@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
+from dynamo_ray.core.anti_entropy import responder
+from dynamo_ray.core.anti_entropy.rebuild import MAX_PARALLEL, PAUSE_MS
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.repair import Copied
 from dynamo_ray.core.node.fast_path import FastPathHooks
-from dynamo_ray.core.repair import compare
-from dynamo_ray.core.repair.rebuild import MAX_PARALLEL, PAUSE_MS
 from dynamo_ray.core.replica import pages
 from tests.core.histories import incarnation
 from tests.core.transfers import MEMBERS, A, B, C, D, World, keys, value_of
@@ -19,7 +19,7 @@ from tests.core.transfers import MEMBERS, A, B, C, D, World, keys, value_of
 @pytest.fixture(params=["blocks", "earlier release"])
 def rebuilding(request, monkeypatch):
     """Return a function that makes a cluster in which A has lost its data."""
-    monkeypatch.setattr(compare, "BLOCK_KEYS", 2)
+    monkeypatch.setattr(responder, "BLOCK_KEYS", 2)
     monkeypatch.setattr(pages, "COPY_KEYS", 2)
 
     def make(held, w=2, doubted=(), partitions=1):

@@ -1,4 +1,4 @@
-"""The responding side of an anti-entropy comparison. repair/sync.py is the initiating side.
+"""The responding side of an anti-entropy comparison. repair/initiator.py is the initiating side.
 
 `answer_fingerprints` serves repair/block_comparison.py. `answer_comparison` serves `verify` and
 repair/merkle_comparison.py, which walk down a partition's Merkle tree with three read-only

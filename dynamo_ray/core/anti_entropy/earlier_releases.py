@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from dynamo_ray.core.anti_entropy.base import Comparison, Direction, Steps, Wait, require
+from dynamo_ray.core.anti_entropy.merkle_comparison import MerkleComparison
 from dynamo_ray.core.messages.repair import Copy
-from dynamo_ray.core.repair.comparison import Comparison, Direction, Steps, Wait, require
-from dynamo_ray.core.repair.merkle_comparison import MerkleComparison
 from dynamo_ray.core.replica.pages import is_ascending
 
 

@@ -10,6 +10,14 @@ the usual comparison by fingerprints (repair/block_comparison.py) in two cases:
 
 from __future__ import annotations
 
+from dynamo_ray.core.anti_entropy.base import (
+    Comparison,
+    ComparisonError,
+    Direction,
+    Steps,
+    Wait,
+    require,
+)
 from dynamo_ray.core.batches import batches_of
 from dynamo_ray.core.messages.effects import Send
 from dynamo_ray.core.messages.messages import Code, Fetch, Fetched, Merge, Refused
@@ -20,14 +28,6 @@ from dynamo_ray.core.messages.repair import (
     Enumerate,
     Enumerated,
     SubtreeDigests,
-)
-from dynamo_ray.core.repair.comparison import (
-    Comparison,
-    ComparisonError,
-    Direction,
-    Steps,
-    Wait,
-    require,
 )
 from dynamo_ray.core.replica.merkle import BUCKETS_PER_BRANCH, WIDTH, differing, root_of
 from dynamo_ray.core.replica.pages import is_ascending

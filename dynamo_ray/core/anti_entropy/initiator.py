@@ -1,7 +1,7 @@
 """Anti-entropy: two nodes compare their copies of a partition and exchange what differs.
 
 Receivers merge, so either copy may be the newer one. Comparisons run one at a time, rate-limited
-and in the order that a schedule chooses. Those of repair/rounds.py move data both ways. A rebuild
+and in the order that a schedule chooses. Those of repair/schedule.py move data both ways. A rebuild
 only pulls, and a transfer only pushes.
 """
 
@@ -9,11 +9,7 @@ from __future__ import annotations
 
 from typing import Any, Protocol
 
-from dynamo_ray.core.messages.effects import Effect, Send
-from dynamo_ray.core.messages.unions import NodeRequest, PeerResult
-from dynamo_ray.core.pace import NEVER, RateLimiter, transfer_ms, work_ms
-from dynamo_ray.core.repair.block_comparison import BlockComparison
-from dynamo_ray.core.repair.comparison import (
+from dynamo_ray.core.anti_entropy.base import (
     Comparison,
     ComparisonError,
     Direction,
@@ -21,8 +17,12 @@ from dynamo_ray.core.repair.comparison import (
     Traffic,
     Wait,
 )
-from dynamo_ray.core.repair.earlier_releases import comparison_without_fingerprints
-from dynamo_ray.core.repair.rounds import ComparisonTask
+from dynamo_ray.core.anti_entropy.block_comparison import BlockComparison
+from dynamo_ray.core.anti_entropy.earlier_releases import comparison_without_fingerprints
+from dynamo_ray.core.anti_entropy.schedule import ComparisonTask
+from dynamo_ray.core.messages.effects import Effect, Send
+from dynamo_ray.core.messages.unions import NodeRequest, PeerResult
+from dynamo_ray.core.pace import NEVER, RateLimiter, transfer_ms, work_ms
 from dynamo_ray.core.replica.blocks import BLOCK_BYTES
 from dynamo_ray.core.replica.replica import Replica
 
@@ -44,7 +44,7 @@ class Schedule(Protocol):
 class AntiEntropy:
     """The state machine that runs a node's comparisons, as chosen by `schedule`.
 
-    A comparison is a generator (repair/comparison.py), which this class resumes:
+    A comparison is a generator (repair/base.py), which this class resumes:
 
         idle ──next task──► paused ──`advance`, if the limiter allows──► running ──ends──► idle
                               ▲                                          │  │  ▲

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dynamo_ray.core.anti_entropy.schedule import ComparisonTask, RepairSchedule
 from dynamo_ray.core.membership.ring import Member, Ring
 from dynamo_ray.core.pace import NEVER
-from dynamo_ray.core.repair.rounds import ComparisonTask, RepairSchedule
 from tests.core.histories import node_id
 
 A, B, C = map(node_id, "abc")
