@@ -1,4 +1,4 @@
-/* The removal of an exact key (rules whole-removal, checked-base, chosen-healing and
+/* The removal of an exact key (rules whole-removal, checked-base, chosen-repair and
  * one-vote-history).
  *
  * Three owners keep one key as a Paxos register. Each write adds 1 to its version; odd versions

@@ -8,7 +8,7 @@ from contextlib import suppress
 
 import pytest
 
-from dynamo_ray.core.healing.healer import Healer
+from dynamo_ray.core.exact_repair.repairer import Repairer
 from dynamo_ray.errors import DynamoError
 from tests.admin.exact_backups import back_up, restored
 from tests.server.node.test_lost_files import assert_complete, cluster_in, filled
@@ -30,7 +30,7 @@ def test_backup_has_the_latest_values_while_clients_keep_trying(tmp_path, monkey
         async with cluster_in(tmp_path / "data", 3, durability=durability) as cluster:
             client = await filled(cluster)
             await client.exact.put_many({**LARGE, "changed": b"old", "deleted": b"old"})
-            monkeypatch.setattr(Healer, "on_tick", lambda *_: [])
+            monkeypatch.setattr(Repairer, "on_tick", lambda *_: [])
             await cluster.kill_node("n1")
             await client.exact.put("changed", b"new", ttl_s=1000)
             await client.exact.delete("deleted")

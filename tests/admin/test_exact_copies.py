@@ -19,7 +19,7 @@ from dynamo_ray.admin.restore_report import DryRunCounts, ExactRestoreResult
 from dynamo_ray.admin.scan import Reader
 from dynamo_ray.admin.votes import compare, votes_on
 from dynamo_ray.client.async_client import AsyncClient
-from dynamo_ray.core.healing.healer import Healer
+from dynamo_ray.core.exact_repair.repairer import Repairer
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.core.messages.kinds import LIST
 from dynamo_ray.core.messages.messages import Code, Refused
@@ -304,7 +304,7 @@ def test_backup_with_linearizable_keys_is_readable_by_earlier_releases(tmp_path:
 def test_inspecting_a_linearizable_key_shows_the_version_each_replica_accepted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Healer, "_next_steps", lambda _: None)  # so that n3 stays behind
+    monkeypatch.setattr(Repairer, "_next_steps", lambda _: None)  # so that n3 stays behind
 
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SMALL) as cluster:

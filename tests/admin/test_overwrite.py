@@ -15,7 +15,7 @@ from dynamo_ray.client.results import CONCURRENT
 from dynamo_ray.core.exact import gc
 from dynamo_ray.core.exact.content import VERSION_GAP
 from dynamo_ray.core.exact.cutoffs import Compactor
-from dynamo_ray.core.healing.healer import Healer
+from dynamo_ray.core.exact_repair.repairer import Repairer
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.settings import Settings, Times
 from dynamo_ray.errors import BackupRefusedError, BadRequestError, UnavailableError
@@ -516,7 +516,7 @@ def test_restore_treats_a_key_as_deleted_although_a_stale_replica_still_has_its_
         await exact.delete("gone")
         await until(lambda: not {"n1", "n2"}.intersection(holders(cluster)))
         monkeypatch.setattr(Compactor, "may_begin", lambda *_: False)
-        monkeypatch.setattr(Healer, "_next_steps", lambda _: None)  # so that n3 stays behind
+        monkeypatch.setattr(Repairer, "_next_steps", lambda _: None)  # so that n3 stays behind
         await cluster.start_node("n3", first_start=False)
         await cluster.settled()
         assert holders(cluster) == ["n3"]

@@ -19,11 +19,11 @@ LAYERS: dict[str, set[str]] = {
 LAYERS["core.replica"] = LAYERS["core.exact"] = {"core.messages"} | LAYERS["core.messages"]
 LAYERS["core.anti_entropy"] = {"core.replica", "core.exact"} | LAYERS["core.replica"]
 LAYERS["core.handoff"] = LAYERS["core.tombstones"] = LAYERS["core.anti_entropy"]
-LAYERS["core.transfer"] = LAYERS["core.healing"] = {"core.anti_entropy"} | LAYERS[
+LAYERS["core.transfer"] = LAYERS["core.exact_repair"] = {"core.anti_entropy"} | LAYERS[
     "core.anti_entropy"
 ]
-LAYERS["core.node"] = {"core.healing", "core.handoff", "core.tombstones", "core.transfer"}
-LAYERS["core.node"] |= LAYERS["core.healing"]
+LAYERS["core.node"] = {"core.exact_repair", "core.handoff", "core.tombstones", "core.transfer"}
+LAYERS["core.node"] |= LAYERS["core.exact_repair"]
 LAYERS["core.coordination"] = {"core.messages"} | LAYERS["core.messages"]
 LAYERS["core.client"] = LAYERS["core.scan"] = LAYERS["core.coordination"]
 LAYERS["core.metrics"] = {"core"}

@@ -7,7 +7,7 @@ import pytest
 from dynamo_ray.core.exact.ballots import encode_register, make_ballot
 from dynamo_ray.core.exact.content import ENTRY, Content
 from dynamo_ray.core.exact.metadata import META_KEY, PartitionMeta
-from dynamo_ray.core.healing.fingerprints import RegisterFingerprints, TableFingerprints
+from dynamo_ray.core.exact_repair.fingerprints import RegisterFingerprints, TableFingerprints
 from dynamo_ray.core.replica.fingerprints import Selection
 from dynamo_ray.native import new_map
 from tests.native.node_paths import compiled

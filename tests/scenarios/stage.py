@@ -96,7 +96,7 @@ class Actor:
         self.machine = Node(replica, self.settings, placed, exact=owner)
         # The scenarios are not about anti-entropy.
         self.machine.background.rounds.next = lambda: None
-        self.machine.exact_keys.healer.on_tick = lambda *_: []
+        self.machine.exact_keys.repairer.on_tick = lambda *_: []
         self.machine.on_incarnation(incarnation(self.runs))
 
     def log(self, record: Persist) -> list[Any]:

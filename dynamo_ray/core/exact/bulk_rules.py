@@ -125,7 +125,7 @@ def _may_accept(
     if register.accepted:
         return True
     is_written = base != NO_BALLOT and not base.endswith(NO_NODE_ID)  # a cutoff has no node id
-    # Healing needs no new ballot, so a tombstone can replace the base at the proposer, and then be
+    # Repair needs no new ballot, so a tombstone can replace the base at the proposer, and then be
     # removed everywhere, while this message is on its way.
     return base >= meta.watermark.promised if is_written else _follows_watermark(meta, content)
 

@@ -55,8 +55,8 @@ NOT_ALL_RAISED = Refused(
 )
 
 
-class Healing(Protocol):
-    """The events that the owner passes on to core/healing/."""
+class Repair(Protocol):
+    """The events that the owner passes on to core/exact_repair/."""
 
     def on_wake(self, now_ms: int) -> list[Effect]: ...
 
@@ -93,7 +93,7 @@ class ExactOwner:
         self._ring = ring
         self._placement = placement
         self._founded_at: int | None = None
-        self.healing: Healing | None = None
+        self.repair: Repair | None = None
 
     def begin(
         self, placement: Placement, unsure: Iterable[int] = (), is_new: bool = False
@@ -243,8 +243,8 @@ class ExactOwner:
         self, node: bytes, request: Accept, reply: PeerResult, now_ms: int
     ) -> list[Effect]:
         """Handle a reply to a Paxos Accept. The returned effects may include messages to self."""
-        if reply is not ALL_ACCEPTED and self.healing is not None:
-            self.healing.on_unconfirmed(node, request, reply, now_ms)
+        if reply is not ALL_ACCEPTED and self.repair is not None:
+            self.repair.on_unconfirmed(node, request, reply, now_ms)
         if self._remover.has_sent(request):
             self.proposer.now_ms = max(self.proposer.now_ms, now_ms)
             return self._remover.on_accepted(node, request, reply)
@@ -298,7 +298,7 @@ class ExactOwner:
         out = [*self.proposer.on_wake(now_ms), *self._gc.on_wake(now_ms)]
         self._recovery.pace.pacer.on_wake(now_ms)
         out += self._recovery.advance(now_ms)
-        return self.route_local(out + self.healing.on_wake(now_ms) if self.healing else out)
+        return self.route_local(out + self.repair.on_wake(now_ms) if self.repair else out)
 
     def _record_founding(self) -> list[PersistVotes]:
         out = self.acceptor.record_founding()
@@ -334,8 +334,8 @@ class ExactOwner:
         if self.proposer.has_sent(request):
             return self.proposer.on_peer(node, request, reply, now_ms)
         self.proposer.now_ms = max(self.proposer.now_ms, now_ms)  # the time of its own votes
-        if self.healing is not None and self.healing.has_sent(request):
-            return self.healing.on_peer(node, request, reply, now_ms)
+        if self.repair is not None and self.repair.has_sent(request):
+            return self.repair.on_peer(node, request, reply, now_ms)
         if isinstance(request, ListBallots | SetCutoff):
             return self.compactor.on_peer(node, request, reply)
         out = self._remover.on_peer(node, request, reply)
@@ -345,8 +345,8 @@ class ExactOwner:
         if isinstance(reply, Voted):
             # Also if the round is over, or an owner that has restarted would refuse all later ones.
             self.proposer.on_promised(max(reply.promised))
-        if self.healing is not None:
-            self.healing.on_unconfirmed(node, request, reply, now_ms)
+        if self.repair is not None:
+            self.repair.on_unconfirmed(node, request, reply, now_ms)
 
     def route_local(self, effects: Iterable[Effect]) -> list[Effect]:
         """Process the node's messages to itself, and return the remaining effects."""

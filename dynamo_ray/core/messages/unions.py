@@ -76,9 +76,9 @@ DataRequest = Mint | Merge | Fetch
 """A read or write of ordinary keys."""
 AcceptorRequest = Accept | Vote | RecoverRegisters | Forget | ListBallots | SetCutoff
 """The messages that the owners of exact keys send to each other."""
-HealingRequest = CompareRegisters | ListRegisters | MissedWrites
+ExactRepairRequest = CompareRegisters | ListRegisters | MissedWrites
 ExactRequest = (
-    AcceptorRequest | HealingRequest | Operate | FetchExact | TransferRegisters | RaiseFloor
+    AcceptorRequest | ExactRepairRequest | Operate | FetchExact | TransferRegisters | RaiseFloor
 )
 ComparisonRequest = Compare | CompareSubtrees | Enumerate
 FingerprintRequest = CompareLeaves | ListFingerprints | FetchBlock

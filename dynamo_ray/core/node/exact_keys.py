@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dynamo_ray.core.exact.lease_dates import LeaseClock
 from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.exact.watches import OwnerWatches
-from dynamo_ray.core.healing.healer import Healer
+from dynamo_ray.core.exact_repair.repairer import Repairer
 from dynamo_ray.core.membership.cluster_time import ClusterTime
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.membership.slots import Placement
@@ -22,8 +22,8 @@ from dynamo_ray.core.messages.messages import (
 )
 from dynamo_ray.core.messages.paxos import RaiseFloor, TransferRegisters
 from dynamo_ray.core.messages.unions import (
+    ExactRepairRequest,
     ExactRequest,
-    HealingRequest,
     NodeRequest,
     PeerResult,
 )
@@ -44,7 +44,7 @@ EXACT_NOT_READY = Refused(
 class ExactKeys:
     """The exact keys of a node that votes.
 
-    healer   fetches the writes that this owner has missed (core/healing/)
+    repairer fetches the writes that this owner has missed (core/exact_repair/)
     pending  the effects of a new placement, which go out with those of the next event
     """
 
@@ -64,7 +64,7 @@ class ExactKeys:
         # Exact keys go first, because without their votes one more failure stops them.
         limiter = PriorityLimiter(background.limiter)
         owner.use_limiter(limiter)
-        self.healer = Healer(replica.node, owner, ring, settings, limiter)
+        self.repairer = Repairer(replica.node, owner, ring, settings, limiter)
         self._watches = OwnerWatches(owner.acceptor)
         self._log_wait = LogWait(settings.times)
         self.pending: list[Effect] = []
@@ -75,8 +75,8 @@ class ExactKeys:
     ) -> Sequence[Effect]:
         if self._admission.cannot_log(message):
             return [Reply(to, READ_ONLY)]
-        if isinstance(message, HealingRequest):
-            return [Reply(to, self.healer.answer(message, now_ms))]
+        if isinstance(message, ExactRepairRequest):
+            return [Reply(to, self.repairer.answer(message, now_ms))]
         if isinstance(message, RaiseFloor):
             return self._owner.on_raise_floor(to, message.floor)
         if isinstance(message, TransferRegisters):
@@ -102,8 +102,8 @@ class ExactKeys:
         """Handle the reply to `request`, or return None if that was not about exact keys."""
         if self._owner.has_sent(request):
             return self._owner.on_peer(node, request, reply, now_ms)
-        if self.healer.has_sent(request):
-            return self._owner.route_local(self.healer.on_peer(node, request, reply, now_ms))
+        if self.repairer.has_sent(request):
+            return self._owner.route_local(self.repairer.on_peer(node, request, reply, now_ms))
         return None
 
     def with_pending(self, effects: Sequence[Effect]) -> Sequence[Effect]:
@@ -120,7 +120,7 @@ class ExactKeys:
         is_logged = self._log_wait.is_idle(*self._owner.registers.positions)
         if self.pending or not (is_logged and self._watches.is_idle and self._has_room):
             return NEXT_TICK
-        return min(self._owner.wake_ms, self.healer.wake_ms)
+        return min(self._owner.wake_ms, self.repairer.wake_ms)
 
     @property
     def _has_room(self) -> bool:
@@ -131,8 +131,8 @@ class ExactKeys:
         self._admission.is_vote_log_stuck = self._log_wait.is_stuck
         effects = self._owner.on_tick(now_ms, wall_ms, unreachable)
         has_room = self._has_room and not self._log_wait.is_stuck
-        healing = self.healer.on_tick(now_ms, unreachable, self._replica.without_blocks, has_room)
-        return [*effects, *self._owner.route_local(healing), *self._watches.on_tick(now_ms)]
+        repair = self.repairer.on_tick(now_ms, unreachable, self._replica.without_blocks, has_room)
+        return [*effects, *self._owner.route_local(repair), *self._watches.on_tick(now_ms)]
 
     def on_wake(self, now_ms: int) -> list[Effect]:
         return [*self._owner.on_wake(now_ms), *self._watches.on_wake(now_ms)]
@@ -146,13 +146,13 @@ class ExactKeys:
     def on_placement(self, placement: Placement, has_new_ring: bool) -> None:
         self.pending += self._owner.on_placement(placement)
         if has_new_ring:
-            self.healer.on_ring(placement.ring)
+            self.repairer.on_ring(placement.ring)
 
 
 class NoExactKeys:
     """Refuses exact keys until the node votes, which an upgrade can delay (features.py)."""
 
-    healer = None
+    repairer = None
     wake_ms = NO_TICK
     pending = ()
 

@@ -79,8 +79,8 @@ class NodeHealth:
     def missed_partitions(self, now_s: float) -> set[int]:
         """Return the partitions in which this node may lack writes to ordinary or exact keys."""
         self._check_absence(now_s)  # a request can come before the first tick after a stall
-        healer = self._node.exact_keys.healer
-        return {*self._rounds.missed, *(healer.missed_partitions() if healer else ())}
+        repairer = self._node.exact_keys.repairer
+        return {*self._rounds.missed, *(repairer.missed_partitions() if repairer else ())}
 
     def on_demand(
         self, partitions: Sequence[int], unreachable: frozenset[bytes], accepts_loss: bool
@@ -90,8 +90,8 @@ class NodeHealth:
         With `accepts_loss`, the node votes on exact keys again although earlier votes were lost.
         """
         node = self._node
-        if node.exact_keys.healer is not None:
-            node.exact_keys.healer.on_demand(partitions)
+        if node.exact_keys.repairer is not None:
+            node.exact_keys.repairer.on_demand(partitions)
         skipped = self._rounds.on_demand(partitions, unreachable)
         status = {**repair_status(node), "left_out": sorted(map(self._name, skipped))}
         if accepts_loss and node.exact is not None:
@@ -111,13 +111,13 @@ class NodeHealth:
     # ---- the work left
 
     def _work_left(self) -> dict[str, int]:
-        healer = self._node.exact_keys.healer
+        repairer = self._node.exact_keys.repairer
         return {
             "behind": self._rounds.behind,
             "doubted": len(self._node.replica.in_doubt),
             "hints": len(self._node.replica.hints),
             "votes": len(self._without_votes()),
-            "unhealed": healer.status()["unhealed"] if healer is not None else 0,
+            "unhealed": repairer.status()["unhealed"] if repairer is not None else 0,
             "transfers": self._work.source.status(self._name)["left"],
         }
 

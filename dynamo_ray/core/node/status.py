@@ -53,9 +53,9 @@ def strays(node: Node) -> int:
 
 def repair_status(node: Node) -> dict[str, Any]:
     status = {**node.background.rounds.status(), **node.background.sync.status()}
-    if (healer := node.exact_keys.healer) is not None:
-        status["demanded"] += healer.demanded
-        status["failed"] += healer.failed
+    if (repairer := node.exact_keys.repairer) is not None:
+        status["demanded"] += repairer.demanded
+        status["failed"] += repairer.failed
     return status
 
 

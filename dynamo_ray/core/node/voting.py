@@ -77,12 +77,12 @@ class Voting:
 
     def status(self) -> dict[str, int]:
         owner = self._node.exact
-        healer = self._node.exact_keys.healer
-        if owner is None or healer is None:
+        repairer = self._node.exact_keys.repairer
+        if owner is None or repairer is None:
             return {"unhealed": 0, "healed": 0, "without_votes": 0, "watermark": 0}
         versions = (meta.watermark.version for meta in owner.acceptor.metadata.values())
         return {
-            **healer.status(),
+            **repairer.status(),
             "without_votes": len(owner.acceptor.without_votes),
             "watermark": max(versions, default=0),
         }

@@ -45,7 +45,7 @@ static void write_input(Buffer *out, const Block *block) {
     append_bytes(out, block_key(block));
 }
 
-/* Append a register's accepted ballot and its key, as core/healing/fingerprints.py does. */
+/* Append a register's accepted ballot and its key, as core/exact_repair/fingerprints.py does. */
 static void write_register_input(Buffer *out, const Block *block) {
     StateView view;
     read_state(block, &view);

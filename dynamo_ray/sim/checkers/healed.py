@@ -24,9 +24,9 @@ def check_healing(cluster: SimCluster, acknowledged: Acknowledged, limit_s: floa
         return _problems(cluster, keys, acknowledged)
     if _problems(cluster, keys, None):
         for host in hosts:
-            if host.node.exact_keys.healer is not None:
+            if host.node.exact_keys.repairer is not None:
                 host.call_inside(
-                    host.node.exact_keys.healer.on_demand, range(cluster.plan.partitions)
+                    host.node.exact_keys.repairer.on_demand, range(cluster.plan.partitions)
                 )
         cluster.run(limit_s, lambda: not _problems(cluster, keys, None))
     return [f"after a repair, {text}" for text in _problems(cluster, keys, None)]
@@ -35,8 +35,8 @@ def check_healing(cluster: SimCluster, acknowledged: Acknowledged, limit_s: floa
 def _problems(cluster: SimCluster, keys: list[bytes], only: Acknowledged | None) -> list[str]:
     nodes = {host.name: host.node for host in cluster.nodes if host.is_serving and not host.ended}
     for name, node in nodes.items():
-        if node.exact_keys.healer is not None and (
-            count := node.exact_keys.healer.status()["unhealed"]
+        if node.exact_keys.repairer is not None and (
+            count := node.exact_keys.repairer.status()["unhealed"]
         ):
             return [f"{name} still has {count} unhealed partitions"]
     found = []

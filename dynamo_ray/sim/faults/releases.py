@@ -35,7 +35,7 @@ from dynamo_ray.core.messages.paxos import (
 )
 from dynamo_ray.core.messages.ranges import ClientRange, Range
 from dynamo_ray.core.messages.repair import Confirm
-from dynamo_ray.core.messages.unions import HealingRequest
+from dynamo_ray.core.messages.unions import ExactRepairRequest
 from dynamo_ray.core.messages.watches import ClientPoll, Poll
 from dynamo_ray.core.node.log_wait import LogWait
 from dynamo_ray.core.node.node import Node
@@ -70,7 +70,7 @@ MIN_LEVELS: Mapping[int, Level] = {
     **dict.fromkeys([ListBallots.KIND, SetCutoff.KIND], Level.CUTOFFS),
     Accept.KIND: Level.BULK_ROUNDS,
     BOOKMARKS: Level.EARLY_REMOVAL,
-    **{one.KIND: Level.BLOCKS for one in get_args(HealingRequest)},
+    **{one.KIND: Level.BLOCKS for one in get_args(ExactRepairRequest)},
     RaiseFloor.KIND: Level.BLOCKS,
     MISSED: Level.BLOCKS,
     **dict.fromkeys(BLOCK_KINDS, Level.BLOCKS),

@@ -18,7 +18,7 @@ from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.acceptor_recovery import VoteRecovery
 from dynamo_ray.core.exact.ballots import NO_BALLOT
 from dynamo_ray.core.exact.registers import Registers
-from dynamo_ray.core.healing.healer import Healer
+from dynamo_ray.core.exact_repair.repairer import Repairer
 from dynamo_ray.core.messages.effects import Reply
 from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.network import LinkQuality
@@ -171,7 +171,7 @@ def test_history_is_not_linearizable_if_a_safeguard_is_removed(guard: Guard, fir
 
 
 def without(method: str) -> Any:
-    return lambda patch: patch.setattr(Healer, method, lambda *_: [])
+    return lambda patch: patch.setattr(Repairer, method, lambda *_: [])
 
 
 HEALING_GUARDS = (

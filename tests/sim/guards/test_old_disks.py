@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from dynamo_ray.core.anti_entropy.schedule import RepairSchedule
-from dynamo_ray.core.healing.healer import Healer
+from dynamo_ray.core.exact_repair.repairer import Repairer
 from dynamo_ray.core.node import disk_check
 from dynamo_ray.core.node.disk_check import ConfirmedBookmarks, DiskCheck
 from dynamo_ray.core.node.disk_history import DiskHistory
@@ -147,7 +147,7 @@ GUARDS = (
 @pytest.fixture
 def no_healing(monkeypatch: Patch) -> None:
     """Switch healing off, because in a large cluster the next fault can come before it ends."""
-    monkeypatch.setattr(Healer, "_next_steps", lambda healer: None)
+    monkeypatch.setattr(Repairer, "_next_steps", lambda repairer: None)
 
 
 @pytest.mark.parametrize("story", stories.STORIES)

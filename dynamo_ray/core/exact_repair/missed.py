@@ -1,6 +1,6 @@
 """Remembers which writes of this proposer an owner has missed, until that owner has been told.
 
-Nothing here is stored. A node that restarts compares all its partitions instead (healer.py).
+Nothing here is stored. A node that restarts compares all its partitions instead (repairer.py).
 """
 
 from __future__ import annotations

@@ -8,9 +8,9 @@ from dynamo_ray.core.exact import bulk_rules
 from dynamo_ray.core.exact.ballots import encode_register, make_ballot
 from dynamo_ray.core.exact.content import Content, decode_content
 from dynamo_ray.core.exact.owner import ExactOwner
-from dynamo_ray.core.healing import learner
-from dynamo_ray.core.healing.learner import Learner
-from dynamo_ray.core.healing.steps import Ask, HealingError
+from dynamo_ray.core.exact_repair import learner
+from dynamo_ray.core.exact_repair.learner import Learner
+from dynamo_ray.core.exact_repair.steps import Ask, RepairError
 from dynamo_ray.core.messages.effects import Reply
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.paxos import Accept, Forget, Vote
@@ -45,9 +45,9 @@ class Owners:
         request = Vote([key], [0], [IDS], [ballot(counter)], [sent], [b""], [b""])
         return all([self.ask(number, request).done[0] for number in numbers])
 
-    def heal(self, counter, up=(0, 1, 2), meanwhile=(), keys=(b"k",)):
+    def repair(self, counter, up=(0, 1, 2), meanwhile=(), keys=(b"k",)):
         """Heal n2. The next function of `meanwhile` runs before each step's replies arrive."""
-        steps = self.learner.heal(self.nodes, {(0, key): ballot(counter) for key in keys})
+        steps = self.learner.repair(self.nodes, {(0, key): ballot(counter) for key in keys})
         replies, events = None, iter(meanwhile)
         for _ in range(50):
             try:
@@ -73,7 +73,7 @@ def late_reply_revives_no_removed_key():
         for number in range(3):
             owners.ask(number, Forget([b"k"], [0], [ballot(2)]))
 
-    owners.heal(1, meanwhile=[remove])
+    owners.repair(1, meanwhile=[remove])
     return owners.value() is None
 
 
@@ -85,7 +85,7 @@ def late_write_on_a_healed_copy_revives_no_removed_key():
     owners.vote([2], 5)
     following, content = ballot(6)[len(IDS) :], Content(b"v, changed", 2).to_bytes()
     late = Accept(following, [b"k"], [0], [ballot(5)], [content], [ballot(1)])
-    owners.heal(2)
+    owners.repair(2)
     for number in range(3):
         owners.ask(number, Forget([b"k"], [0], [ballot(2)]))
     owners.ask(0, late)
@@ -96,7 +96,7 @@ def value_of_a_minority_gets_no_majority_below_a_promise():
     owners = Owners()
     owners.vote([0], 1, Content(b"v", 1))
     owners.vote([1, 2], 5)
-    owners.heal(1)
+    owners.repair(1)
     # A get now returns the value, so the proposer that found the key absent must fail.
     return owners.value() == b"v" and not owners.vote([1, 2], 5, Content(b"other", 1))
 
@@ -105,7 +105,7 @@ def promise_is_kept():
     owners = Owners()
     owners.vote([0, 1], 1, Content(b"v", 1))
     owners.vote([2], 5)
-    owners.heal(1)
+    owners.repair(1)
     return owners.value() == b"v" and not owners.vote([2], 4, Content(b"other", 2))
 
 
@@ -115,7 +115,7 @@ def lease_keeps_its_age():
         owners, lease = Owners(), Content(b"v", 1, 9000, b"i" * 16)
         owners.vote([0, 1], 1, lease)
         owners.now_ms += 4000
-        owners.heal(1, up)
+        owners.repair(1, up)
         ages.append(owners.acceptor.age_ms(*PLACE, lease.to_bytes(), owners.now_ms))
     return ages == [3999, 3999]
 
@@ -144,30 +144,30 @@ def test_late_write_on_a_copy_that_was_healed_since_revives_no_removed_key(monke
 def test_late_reply_does_not_replace_a_newer_vote():
     owners = Owners()
     owners.vote([0, 1], 1, Content(b"v", 1))
-    owners.heal(1, meanwhile=[lambda: owners.vote([1, 2], 2, Content(b"newer", 2))])
+    owners.repair(1, meanwhile=[lambda: owners.vote([1, 2], 2, Content(b"newer", 2))])
     assert owners.value() == b"newer"
 
 
 def test_value_is_not_proposed_again_without_the_promises_of_a_majority():
     owners = Owners()
     owners.vote([0], 1, Content(b"v", 1))
-    with pytest.raises(HealingError):
-        owners.heal(1, meanwhile=[int, lambda: owners.vote([0, 1], 99)])
+    with pytest.raises(RepairError):
+        owners.repair(1, meanwhile=[int, lambda: owners.vote([0, 1], 99)])
     assert not owners.acceptor.register(*PLACE).accepted
 
 
 def test_key_does_not_count_as_healed_while_the_owner_that_has_it_is_silent():
     owners = Owners()
     owners.vote([0], 1, Content(b"v", 1))
-    with pytest.raises(HealingError):
-        owners.heal(1, up=(1, 2))
+    with pytest.raises(RepairError):
+        owners.repair(1, up=(1, 2))
 
 
 def test_nothing_is_stored_once_a_transfer_has_closed_the_partition():
     owners = Owners()
     owners.vote([0, 1], 1, Content(b"v", 1))
-    with pytest.raises(HealingError):
-        owners.heal(1, meanwhile=[lambda: setattr(owners.acceptor, "closed", frozenset({0}))])
+    with pytest.raises(RepairError):
+        owners.repair(1, meanwhile=[lambda: setattr(owners.acceptor, "closed", frozenset({0}))])
     assert owners.value() is None
 
 
@@ -177,5 +177,5 @@ def test_block_is_split_if_its_values_do_not_fit_into_a_reply():
     owners.ask = lambda number, request: too_long if request.keys[1:] else ask(number, request)
     for key in keys:
         owners.vote([0, 1], 1, Content(b"v", 1), key)
-    owners.heal(1, keys=keys)
+    owners.repair(1, keys=keys)
     assert owners.learner.healed == 3 and not owners.acceptor.registers.pending

@@ -7,8 +7,8 @@ from collections.abc import Callable, Sequence
 from dynamo_ray.core.anti_entropy.block_comparison import MAX_HASHING_TRIPS
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.registers import KeyRef
-from dynamo_ray.core.healing.fingerprints import digests_of
-from dynamo_ray.core.healing.steps import Ask, HealingError, Pause, Steps, require
+from dynamo_ray.core.exact_repair.fingerprints import digests_of
+from dynamo_ray.core.exact_repair.steps import Ask, Pause, RepairError, Steps, require
 from dynamo_ray.core.messages.paxos import Ballots, CompareRegisters, ListRegisters, RegisterDigests
 from dynamo_ray.core.replica.fingerprints import (
     FINGERPRINT,
@@ -41,7 +41,7 @@ class RegisterComparison:
             if rows := list(zip(ours.digests, reply.digests, reply.keys, strict=False)):
                 return rows
             yield Pause()
-        raise HealingError
+        raise RepairError
 
     def run(self, node: bytes, partition: int, keys: int, on_block: OnBlock) -> Steps[None]:
         """Compare a partition in which `node` has so many `keys`."""
@@ -49,7 +49,7 @@ class RegisterComparison:
         width = width_for(keys)
         ((ours, theirs, _),) = yield from self.digests(node, [partition], width)
         if ours is None or theirs is None:
-            raise HealingError
+            raise RepairError
         differing = differing_leaves(ours, theirs)
         step = max(1, self._listed_keys * width // keys)
         for start in range(0, len(differing), step):
@@ -64,7 +64,7 @@ class RegisterComparison:
             yield Pause()
             page = (yield Ask([node], ListRegisters(partition, leaves, known, after))).get(node)
             if not isinstance(page, Ballots):
-                raise HealingError
+                raise RepairError
             require(len(page.keys) == len(page.ballots) and all(page.keys))
             rows = zip(page.keys, page.ballots, strict=True)
             yield from on_block({(partition, key): ballot for key, ballot in rows})

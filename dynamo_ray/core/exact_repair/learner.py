@@ -5,7 +5,7 @@ The node reads the keys from all owners. A value that a majority has accepted un
 ballot, whatever it has promised. The other owners change nothing, and no client's round is refused.
 
 If the latest value is not known to be chosen, as when another owner is down, the node proposes it
-again in a full Paxos round (rule chosen-healing).
+again in a full Paxos round (rule chosen-repair).
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from dynamo_ray.core.exact.metadata import PartitionMeta
 from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.exact.proposer import latest_content
 from dynamo_ray.core.exact.registers import KeyRef, Row
-from dynamo_ray.core.healing.steps import Ask, HealingError, Pause, Steps, require
+from dynamo_ray.core.exact_repair.steps import Ask, Pause, RepairError, Steps, require
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.paxos import KeyVote, Vote, Voted
 
@@ -28,7 +28,7 @@ Ballots = Mapping[KeyRef, bytes]
 Votes = Sequence[KeyVote]  # on one key; only those that were granted
 
 
-class _TooLongError(HealingError):
+class _TooLongError(RepairError):
     """Raised if the values of a block do not fit into one reply."""
 
 
@@ -48,7 +48,7 @@ class Learner:
             if ballot > (accepted(place) or cutoffs.get(place[0], NO_BALLOT))
         }
 
-    def heal(self, owners: Sequence[bytes], wanted: Ballots) -> Steps[None]:
+    def repair(self, owners: Sequence[bytes], wanted: Ballots) -> Steps[None]:
         """Reach at least the `wanted` ballots, or else the latest that any owner has."""
         try:
             if disputed := (yield from self._learn(owners, wanted)):
@@ -59,7 +59,7 @@ class Learner:
             require(len(wanted) > 1)
             for first in (0, 1):
                 yield Pause()
-                yield from self.heal(owners, dict([*wanted.items()][first::2]))
+                yield from self.repair(owners, dict([*wanted.items()][first::2]))
 
     def _learn(self, owners: Sequence[bytes], wanted: Ballots) -> Steps[Ballots]:
         """Store the values that are chosen. Return the entries of `wanted` that remain."""

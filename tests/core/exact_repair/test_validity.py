@@ -2,7 +2,7 @@
 
 import pytest
 
-from dynamo_ray.core.healing.validity import is_valid_request
+from dynamo_ray.core.exact_repair.validity import is_valid_request
 from dynamo_ray.core.messages.paxos import CompareRegisters, ListRegisters, MissedWrites
 
 

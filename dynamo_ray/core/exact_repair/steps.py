@@ -1,4 +1,4 @@
-"""The steps of which healing consists. Generators yield them, and healer.py performs them."""
+"""The steps of which a repair consists. Generators yield them, and repairer.py performs them."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ class Pause(NamedTuple):
 Steps = Generator[Ask | Pause | PersistVotes, dict[bytes, PeerResult], T]
 
 
-class HealingError(Exception):
+class RepairError(Exception):
     """Raised when a step cannot be completed now. The work is tried again later."""
 
 
 def require(condition: object) -> None:
     if not condition:
-        raise HealingError
+        raise RepairError

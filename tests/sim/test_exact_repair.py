@@ -12,8 +12,8 @@ from dynamo_ray.admin.repair import repair
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.bulk import BulkProposer
 from dynamo_ray.core.exact.content import decode_content
-from dynamo_ray.core.healing import missed
-from dynamo_ray.core.healing.healer import Healer
+from dynamo_ray.core.exact_repair import missed
+from dynamo_ray.core.exact_repair.repairer import Repairer
 from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.node.status import repair_status
@@ -156,7 +156,7 @@ def test_full_owner_stays_unhealed_until_it_has_room():
 
 @pytest.mark.parametrize("is_demanded", [True, False])
 def test_unreported_loss_is_found_by_a_repair_or_the_next_period(monkeypatch, is_demanded):
-    monkeypatch.setattr(Healer, "_report", lambda *_: [])
+    monkeypatch.setattr(Repairer, "_report", lambda *_: [])
     with started(repair_s=20.0) as (run, _, _, third):
         with cut_off(run, third):
             put(run, b"new")

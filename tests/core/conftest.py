@@ -1,4 +1,4 @@
-"""Fixtures for the tests of repair and transfers."""
+"""Fixtures for the tests of anti-entropy and transfers."""
 
 from __future__ import annotations
 

@@ -1,10 +1,10 @@
-"""Performs the steps of one piece of healing at a time, at the pace of the rate limiter."""
+"""Performs the steps of one repair at a time, at the pace of the rate limiter."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
-from dynamo_ray.core.healing.steps import Ask, Pause, Steps
+from dynamo_ray.core.exact_repair.steps import Ask, Pause, Steps
 from dynamo_ray.core.messages.effects import Effect, Send, Wake
 from dynamo_ray.core.messages.paxos import Ballots, ListRegisters, RegisterDigests, Vote, Voted
 from dynamo_ray.core.messages.unions import NodeRequest, PeerResult

@@ -32,7 +32,7 @@ class Check:
     retry_ms: int = 0
 
 
-class HealingSchedule:
+class CheckSchedule:
     def __init__(self, me: bytes, ring: Ring) -> None:
         self.failed = 0
         """The number of demanded comparisons that have failed."""

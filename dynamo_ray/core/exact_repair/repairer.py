@@ -1,4 +1,4 @@
-"""Decides when a node heals its exact keys. Each node fetches only what it lacks itself.
+"""Decides when a node repairs its exact keys. Each node fetches only what it lacks itself.
 
 A proposer tells an owner which writes it did not confirm, or in which partitions it was left out
 (missed.py). The owner reads those keys (learner.py), or first finds them by a comparison with the
@@ -17,19 +17,19 @@ from dynamo_ray.core.batches import batches_of
 from dynamo_ray.core.exact.metadata import META_KEY
 from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.exact.registers import KeyRef
-from dynamo_ray.core.healing.comparison import RegisterComparison
-from dynamo_ray.core.healing.fingerprints import (
+from dynamo_ray.core.exact_repair.comparison import RegisterComparison
+from dynamo_ray.core.exact_repair.fingerprints import (
     BLOCK_KEYS,
     digests_of,
     fingerprints_of,
     unknown_ballots,
 )
-from dynamo_ray.core.healing.learner import Learner
-from dynamo_ray.core.healing.missed import Miss, Misses, Reports, missed_in
-from dynamo_ray.core.healing.runner import Runner
-from dynamo_ray.core.healing.schedule import Check, HealingSchedule, Reason
-from dynamo_ray.core.healing.steps import HealingError, Pause, Steps, require
-from dynamo_ray.core.healing.validity import MALFORMED, is_valid_request
+from dynamo_ray.core.exact_repair.learner import Learner
+from dynamo_ray.core.exact_repair.missed import Miss, Misses, Reports, missed_in
+from dynamo_ray.core.exact_repair.runner import Runner
+from dynamo_ray.core.exact_repair.schedule import Check, CheckSchedule, Reason
+from dynamo_ray.core.exact_repair.steps import Pause, RepairError, Steps, require
+from dynamo_ray.core.exact_repair.validity import MALFORMED, is_valid_request
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import Effect
 from dynamo_ray.core.messages.messages import Code, Refused
@@ -41,7 +41,7 @@ from dynamo_ray.core.messages.paxos import (
     RegistersTransferred,
     Vote,
 )
-from dynamo_ray.core.messages.unions import HealingRequest, NodeReply, NodeRequest, PeerResult
+from dynamo_ray.core.messages.unions import ExactRepairRequest, NodeReply, NodeRequest, PeerResult
 from dynamo_ray.core.pace import NEXT_TICK, RateLimiter
 from dynamo_ray.core.settings import Settings
 
@@ -51,7 +51,7 @@ NO_VOTES = Refused(
 )
 
 
-class Healer:
+class Repairer:
     def __init__(
         self, me: bytes, owner: ExactOwner, ring: Ring, settings: Settings, limiter: RateLimiter
     ) -> None:
@@ -64,10 +64,10 @@ class Healer:
         self._comparison = RegisterComparison(owner.acceptor, self._fingerprints, page_bytes)
         self._runner = Runner(limiter, self._next_steps)
         self._learner = Learner(me, owner, lambda: self._runner.now_ms)
-        self._schedule = HealingSchedule(me, ring)
+        self._schedule = CheckSchedule(me, ring)
         self._reports = Reports(page_bytes)
         self._missed = Misses()
-        self._earlier: frozenset[bytes] = frozenset()  # the nodes whose releases cannot heal
+        self._earlier: frozenset[bytes] = frozenset()  # the nodes whose releases cannot repair
         self._away: frozenset[bytes] = frozenset()  # those, and the unreachable ones
         self._without_votes: set[int] = set()
         self._periodic_ms: int | None = None
@@ -75,7 +75,7 @@ class Healer:
         self._has_demand = self._were_keys_last = False
         # A new node has missed only writes that their proposers report.
         self._suspect(p for p in self._owned() if p not in owner.acceptor.founding)
-        owner.healing, owner.proposer.on_unvoted = self, self._on_unvoted
+        owner.repair, owner.proposer.on_unvoted = self, self._on_unvoted
 
     # ---- status
 
@@ -118,7 +118,7 @@ class Healer:
     def on_tick(
         self, now_ms: int, unreachable: frozenset[bytes], earlier: frozenset[bytes], has_room: bool
     ) -> list[Effect]:
-        """Start the work that is due. The releases of the nodes in `earlier` cannot heal."""
+        """Start the work that is due. The releases of the nodes in `earlier` cannot repair."""
         for node in sorted(self._runner.unreachable - unreachable):
             for partition in self._shared_with(node):  # this node's rounds have left it out
                 self._reports.to[node].add_partition(partition, now_ms)
@@ -168,7 +168,7 @@ class Healer:
     def _on_unvoted(self, accept: Accept) -> None:
         self.on_unconfirmed(self._me, accept, None, self._proposer.now_ms)
 
-    def answer(self, request: HealingRequest, now_ms: int) -> NodeReply:
+    def answer(self, request: ExactRepairRequest, now_ms: int) -> NodeReply:
         """Return the reply to another owner. It holds no votes, so it waits for no fsync."""
         acceptor = self._acceptor
         if not is_valid_request(request, self._ring.partitions):
@@ -242,9 +242,9 @@ class Healer:
                 is_known = checks[0].keys is not None
                 return self._compare(checks[0]) if is_known else self._compare_roots(checks)
         self._were_keys_last = True
-        return self._heal_missed() if self._missed else None
+        return self._repair_missed() if self._missed else None
 
-    def _heal_missed(self) -> Steps[None]:
+    def _repair_missed(self) -> Steps[None]:
         yield Pause()
         sized = ((row, row[1].size) for row in self._missed.items())
         rows = next(batches_of(sized, BLOCK_KEYS, self._page_bytes))
@@ -253,8 +253,8 @@ class Healer:
             groups.setdefault(self._ring.owners(place[0]), {})[place] = miss.ballot
         for owners, wanted in groups.items():
             try:
-                yield from self._heal(owners, wanted)
-            except HealingError:
+                yield from self._repair(owners, wanted)
+            except RepairError:
                 left = {partition for partition, _ in self._learner.behind(wanted)}
                 self._schedule.add(sorted(left), Reason.MISSED)
         self._missed.discard(rows)
@@ -265,7 +265,7 @@ class Healer:
         partitions = [check.partition for check in checks]
         try:
             rows = yield from self._comparison.digests(checks[0].node, partitions, 1)
-        except HealingError:
+        except RepairError:
             for check in checks:
                 self._schedule.on_failed(check, self._runner.now_ms)
             return
@@ -282,25 +282,25 @@ class Healer:
         yield Pause()
         node, partition = check.node, check.partition
         try:
-            on_block = partial(self._heal_listed, check)
+            on_block = partial(self._repair_listed, check)
             yield from self._comparison.run(node, partition, check.keys or 0, on_block)
             if Reason.BOTH_WAYS in check.reason:
                 ((ours, theirs, _),) = yield from self._comparison.digests(node, [partition], 1)
                 if ours != theirs:
                     self._reports.to[node].add_partition(partition, self._runner.now_ms)
-        except HealingError:
+        except RepairError:
             check.reason |= Reason.MISSED
             self._schedule.on_failed(check, self._runner.now_ms)
             yield Pause(FAILURE_PAUSE_MS)
         else:
             self._schedule.on_done(check)
 
-    def _heal_listed(self, check: Check, wanted: dict[KeyRef, bytes]) -> Steps[None]:
+    def _repair_listed(self, check: Check, wanted: dict[KeyRef, bytes]) -> Steps[None]:
         before = self._learner.healed
-        yield from self._heal(self._ring.owners(check.partition), wanted)
+        yield from self._repair(self._ring.owners(check.partition), wanted)
         if self._learner.healed > before:  # a periodic comparison has found a loss
             check.reason |= Reason.MISSED
 
-    def _heal(self, owners: tuple[bytes, ...], wanted: dict[KeyRef, bytes]) -> Steps[None]:
+    def _repair(self, owners: tuple[bytes, ...], wanted: dict[KeyRef, bytes]) -> Steps[None]:
         require(self._has_room or not self._learner.behind(wanted))
-        yield from self._learner.heal(owners, wanted)
+        yield from self._learner.repair(owners, wanted)

@@ -1,10 +1,10 @@
-"""Checks that the requests with which owners heal exact keys are well-formed."""
+"""Checks that the requests with which owners repair exact keys are well-formed."""
 
 from __future__ import annotations
 
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.paxos import CompareRegisters, ListRegisters
-from dynamo_ray.core.messages.unions import HealingRequest
+from dynamo_ray.core.messages.unions import ExactRepairRequest
 from dynamo_ray.core.replica.fingerprints import FINGERPRINT, MAX_WIDTH
 
 MALFORMED = Refused(
@@ -13,7 +13,7 @@ MALFORMED = Refused(
 )
 
 
-def is_valid_request(request: HealingRequest, partitions: int) -> bool:
+def is_valid_request(request: ExactRepairRequest, partitions: int) -> bool:
     numbers = [request.partition] if isinstance(request, ListRegisters) else request.partitions
     if not _is_list_of(int, numbers) or not all(0 <= one < partitions for one in numbers):
         return False

@@ -1,0 +1,1 @@
+"""The repair of exact keys: each owner fetches the writes that it has missed, in the background."""

@@ -1,1 +1,0 @@
-"""Brings each owner of exact keys the writes that it has missed, in the background."""
