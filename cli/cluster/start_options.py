@@ -125,15 +125,15 @@ class StartOptions:
             port_from(self.redis_port) if self.redis_port else None,
             ports=self.ports or "",
             spread=self.spread,
-            follow_machines=_following_from(self.follow_machines),
+            follow_machines=_follow_machines_from(self.follow_machines),
             max_machines=self.max_machines,
             spot=self.spot,
             coordinators=coordinator_pool(self.coordinators) if self.coordinators else (),
         )
 
 
-def _following_from(text: str | None) -> float | None:
-    from dynamo_ray.cluster.starting.start_arguments import plain_following
+def _follow_machines_from(text: str | None) -> float | None:
+    from dynamo_ray.cluster.starting.start_arguments import plain_follow_machines
 
     if text is None:
         return None
@@ -143,7 +143,7 @@ def _following_from(text: str | None) -> float | None:
         raise UsageError(
             f"--follow-machines cannot be {text!r}; give `on`, `off`, seconds or a time such as 10m"
         ) from None
-    return plain_following(given)
+    return plain_follow_machines(given)
 
 
 def port_from(text: str) -> int | str:

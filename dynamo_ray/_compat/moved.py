@@ -25,6 +25,8 @@ _RENAMED = {
     "Call": "PreparedCall",
     "Charter": "ClusterConfig",
     "Door": "ListenerConfig",
+    "Follower": "Autoscaler",
+    "Following": "AutoscalingSetting",
     "Healer": "Repairer",
     "HealingError": "RepairError",
     "HealingSchedule": "CheckSchedule",

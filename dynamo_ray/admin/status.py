@@ -13,7 +13,7 @@ from html import escape
 from typing import Any
 
 from dynamo_ray.admin.add_ons import RedisStatus, redis_status
-from dynamo_ray.admin.following_status import FollowingStatus, following_status
+from dynamo_ray.admin.autoscaling_status import FollowingStatus, autoscaling_status
 from dynamo_ray.client.transport.channels import call_channel
 from dynamo_ray.client.transport.own_faults import raise_own_fault
 from dynamo_ray.client.transport.relaying import relay
@@ -314,7 +314,7 @@ def status_from(
         *_encryption([answer for answer in answers if "role" in answer]),
         redis_status(coordinators),
         {place: len(some) for place, some in crowding(placement.ring)._asdict().items() if some},
-        following_status(answers),
+        autoscaling_status(answers),
         settings.times.grace_s,
         len(placement.under_way),
         absence_of(placement, [x.name for x in nodes if not x.pid and x.state != UNREACHABLE]),

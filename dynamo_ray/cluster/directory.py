@@ -21,8 +21,12 @@ from dynamo_ray import actors
 from dynamo_ray.actors import copy_updates
 from dynamo_ray.actors.disk_names import NAME_FILE, delete_name, name_in
 from dynamo_ray.cluster import set_aside
-from dynamo_ray.cluster.starting.start_arguments import plain_following, plain_port, plain_range
-from dynamo_ray.core.following.setting import Following
+from dynamo_ray.cluster.starting.start_arguments import (
+    plain_follow_machines,
+    plain_port,
+    plain_range,
+)
+from dynamo_ray.core.autoscaling.setting import AutoscalingSetting
 from dynamo_ray.core.membership.cluster_config import (
     FORMAT,
     ClusterConfig,
@@ -87,8 +91,8 @@ class StoredCluster:
     founding: bool = False  # its first start has not brought its nodes up
 
     @property
-    def following(self) -> Following:
-        return Following(self.follow_machines, *(getattr(self, key) for key in SIZE_KEYS))
+    def autoscaling(self) -> AutoscalingSetting:
+        return AutoscalingSetting(self.follow_machines, *(getattr(self, key) for key in SIZE_KEYS))
 
     @property
     def machines(self) -> list[str]:
@@ -187,8 +191,8 @@ def keep_following(folder: Path, cluster_id: bytes, replace_after_s: float) -> b
     return _keep(folder, cluster_id, follow_machines=replace_after_s, kept_machines=0)
 
 
-def keep_machines(folder: Path, cluster_id: bytes, following: Mapping[str, Any]) -> bool:
-    return _keep(folder, cluster_id, **following)
+def keep_machines(folder: Path, cluster_id: bytes, setting: Mapping[str, Any]) -> bool:
+    return _keep(folder, cluster_id, **setting)
 
 
 def keep_deleting(folder: Path, cluster_id: bytes, left: dict[str, list[str] | None]) -> bool:
@@ -549,7 +553,7 @@ def read_file(path: Path, name: str = "", given: Content | None = None) -> Store
             content = given or kept[config.cluster_id.hex()] | content
         machines = {member.machine for member in config.members} - {""}
         spread = bool(content.get("spread") or (machines and name_in(path.parent) in machines))
-        follow = plain_following(content.get("follow_machines")) or 0.0
+        follow = plain_follow_machines(content.get("follow_machines")) or 0.0
         deleting = dict(content.get("deleting", {}))
         ports = plain_range(content.get("ports", ""))
         stored = StoredCluster(

@@ -20,7 +20,7 @@ from dynamo_ray.client.arguments import bool_of
 from dynamo_ray.cluster import directory
 from dynamo_ray.cluster.add_ons import PORTS
 from dynamo_ray.cluster.arguments import wrong_type_text
-from dynamo_ray.cluster.changing import following
+from dynamo_ray.cluster.changing import autoscaling
 from dynamo_ray.cluster.finding import on_disks, originals, ownership
 from dynamo_ray.cluster.finding.choice import choose
 from dynamo_ray.cluster.finding.redirection import check_may_manage
@@ -291,7 +291,7 @@ def _start_members(plan: Plan, owns_ray: bool) -> Cluster:
     stop_marks.remove(folder)
     for add_on in PORTS:
         stored = add_on.to_start_with(stored, arguments)
-    stored = following.to_start_with(stored, arguments)
+    stored = autoscaling.to_start_with(stored, arguments)
     profile = files.Profile(
         name,
         stored.config.cluster_id.hex(),

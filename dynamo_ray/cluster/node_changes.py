@@ -19,7 +19,7 @@ from dynamo_ray import actors
 from dynamo_ray.actors import rate_limits
 from dynamo_ray.client.arguments import bool_of, seconds_of
 from dynamo_ray.cluster.arguments import plain_list, plain_number, plain_text, short_repr
-from dynamo_ray.cluster.changing import following, node_plans, reconfiguring, upgrading
+from dynamo_ray.cluster.changing import autoscaling, node_plans, reconfiguring, upgrading
 from dynamo_ray.cluster.changing.node_plans import Planner, member_of
 from dynamo_ray.cluster.changing.reconfiguring import Restart
 from dynamo_ray.cluster.changing.upgrading import Upgrade
@@ -27,8 +27,8 @@ from dynamo_ray.cluster.finding.ownership import acting_on
 from dynamo_ray.cluster.finding.redirection import check_may_manage
 from dynamo_ray.cluster.starting.preparing import unfinished_spread
 from dynamo_ray.cluster.starting.start_arguments import plain_settings
-from dynamo_ray.core.following.checks import holds_nothing
-from dynamo_ray.core.following.follower import removal_by_operator
+from dynamo_ray.core.autoscaling.autoscaler import removal_by_operator
+from dynamo_ray.core.autoscaling.checks import holds_nothing
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.crowding import crowding
 from dynamo_ray.core.membership.drained import all_know_phases
@@ -216,7 +216,7 @@ def _pick_machine(placement: Placement, replaced: Member | None) -> Machine | No
     lost = replaced.machine if replaced else None
     staying = [member for member in placement.ring.members if member.machine != lost]
     present = presence.machines_for_node(actors.fleet.locate(placement.config.name), staying)
-    if any(one.is_spot for one in present) and following.current(placement.config).avoid_spot:
+    if any(one.is_spot for one in present) and autoscaling.current(placement.config).avoid_spot:
         present = [one for one in present if one.name in used or not one.is_spot]
     if not present:
         raise BadRequestError(
@@ -245,7 +245,7 @@ def join(
         actors.fleet.join(name, site.member, site.folder, View(), site.is_repeated)
         steps.note("added node", site.member.name)
         others = [one for one in plan.after.members if one.node != site.member.node]
-        following.on_resize(name, others, plan.after.members)
+        autoscaling.on_resize(name, others, plan.after.members)
         _adjust_pool(name)
         settle(name, timeout_s, moved, forced, plan)
     return site.member.name
@@ -495,7 +495,7 @@ class NodeChanges:
             _wait_while(remaining, timeout_s, spent_s=time.monotonic() - began)
             placement = observe(self.name)[0]
             nodes = placement.ring.members
-            following.on_resize(self.name, nodes, [one for one in nodes if one.name != name])
+            autoscaling.on_resize(self.name, nodes, [one for one in nodes if one.name != name])
             # Send the whole view, because only the leaving node may know its slots' new owners yet.
             end = removal_by_operator(member_of(placement.ring, name))
             actors.fleet.publish(self.name, placement.learn(end).view)

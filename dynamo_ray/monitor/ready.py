@@ -9,7 +9,7 @@ import zlib
 from contextlib import suppress
 from typing import IO
 
-from dynamo_ray.core.following.verdict import Readiness
+from dynamo_ray.core.autoscaling.verdict import Readiness
 from dynamo_ray.profiles.pod import Pod, pods_here
 
 WAIT_S, POLL_S = 7.0, 0.1

@@ -20,7 +20,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from dynamo_ray.core.following.verdict import Readiness
+from dynamo_ray.core.autoscaling.verdict import Readiness
 
 PROCESSES = Path("/proc")
 BEAT_S, STALE_S = 2.0, 10.0

@@ -10,16 +10,16 @@ from collections.abc import Callable, Collection, Iterator
 from itertools import product
 from typing import Any
 
-from dynamo_ray.core.following.checks import Observation, Shutdown, objection
-from dynamo_ray.core.following.follower import (
-    Follower,
-    FollowerEffect,
+from dynamo_ray.core.autoscaling.autoscaler import (
+    Autoscaler,
+    AutoscalerEffect,
     Publish,
     SetWeight,
     StartNode,
     StopNode,
 )
-from dynamo_ray.core.following.journal import Journal
+from dynamo_ray.core.autoscaling.checks import Observation, Shutdown, objection
+from dynamo_ray.core.autoscaling.journal import Journal
 from dynamo_ray.core.keeper import observation, repairs
 from dynamo_ray.core.keeper.keeper import Action, Keeper, RequestMachines
 from dynamo_ray.core.keeper.observation import KEEPER_ACTOR, Survey
@@ -226,7 +226,7 @@ class SimRay:
         """Run the keeper of a member, or of the keeper actor. Yield each pause in seconds."""
         world, table = self.cluster.world, self.table
         keeper = Keeper(me or "keeper", world.now, WAITS, LEADER_TIMEOUT_S)
-        follower = keeper.follower
+        autoscaler = keeper.autoscaler
         while True:
             self._acting.discard(me)
             yield POLL_S
@@ -235,25 +235,25 @@ class SimRay:
                     table.actors.pop(KEEPER_ACTOR, None)
                 continue
             if claim := keeper.claim(self.journal, world.now, self._serving()):
-                self.write(follower, claim)
-            is_following = host in self.cluster.coordinators and bool(self.replace_after_s)
-            ring = self.observe(host) if host and is_following and follower.leads else None
-            survey = self._survey(host) if follower.leads else None
+                self.write(autoscaler, claim)
+            is_autoscaling = host in self.cluster.coordinators and bool(self.replace_after_s)
+            ring = self.observe(host) if host and is_autoscaling and autoscaler.leads else None
+            survey = self._survey(host) if autoscaler.leads else None
             deaths, has_actor = [*table.deaths.values()], KEEPER_ACTOR in table.actors
-            seen = observation.Observation(deaths, has_actor, survey, is_following, ring)
+            seen = observation.Observation(deaths, has_actor, survey, is_autoscaling, ring)
             wall_s = host.wall_ms / 1000 if host else 0
             actions, journal, changes = keeper.decide(seen, world.now, wall_s)
             if ring:
                 self._check_shutdowns(ring)
                 yield self._delay(bool(changes))
-            is_saved = journal is not None and self.write(follower, journal)
+            is_saved = journal is not None and self.write(autoscaler, journal)
             for action in actions:
                 self._acting.add(me)
                 yield self._delay(True)
                 yield from self._repair(me, action)
                 self._update_processes()
             for change in changes if is_saved else ():
-                if not (host and ring and self.write(follower, follower.renewed())):
+                if not (host and ring and self.write(autoscaler, autoscaler.renewed())):
                     break
                 self._acting.add(me)
                 yield self._delay(True)
@@ -345,11 +345,11 @@ class SimRay:
         stalls = may_stall and self._rng.random() < self.stall_share
         return self._rng.random() * (6 * LEADER_TIMEOUT_S if stalls else 0.02)
 
-    def write(self, follower: Follower, journal: Journal) -> bool:
+    def write(self, autoscaler: Autoscaler, journal: Journal) -> bool:
         if journal.version != self.journal.version + 1:
             return False
         self.journal = journal
-        follower.on_journal(journal, self.cluster.world.now)
+        autoscaler.on_journal(journal, self.cluster.world.now)
         return True
 
     def _answering(self, host: Host) -> list[NodeHost]:
@@ -377,7 +377,7 @@ class SimRay:
             notice_s=NOTICE_S,
         )
 
-    def _perform(self, host: Host, effect: FollowerEffect, view: View) -> None:
+    def _perform(self, host: Host, effect: AutoscalerEffect, view: View) -> None:
         cluster, answering = self.cluster, self._answering(host)
         match effect:
             case StartNode(new) if new.name not in cluster.members and self.reaches(new.machine):

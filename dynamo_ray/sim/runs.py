@@ -6,9 +6,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from dynamo_ray.sim.run import MIXED, Result, run_first_seen_seed, run_seed, run_shared_seed
+from dynamo_ray.sim.workloads.autoscaling import run_autoscaling
 from dynamo_ray.sim.workloads.dense import run_dense
 from dynamo_ray.sim.workloads.exact_only import run_exact
-from dynamo_ray.sim.workloads.following import run_following
 from dynamo_ray.sim.workloads.long import run_long
 from dynamo_ray.sim.workloads.waits import run_waiting
 
@@ -17,7 +17,7 @@ WORKLOADS: Mapping[str, Callable[[int], Result]] = {
     "shared": run_shared_seed,
     "waits": run_waiting,
     "first_seen": run_first_seen_seed,
-    "following": run_following,
+    "following": run_autoscaling,
     "exact": run_exact,
     "long": run_long,
     "dense": run_dense,

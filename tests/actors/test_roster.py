@@ -21,7 +21,7 @@ from dynamo_ray.core.keeper.restarts import pause_s
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.profiles import restarts
 from dynamo_ray.profiles.files import Profile
-from tests.actors.test_following import Store
+from tests.actors.autoscaling.test_driver import Store
 
 INFO = fleet.ClusterInfo(StartArguments({}, 1, (), ()).config("carts"), View(), [], environment={})
 MB = 2**20

@@ -12,8 +12,8 @@ LAYERS: dict[str, set[str]] = {
     "core": set(),
     "core.versions": {"core"},
     "core.membership": {"core"},
-    "core.following": {"core", "core.membership"},
-    "core.keeper": {"core", "core.membership", "core.following"},
+    "core.autoscaling": {"core", "core.membership"},
+    "core.keeper": {"core", "core.membership", "core.autoscaling"},
     "core.messages": {"core", "core.versions", "core.membership"},
 }
 LAYERS["core.replica"] = LAYERS["core.exact"] = {"core.messages"} | LAYERS["core.messages"]

@@ -9,7 +9,7 @@ import pytest
 import typer
 
 from cli.cluster.setting_values import parse_settings
-from cli.cluster.start_options import _following_from
+from cli.cluster.start_options import _follow_machines_from
 from cli.durations import seconds_of
 from cli.help import paths_of
 from cli.main import _application
@@ -70,7 +70,7 @@ def test_invalid_duration_is_explained(dr: Command, arguments: str, message: str
 def test_settings_and_follow_machines_take_units() -> None:
     found = parse_settings(["times.grace_s=7d", "timeout_s=1.5"])
     assert found == {"times": {"grace_s": 604_800, "timeout_s": 1.5}}
-    assert _following_from("10m") == _following_from("600") == 600
+    assert _follow_machines_from("10m") == _follow_machines_from("600") == 600
 
 
 @pytest.mark.extended

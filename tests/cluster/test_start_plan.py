@@ -14,7 +14,7 @@ from cli.cluster.start_options import SiteOptions, StartOptions
 from dynamo_ray._compat import ray_options
 from dynamo_ray.actors import fleet
 from dynamo_ray.cluster import lifecycle
-from dynamo_ray.cluster.changing import following
+from dynamo_ray.cluster.changing import autoscaling
 from dynamo_ray.cluster.starting.start_rules import RULES
 from dynamo_ray.profiles.files import load_profile
 from tests.cli.conftest import ROOT, dr  # noqa: F401 (a fixture)
@@ -110,7 +110,7 @@ def free_port():
 def state(cluster):
     """Return the number of coordinators, the Redis port, and whether spot workers get data."""
     count = len(fleet.member_names(NAME, fleet.COORDINATOR))
-    return count, cluster.status().redis.port, not following.current(cluster.config).avoid_spot
+    return count, cluster.status().redis.port, not autoscaling.current(cluster.config).avoid_spot
 
 
 @pytest.mark.ray

@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from dynamo_ray.actors.pods import checking
-from dynamo_ray.core.following.verdict import Readiness
+from dynamo_ray.core.autoscaling.verdict import Readiness
 from dynamo_ray.errors import AuthenticationError
 from dynamo_ray.monitor import ready, ready_parent
 from dynamo_ray.profiles import pod as pods

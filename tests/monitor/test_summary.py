@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.admin.following_status import FollowingStatus
+from dynamo_ray.admin.autoscaling_status import FollowingStatus
 from dynamo_ray.admin.status import NodeStatus
 from dynamo_ray.core.metrics.histogram import Histogram
 from dynamo_ray.monitor.events import events_in

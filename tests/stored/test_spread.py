@@ -17,7 +17,7 @@ import pytest
 from dynamo_ray.actors import disk_names
 from dynamo_ray.cluster.directory import do_here, keep_following, keep_redis_port, read_stored
 from dynamo_ray.cluster.starting.preparing import absent_nodes
-from dynamo_ray.core.following.follower import is_left_empty
+from dynamo_ray.core.autoscaling.autoscaler import is_left_empty
 from dynamo_ray.core.settings import SettingsError
 
 
@@ -84,12 +84,12 @@ def test_new_settings_survive_when_an_older_release_rewrites_the_cluster_file_wi
 
 def test_cluster_from_before_the_limit_of_machines_goes_on_taking_all_of_them(folder: Path) -> None:
     stored = read_stored(folder)
-    assert stored and (stored.following.limit, stored.following.avoid_spot) == (0, False)
+    assert stored and (stored.autoscaling.limit, stored.autoscaling.avoid_spot) == (0, False)
 
 
 def test_stored_number_of_machines_is_kept_until_following_is_switched_off(tmp_path: Path) -> None:
     folder = shutil.copytree(Path(__file__).parent / "kept_machines", tmp_path / "data")
     stored = read_stored(folder)
-    assert (stored.following.replace_after_s, stored.following.limit) == (300, 4)
+    assert (stored.autoscaling.replace_after_s, stored.autoscaling.limit) == (300, 4)
     assert stored.avoid_spot and keep_following(folder, stored.config.cluster_id, 0)
     assert not read_stored(folder).following.replace_after_s

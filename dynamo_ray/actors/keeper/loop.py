@@ -17,14 +17,15 @@ from typing import TYPE_CHECKING, Any
 import ray
 
 from dynamo_ray._compat import ray_internals
-from dynamo_ray.actors import fleet, following_store, placement, pool, scheduling
+from dynamo_ray.actors import fleet, placement, pool, scheduling
+from dynamo_ray.actors.autoscaling import records
+from dynamo_ray.actors.autoscaling.driver import NodeChanger
 from dynamo_ray.actors.fleet import COORDINATOR, NODE, ClusterInfo
-from dynamo_ray.actors.following import NodeChanger
 from dynamo_ray.actors.keeper import roster
 from dynamo_ray.actors.keeper.machine_requests import MachineRequests
 from dynamo_ray.actors.keeper.watch import Watch
 from dynamo_ray.actors.rolling_restart import is_upgrading
-from dynamo_ray.core.following.journal import Journal
+from dynamo_ray.core.autoscaling.journal import Journal
 from dynamo_ray.core.keeper import repairs
 from dynamo_ray.core.keeper.absences import absences
 from dynamo_ray.core.keeper.keeper import Action, Keeper, RequestMachines
@@ -89,7 +90,7 @@ class KeeperLoop:
     def status(self) -> dict[str, Any]:
         """Report progress in adding and replacing nodes. Thread-safe."""
         problem = self._problems.get("round") or self._problems.get("machines", "")
-        return self._changer.status(self._keeper.follower, problem) if self._changer else {}
+        return self._changer.status(self._keeper.autoscaler, problem) if self._changer else {}
 
     def run(self) -> None:
         while not self._stopping.is_set():
@@ -121,8 +122,8 @@ class KeeperLoop:
     def run_round(self) -> None:
         if (seen := self._observe()) is None:
             return
-        follower, changer = self._keeper.follower, self._changer
-        before, failures = follower.journal, changer.failures if changer else []
+        autoscaler, changer = self._keeper.autoscaler, self._changer
+        before, failures = autoscaler.journal, changer.failures if changer else []
         actions, journal, changes = self._keeper.decide(
             seen, time.monotonic(), time.time(), failures
         )
@@ -133,18 +134,18 @@ class KeeperLoop:
         for action in actions:
             if not self._stopping.is_set():
                 self._try(type(action).__name__, self._perform, action)
-        if changer and seen.following and is_saved:
-            news = changer.report(before, follower.journal)
+        if changer and seen.autoscaling and is_saved:
+            news = changer.report(before, autoscaler.journal)
             for change in changes:
-                if not self._write(follower.renewed()):
+                if not self._write(autoscaler.renewed()):
                     break
-                news |= changer.perform(change, seen.following)
+                news |= changer.perform(change, seen.autoscaling)
             self._news_at = time.monotonic() if news else self._news_at
 
     def _write(self, journal: Journal) -> bool:
-        if self._stopping.is_set() or not following_store.write_journal(self._cluster_id, journal):
+        if self._stopping.is_set() or not records.write_journal(self._cluster_id, journal):
             return False
-        self._keeper.follower.on_journal(journal, time.monotonic())
+        self._keeper.autoscaler.on_journal(journal, time.monotonic())
         return True
 
     # ---- observing
@@ -152,8 +153,8 @@ class KeeperLoop:
     def _observe(self) -> Observation | None:
         """Return what this keeper sees, or None if it is not its turn to look."""
         is_turn = time.monotonic() >= self._look_at or self._keeper.is_waiting or bool(self.notices)
-        is_turn |= not self._me or self._keeper.follower.leads
-        is_following = self._changer is not None and self._changer.is_following()
+        is_turn |= not self._me or self._keeper.autoscaler.leads
+        is_autoscaling = self._changer is not None and self._changer.is_autoscaling()
         leads = (is_turn or self._me in self._coordinators()) and self._leads()
         if not (is_turn or leads):
             return None
@@ -162,18 +163,18 @@ class KeeperLoop:
             if not self._me:
                 fleet.end_own_actor()
             return Observation()
-        survey = following = None
+        survey = autoscaling = None
 
         def look_at_machines() -> None:
-            nonlocal survey, following
+            nonlocal survey, autoscaling
             if leads:
                 survey = self._survey(info := self._current_info())
-                if self._changer and is_following:
-                    following = self._changer.observe(info, self._keeper.follower)
+                if self._changer and is_autoscaling:
+                    autoscaling = self._changer.observe(info, self._keeper.autoscaler)
 
         self._try("machines", look_at_machines)
         has_actor = KEEPER_ACTOR in self._names
-        return Observation([*self._ended], has_actor, survey, is_following, following)
+        return Observation([*self._ended], has_actor, survey, is_autoscaling, autoscaling)
 
     def _coordinators(self) -> set[str]:
         """Return the coordinators that serve and have a keeper, which earlier releases lack."""
@@ -183,10 +184,10 @@ class KeeperLoop:
     def _leads(self) -> bool:
         if self._me and self._server is None:
             return False
-        journal = following_store.read_journal(self._cluster_id)
+        journal = records.read_journal(self._cluster_id)
         if claim := self._keeper.claim(journal, time.monotonic(), self._coordinators()):
             self._write(claim)
-        return self._keeper.follower.leads
+        return self._keeper.autoscaler.leads
 
     def _look(self, is_watching: bool) -> None:
         self._entries, self._names = roster.entries(self._cluster), fleet.actor_names(self._cluster)

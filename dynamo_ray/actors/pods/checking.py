@@ -16,8 +16,8 @@ import ray
 from dynamo_ray._compat import ray_internals, ray_options
 from dynamo_ray.actors import fleet
 from dynamo_ray.actors.ray_cluster import attaching, local_ray
-from dynamo_ray.core.following.readiness import readiness
-from dynamo_ray.core.following.verdict import Readiness
+from dynamo_ray.core.autoscaling.readiness import readiness
+from dynamo_ray.core.autoscaling.verdict import Readiness
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.errors import ClusterNotFoundError, DynamoError

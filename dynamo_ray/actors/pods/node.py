@@ -16,7 +16,7 @@ from dynamo_ray._compat import ray_internals
 from dynamo_ray.actors.hosting import HostedServer
 from dynamo_ray.actors.placement import TASK_S
 from dynamo_ray.actors.pods import risks
-from dynamo_ray.core.following.readiness import keeps_pod_ready
+from dynamo_ray.core.autoscaling.readiness import keeps_pod_ready
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.sites import SPILLING
 from dynamo_ray.process.polling import follow_changes

@@ -22,7 +22,7 @@ from dynamo_ray.actors import fleet, placement, scheduling
 from dynamo_ray.actors.disk_names import name_prefix
 from dynamo_ray.actors.fleet import NODE, ClusterInfo
 from dynamo_ray.actors.placement import CONCURRENCY, CONNECT_S, HEAD, TASK_S, draining_nodes
-from dynamo_ray.core.following.checks import Shutdown
+from dynamo_ray.core.autoscaling.checks import Shutdown
 from dynamo_ray.core.membership.machines import ADDRESS, MACHINE, Machine
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member

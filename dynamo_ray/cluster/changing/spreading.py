@@ -20,7 +20,7 @@ from math import inf
 from pathlib import Path
 
 from dynamo_ray.actors import disk_names, fleet, placement, pool, pool_setting, rolling_restart
-from dynamo_ray.actors.following_store import write_setting
+from dynamo_ray.actors.autoscaling.records import write_setting
 from dynamo_ray.actors.rolling_restart import ObservedCluster
 from dynamo_ray.cluster import directory, node_changes
 from dynamo_ray.cluster.add_ons import PORTS
@@ -31,7 +31,7 @@ from dynamo_ray.cluster.finding import originals
 from dynamo_ray.cluster.handle import Cluster
 from dynamo_ray.cluster.starting import launch, preparing
 from dynamo_ray.cluster.starting.start_arguments import StartArguments
-from dynamo_ray.core.following.setting import Following
+from dynamo_ray.core.autoscaling.setting import AutoscalingSetting
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.pool import default_pool, serving
@@ -167,7 +167,9 @@ def _move(
     if coordinators:
         _start_coordinators(name, dict.fromkeys(coordinators, ""))
         cluster.scale_coordinators(len(coordinators))
-    setting = Following(kept_machines=len(used), avoid_spot=True).with_options(*arguments.following)
+    setting = AutoscalingSetting(kept_machines=len(used), avoid_spot=True).with_options(
+        *arguments.autoscaling
+    )
     write_setting(cluster_id, setting)
     done = asdict(setting) | {"spreading": False}
     if why := directory.save_anywhere([folder], directory.keep_machines, cluster_id, done):

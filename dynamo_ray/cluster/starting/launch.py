@@ -24,7 +24,7 @@ from dynamo_ray.actors.ray_cluster import attaching, head
 from dynamo_ray.actors.ray_cluster.signal_shield import uninterrupted
 from dynamo_ray.cluster import directory
 from dynamo_ray.cluster.add_ons import PORTS
-from dynamo_ray.cluster.changing import following, spread_checks
+from dynamo_ray.cluster.changing import autoscaling, spread_checks
 from dynamo_ray.cluster.directory import StoredCluster
 from dynamo_ray.cluster.finding import on_disks
 from dynamo_ray.cluster.handle import Cluster
@@ -198,7 +198,7 @@ def start_members(
         fleet.send_view(list(up.values()), view)
         for add_on in PORTS:
             add_on.publish(stored)
-        following.publish(stored)
+        autoscaling.publish(stored)
         coordinators, view = pool.begin(replace(place, view=view), homes, host)
         if not names and stored.machines:
             pool_setting.set_automatic(config.cluster_id, True)

@@ -19,7 +19,7 @@ from dynamo_ray.cluster.arguments import (
     wrong_type_text,
 )
 from dynamo_ray.cluster.starting.start_rules import APPLIED, mismatch, options_that_are
-from dynamo_ray.core.following.setting import REPLACE_AFTER_S
+from dynamo_ray.core.autoscaling.setting import REPLACE_AFTER_S
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.machines import (
     CORES,
@@ -90,12 +90,12 @@ class StartArguments:
         return any(getattr(self, one) not in (None, ()) for one in options)
 
     @property
-    def following(self) -> tuple[float | None, int | None, bool | None]:
+    def autoscaling(self) -> tuple[float | None, int | None, bool | None]:
         return self.follow_machines, self.max_machines, self.spot
 
     @property
-    def changes_following(self) -> bool:
-        return any(one is not None for one in self.following)
+    def changes_autoscaling(self) -> bool:
+        return any(one is not None for one in self.autoscaling)
 
     def plain(self) -> StartArguments:
         """Validate these arguments of `start`, and return a copy that uses only built-in types."""
@@ -111,7 +111,7 @@ class StartArguments:
             weights=plain_list("weights", self.weights, "a list of numbers", plain_number),
             nodes_per_machine=self._plain_nodes_per_machine(),
             redis_port=None if self.redis_port is None else plain_port(self.redis_port) or OFF,
-            follow_machines=plain_following(self.follow_machines),
+            follow_machines=plain_follow_machines(self.follow_machines),
             max_machines=self._plain_max_machines(),
             keeps_size=self.keeps_size or self.spread,
         )
@@ -342,7 +342,7 @@ def plain_range(given: str) -> str:
     return f"{ports[0]}-{ports[-1]}"
 
 
-def plain_following(given: object) -> float | None:
+def plain_follow_machines(given: object) -> float | None:
     """Validate `follow_machines`, and return the seconds until a lost machine is replaced.
 
     Returns 0 if the option is off, and None if it was not given.

@@ -18,7 +18,7 @@ from dynamo_ray.actors import pool_setting
 from dynamo_ray.actors.ray_cluster import ray_selection
 from dynamo_ray.cluster import directory
 from dynamo_ray.cluster.add_ons import PORTS
-from dynamo_ray.cluster.changing import following
+from dynamo_ray.cluster.changing import autoscaling
 from dynamo_ray.cluster.directory import StoredCluster
 from dynamo_ray.cluster.finding import in_ray, on_disks, originals, ownership, running
 from dynamo_ray.cluster.finding.choice import Choice
@@ -388,8 +388,8 @@ def _adjustments(
     if count := len(arguments.coordinators):
         text = f"set the number of coordinators to {count}"
         yield Adjustment(text, partial(cluster.scale_coordinators, count))
-    if arguments.changes_following:
-        change = partial(following.change, cluster.name, *arguments.following)
+    if arguments.changes_autoscaling:
+        change = partial(autoscaling.change, cluster.name, *arguments.autoscaling)
         new = change(dry_run=True)
         limit = f"up to {new.limit} machines" if new.limit else "with no limit (--max-machines)"
         spot = "without" if new.avoid_spot else "with"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from dynamo_ray.core.following import checks
+from dynamo_ray.core.autoscaling import checks
 
 KEEPER_ACTOR = ""  # its key among the members' actors; no member has an empty name
 
@@ -78,7 +78,7 @@ class Observation:
     has_keeper_actor: bool = True
     survey: Survey | None = None
     """Present for the leader."""
-    is_following: bool = False
+    is_autoscaling: bool = False
     """Whether the observer is a coordinator of a cluster that follows Ray's machines."""
-    following: checks.Observation | None = None
+    autoscaling: checks.Observation | None = None
     """Present if such a coordinator leads. Like `survey`, it is missing if Ray did not answer."""

@@ -8,7 +8,7 @@ from xml.etree import ElementTree
 import pytest
 
 from cli.monitor import status, status_warnings
-from dynamo_ray.admin.following_status import following_status
+from dynamo_ray.admin.autoscaling_status import autoscaling_status
 from dynamo_ray.admin.status import NodeStatus, Status, status_from
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
@@ -141,7 +141,7 @@ def test_status_shows_the_latest_automatic_node_changes(capsys: pytest.CaptureFi
     old = {"version": 1, "leader": "c1", "replace_after_s": 300.0, "problem": "", "age_s": 500.0}
     old |= {"done": [], "waiting": []}
     new = old | {"version": 2, "age_s": 1.0, "done": [[0, "added n4"]], "waiting": ["n2 stays"]}
-    following = following_status([{"following": old}, {"following": new}, {}])
+    following = autoscaling_status([{"following": old}, {"following": new}, {}])
     known = Status("carts", "00", 3, 2, 2, 256, "written", [node_with(1)], [], following=following)
     status._show_status(known, {3: 256})
     text = capsys.readouterr().out

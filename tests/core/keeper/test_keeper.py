@@ -4,13 +4,13 @@ from dataclasses import replace
 
 import pytest
 
-from dynamo_ray.core.following import checks
-from dynamo_ray.core.following.journal import Journal
+from dynamo_ray.core.autoscaling import checks
+from dynamo_ray.core.autoscaling.journal import Journal
 from dynamo_ray.core.keeper.absences import absences
 from dynamo_ray.core.keeper.keeper import Keeper, RequestMachines
 from dynamo_ray.core.keeper.observation import Actor, Observation, Survey
 from dynamo_ray.core.keeper.repairs import Move, Recreate, ResizePool
-from tests.core.following.model import Model
+from tests.core.autoscaling.model import Model
 
 NODES, HOMES = ({f"{role}{i}": f"m{i}" for i in (1, 2, 3)} for role in "nc")
 MACHINES = {one: frozenset([one]) for one in NODES.values()}  # with Ray nodes of the same names
@@ -91,12 +91,12 @@ def test_missing_machines_are_requested_within_the_limit_and_only_by_the_leader(
         model.placement, model.machines, draining, model.statuses(), 300, **size
     )
     keeper.claim(Journal(1, "c1"), 0, HOMES)
-    seen = Observation(survey=survey(), is_following=True, following=ring)
+    seen = Observation(survey=survey(), is_autoscaling=True, following=ring)
     request = [RequestMachines(count)] * bool(count)
     assert [keeper.decide(seen, now, 0).actions for now in (0, 599, 601)] == [request, [], request]
     assert [keeper.decide(seen, now, 0).actions for now in (1800, 1802)] == [[], request]
     keeper.claim(Journal(2, "c2"), 1803, HOMES)
-    withdrawn = keeper.decide(Observation(is_following=True), 1803, 0).actions
+    withdrawn = keeper.decide(Observation(is_autoscaling=True), 1803, 0).actions
     assert withdrawn == [RequestMachines(0)] * bool(count)
 
 

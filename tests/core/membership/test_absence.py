@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dynamo_ray.core.following.checks import Observation, only_copy
+from dynamo_ray.core.autoscaling.checks import Observation, only_copy
 from dynamo_ray.core.membership.absence import absence_of
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.drained import Phase

@@ -5,11 +5,11 @@ from unittest.mock import ANY
 
 import pytest
 
-from dynamo_ray.core.following.follower import Follower
+from dynamo_ray.core.autoscaling.autoscaler import Autoscaler
 from dynamo_ray.core.keeper import repairs
 from dynamo_ray.core.keeper.keeper import Keeper
 from dynamo_ray.core.keeper.observation import KEEPER_ACTOR
-from tests.sim.workloads.test_following import started
+from tests.sim.workloads.test_autoscaling import started
 
 pytestmark = pytest.mark.extended
 MACHINES = "m1", "m2", "m3", "m4"
@@ -106,7 +106,7 @@ def only_coordinators_lead(patch):
 
 def leader_stays(patch):
     only_coordinators_lead(patch)
-    patch.setattr(Follower, "may_take_over", lambda self, *_: not self.journal.leader)
+    patch.setattr(Autoscaler, "may_take_over", lambda self, *_: not self.journal.leader)
 
 
 def kills_by_name(patch):

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.core.following import checks
-from dynamo_ray.core.following.follower import Publish, SetWeight, _Round
+from dynamo_ray.core.autoscaling import checks
+from dynamo_ray.core.autoscaling.autoscaler import Publish, SetWeight, _Round
 from dynamo_ray.core.membership.crowding import crowding
 from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.membership.ring import partition_of
@@ -19,8 +19,8 @@ from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.sim.checkers.history import OK, Write
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.ray import GIVE_UP_S, REPLACE_AFTER_S
+from dynamo_ray.sim.workloads.autoscaling import AutoscalingRun, run_autoscaling
 from dynamo_ray.sim.workloads.clients import Worker
-from dynamo_ray.sim.workloads.following import FollowingRun, run_following
 
 pytestmark = pytest.mark.extended
 
@@ -43,14 +43,14 @@ LONG_S = 3 * REPLACE_AFTER_S
 
 
 @contextmanager
-def started(seed: int = 1, **changes: Any) -> Iterator[FollowingRun]:
-    with FollowingRun(seed, replace(PLAN, **changes), ()) as run:
+def started(seed: int = 1, **changes: Any) -> Iterator[AutoscalingRun]:
+    with AutoscalingRun(seed, replace(PLAN, **changes), ()) as run:
         run.begin()
         run.world.run(0.5)
         yield run
 
 
-def replaced(run: FollowingRun) -> list[str]:
+def replaced(run: AutoscalingRun) -> list[str]:
     return [
         run.cluster.directory[node].name
         for node, replacement in run.ray.removals.items()
@@ -58,7 +58,7 @@ def replaced(run: FollowingRun) -> list[str]:
     ]
 
 
-def follow_under_load(run: FollowingRun) -> None:
+def follow_under_load(run: AutoscalingRun) -> None:
     """Check that every key gets its copies while machines are away, then run the checkers."""
     run.work()
     assert run.cluster.run(30, run.has_followed), run.ray.journal
@@ -75,7 +75,7 @@ def follow_under_load(run: FollowingRun) -> None:
 
 @pytest.mark.timeout(0)
 def test_nodes_match_the_ray_machines_after_random_faults(seeds):
-    results = [run_following(seed) for seed in range(max(1, len(seeds) // 100))]
+    results = [run_autoscaling(seed) for seed in range(max(1, len(seeds) // 100))]
     assert [result.report() for result in results if not result.ok] == []
 
 
@@ -158,7 +158,7 @@ def test_network_split_never_passes_for_a_shutdown(is_removed, monkeypatch):
         assert ("passes for shut down" in run.result().report()) == is_removed
 
 
-def write(run: FollowingRun, number: int, key: bytes, value: bytes | None) -> None:
+def write(run: AutoscalingRun, number: int, key: bytes, value: bytes | None) -> None:
     worker = Worker(run.cluster, f"writer{number}")
     one = Write(number, worker.name, key, value, None, bytes([number]) * 16, 0, 3, False, 0)
     worker.start(worker.put([one]))
@@ -269,8 +269,8 @@ def test_machine_can_be_drained_while_the_replacement_of_another_node_is_delayed
 # ---- guards: situations in which one safeguard alone prevents a replacement
 
 
-def off(*machines: str, new: str | None = None) -> Callable[[FollowingRun], None]:
-    def act(run: FollowingRun) -> None:
+def off(*machines: str, new: str | None = None) -> Callable[[AutoscalingRun], None]:
+    def act(run: AutoscalingRun) -> None:
         for machine in machines:
             run.ray.power_off(machine)
         if new is not None:
@@ -279,26 +279,26 @@ def off(*machines: str, new: str | None = None) -> Callable[[FollowingRun], None
     return act
 
 
-def hidden_from_nodes(run: FollowingRun) -> None:
+def hidden_from_nodes(run: AutoscalingRun) -> None:
     run.ray.split(["m4"], from_head=False)
 
 
-def hidden_from_ray_and_coordinators(run: FollowingRun) -> None:
+def hidden_from_ray_and_coordinators(run: AutoscalingRun) -> None:
     reaches = run.ray.reaches
     run.ray.reaches = lambda machine: machine != "m4" and reaches(machine)
     answering = run.ray._answering
     run.ray._answering = lambda host: [n for n in answering(host) if n.name != "n4"]  # type: ignore[method-assign]
 
 
-def reboot_after_a_long_crash(run: FollowingRun) -> None:
+def reboot_after_a_long_crash(run: AutoscalingRun) -> None:
     run.cluster.node("n4").stop()
     run.world.run(1.5 * REPLACE_AFTER_S)
     run.ray.power_off("m4")
     run.after(0.8 * REPLACE_AFTER_S, lambda: run.ray.power_on("m4"))
 
 
-def owners_off(*slots: int) -> Callable[[FollowingRun], None]:
-    def act(run: FollowingRun) -> None:
+def owners_off(*slots: int) -> Callable[[AutoscalingRun], None]:
+    def act(run: AutoscalingRun) -> None:
         for slot in slots:
             owner = run.cluster.directory[run.cluster.config.ring().slots[slot]]
             run.ray.power_off(owner.member.machine)
@@ -310,7 +310,7 @@ def is_down(seen: checks.Observation, node: Any) -> bool:
     return seen.state(node) == "down"
 
 
-GUARDS: dict[str, tuple[Any, dict[str, Any], Callable[[FollowingRun], None], str]] = {
+GUARDS: dict[str, tuple[Any, dict[str, Any], Callable[[AutoscalingRun], None], str]] = {
     "is_gone": (checks.Observation, {}, hidden_from_nodes, ""),
     "_too_early": (_Round, {}, reboot_after_a_long_crash, ""),
     "owners_hear_it": (checks, {}, hidden_from_ray_and_coordinators, "have not missed it"),
@@ -331,7 +331,7 @@ def test_each_safety_check_is_needed_to_prevent_an_unsafe_node_replacement(
     owner, changes, fault, reason = GUARDS[guard]
     if is_removed:
         monkeypatch.setattr(owner, guard, is_down if guard == "is_gone" else lambda *_: "")
-        monkeypatch.setattr("dynamo_ray.sim.ray.Follower.needs_statuses", lambda *_: True)
+        monkeypatch.setattr("dynamo_ray.sim.ray.Autoscaler.needs_statuses", lambda *_: True)
     with started(**changes) as run:
         fault(run)
         assert run.cluster.run(LONG_S, lambda: bool(replaced(run))) == is_removed, run.ray.journal
@@ -345,7 +345,7 @@ def test_replacing_two_replicas_of_a_partition_blocks_its_linearizable_keys(monk
     monkeypatch.setattr(
         _Round, "_other_change", lambda self, _: "busy" if self.journal.ending else ""
     )
-    monkeypatch.setattr("dynamo_ray.sim.workloads.following.SETTLE_S", 5.0)
+    monkeypatch.setattr("dynamo_ray.sim.workloads.autoscaling.SETTLE_S", 5.0)
     with started(nodes=8, w=3) as run:
         run.after(1, lambda: owners_off(0, 1)(run))
         run.work()

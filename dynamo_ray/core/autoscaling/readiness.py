@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from dynamo_ray.core.following.verdict import Readiness
+from dynamo_ray.core.autoscaling.verdict import Readiness
 from dynamo_ray.core.membership.health import Statuses, problems
 from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.core.membership.slots import Placement

@@ -11,13 +11,13 @@ from dataclasses import astuple
 import msgpack
 
 from dynamo_ray._compat import ray_internals
-from dynamo_ray.core.following.journal import Journal, journal_from
-from dynamo_ray.core.following.setting import Following
+from dynamo_ray.core.autoscaling.journal import Journal, journal_from
+from dynamo_ray.core.autoscaling.setting import AutoscalingSetting
 
 NAMESPACE = b"dynamo_ray/following"
 
 
-def read_setting(cluster_id: bytes) -> Following | None:
+def read_setting(cluster_id: bytes) -> AutoscalingSetting | None:
     """Return how the cluster follows Ray's machines, or None if that was never set in this Ray."""
     after_s = ray_internals.kv_get(cluster_id.hex(), namespace=NAMESPACE)
     if not after_s:
@@ -25,10 +25,10 @@ def read_setting(cluster_id: bytes) -> Following | None:
     # Earlier releases know only the first key, and change it alone.
     rest = ray_internals.kv_get(f"{cluster_id.hex()}-size", namespace=NAMESPACE)
     kept, most, avoid_spot = msgpack.unpackb(rest)[:3] if rest else (0, 0, False)
-    return Following(float(after_s), 0 if float(after_s) else kept, most, avoid_spot)
+    return AutoscalingSetting(float(after_s), 0 if float(after_s) else kept, most, avoid_spot)
 
 
-def write_setting(cluster_id: bytes, setting: Following) -> None:
+def write_setting(cluster_id: bytes, setting: AutoscalingSetting) -> None:
     after_s, *rest = astuple(setting)
     # The limit goes first, so that the cluster never follows without it.
     ray_internals.kv_put(f"{cluster_id.hex()}-size", msgpack.packb(rest), namespace=NAMESPACE)

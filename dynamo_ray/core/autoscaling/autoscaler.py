@@ -17,13 +17,13 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from dynamo_ray.core.following import checks, size
-from dynamo_ray.core.following.checks import Observation, listed
-from dynamo_ray.core.following.drain import drain_moves
-from dynamo_ray.core.following.journal import Ending, Journal
-from dynamo_ray.core.following.setting import REPLACE_AFTER_S as REPLACE_AFTER_S
-from dynamo_ray.core.following.size import id_of
-from dynamo_ray.core.following.size import is_left_empty as is_left_empty
+from dynamo_ray.core.autoscaling import checks, size
+from dynamo_ray.core.autoscaling.checks import Observation, listed
+from dynamo_ray.core.autoscaling.drain import drain_moves
+from dynamo_ray.core.autoscaling.journal import Ending, Journal
+from dynamo_ray.core.autoscaling.setting import REPLACE_AFTER_S as REPLACE_AFTER_S
+from dynamo_ray.core.autoscaling.size import id_of
+from dynamo_ray.core.autoscaling.size import is_left_empty as is_left_empty
 from dynamo_ray.core.membership.drained import record_id
 from dynamo_ray.core.membership.levels import Level, published_level
 from dynamo_ray.core.membership.machines import CORES, Machine
@@ -67,7 +67,7 @@ class Publish:
     view: View
 
 
-FollowerEffect = StartNode | StopNode | SetWeight | Publish
+AutoscalerEffect = StartNode | StopNode | SetWeight | Publish
 
 
 def removal_by_operator(node: Member) -> View:
@@ -85,7 +85,7 @@ def _temporary_id(seen: Observation, machine: str, name: str) -> NodeId:
     return id_of(seen.placement.config.cluster_id.hex(), machine, name)
 
 
-class Follower:
+class Autoscaler:
     """Decides, in one coordinator, which nodes to add, drain or replace as machines change.
 
     `now` is that coordinator's monotonic time in seconds. Decisions are returned as a Journal, and
@@ -112,7 +112,7 @@ class Follower:
         if journal.version != self.journal.version:
             self.journal, self.changed_at = journal, now
 
-    def on_not_following(self) -> None:
+    def on_disabled(self) -> None:
         """Forget what only an unbroken watch of the machines can know."""
         self._gone_since, self.lacking = {}, 0
 
@@ -142,7 +142,7 @@ class Follower:
 
     def decide(
         self, seen: Observation, now: float, wall_s: float, problems: Sequence[str] = ()
-    ) -> tuple[Journal | None, list[FollowerEffect]]:
+    ) -> tuple[Journal | None, list[AutoscalerEffect]]:
         """Decide which nodes to add, drain or replace, given the observed cluster state `seen`.
 
         Return (journal, effects). The journal records the node changes in progress; save it before
@@ -208,7 +208,7 @@ class _Round:
     _late: Collection[NodeId]
     _wall_s: float
     kept: dict[NodeId, bytes]
-    effects: list[FollowerEffect] = field(default_factory=list)
+    effects: list[AutoscalerEffect] = field(default_factory=list)
     lacking: int = 0
     _waiting: list[str] = field(default_factory=list)
 

@@ -2,10 +2,10 @@
 
 import pytest
 
-from dynamo_ray.core.following.follower import SetWeight
-from dynamo_ray.core.following.readiness import keeps_pod_ready, readiness
+from dynamo_ray.core.autoscaling.autoscaler import SetWeight
+from dynamo_ray.core.autoscaling.readiness import keeps_pod_ready, readiness
 from dynamo_ray.core.membership.membership import MemberRecord, View
-from tests.core.following.model import Model
+from tests.core.autoscaling.model import Model
 
 UP = {"state": "up"}
 

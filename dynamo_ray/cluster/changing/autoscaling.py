@@ -1,6 +1,6 @@
 """The setting that says whether nodes are added and replaced as machines come and go.
 
-A change is written both to Ray's key-value store (actors/following_store.py), for the running
+A change is written both to Ray's key-value store (actors/autoscaling/records.py), for the running
 cluster, and to CLUSTER.json, for the next start.
 """
 
@@ -12,12 +12,12 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from dynamo_ray import actors
-from dynamo_ray.actors.following_store import read_setting, write_setting
+from dynamo_ray.actors.autoscaling.records import read_setting, write_setting
 from dynamo_ray.cluster import directory
 from dynamo_ray.cluster.directory import StoredCluster
 from dynamo_ray.cluster.starting import start_arguments
 from dynamo_ray.cluster.starting.start_arguments import StartArguments
-from dynamo_ray.core.following.setting import Following
+from dynamo_ray.core.autoscaling.setting import AutoscalingSetting
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.settings import SettingsError
@@ -35,15 +35,15 @@ def to_start_with(stored: StoredCluster, arguments: StartArguments) -> StoredClu
     """
     if stored.spreading:  # until that ends, only the command adds nodes
         return stored
-    setting = stored.following
+    setting = stored.autoscaling
     if stored.is_new and stored.machines:
-        setting = Following(
+        setting = AutoscalingSetting(
             kept_machines=len(stored.machines) * arguments.keeps_size, avoid_spot=True
         )
     # If it was switched off while CLUSTER.json could not be written, only Ray knows of that.
     elif setting.replace_after_s and (live := read_setting(stored.config.cluster_id)):
         setting = setting if live.replace_after_s else live
-    return replace(stored, **asdict(setting.with_options(*arguments.following)))
+    return replace(stored, **asdict(setting.with_options(*arguments.autoscaling)))
 
 
 def publish(stored: StoredCluster) -> None:
@@ -52,11 +52,11 @@ def publish(stored: StoredCluster) -> None:
     Called at startup. They poll this setting from Ray's key-value store.
     """
     if stored.machines:
-        write_setting(stored.config.cluster_id, stored.following)
+        write_setting(stored.config.cluster_id, stored.autoscaling)
 
 
-def current(config: ClusterConfig) -> Following:
-    return read_setting(config.cluster_id) or Following()
+def current(config: ClusterConfig) -> AutoscalingSetting:
+    return read_setting(config.cluster_id) or AutoscalingSetting()
 
 
 def change(
@@ -65,7 +65,7 @@ def change(
     most: int | None = None,
     spot: bool | None = None,
     dry_run: bool = False,
-) -> Following:
+) -> AutoscalingSetting:
     """Apply these options of `start` to a running cluster, and return its new setting."""
     info, nodes = actors.fleet.survey(cluster)
     setting = current(info.config).with_options(replace_after_s, most, spot)
@@ -97,7 +97,9 @@ def on_resize(cluster: str, before: Collection[Member], after: Collection[Member
             _save(info.config, nodes, setting.resized(*counts))
 
 
-def _save(config: ClusterConfig, nodes: Mapping[str, Mapping[str, Any]], new: Following) -> None:
+def _save(
+    config: ClusterConfig, nodes: Mapping[str, Mapping[str, Any]], new: AutoscalingSetting
+) -> None:
     write_setting(config.cluster_id, new)
     steps.note("changed how the cluster follows Ray's machines")
     folders, values = directory.folders_of(config.name, nodes), asdict(new)

@@ -10,8 +10,8 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from hashlib import blake2b
 
-from dynamo_ray.core.following.checks import Observation
-from dynamo_ray.core.following.journal import Journal
+from dynamo_ray.core.autoscaling.checks import Observation
+from dynamo_ray.core.autoscaling.journal import Journal
 from dynamo_ray.core.membership.machines import CORES, Machine, interleave_zones
 from dynamo_ray.core.membership.membership import ID_BYTES, View
 from dynamo_ray.core.membership.ring import Member, NodeId

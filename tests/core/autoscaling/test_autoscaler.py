@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from dynamo_ray.core.following.follower import (
+from dynamo_ray.core.autoscaling.autoscaler import (
     LEADER_TIMEOUT_S,
     REPLACE_AFTER_S,
-    Follower,
-    FollowerEffect,
+    Autoscaler,
+    AutoscalerEffect,
     Publish,
     SetWeight,
     StartNode,
@@ -16,7 +16,7 @@ from dynamo_ray.core.following.follower import (
 )
 from dynamo_ray.core.membership.crowding import crowding
 from dynamo_ray.core.membership.ring import Member
-from tests.core.following.model import ROUND_S, Model
+from tests.core.autoscaling.model import ROUND_S, Model
 
 
 def test_lost_machine_is_replaced_after_the_set_time_and_gets_a_new_node_if_it_returns():
@@ -26,7 +26,7 @@ def test_lost_machine_is_replaced_after_the_set_time_and_gets_a_new_node_if_it_r
     assert model.nodes == "n1 n2 n3 n4" and "300 s to come back" in model.waiting
     model.run(600 - REPLACE_AFTER_S - LEADER_TIMEOUT_S)
     assert model.nodes == "n1 n2 n3" == " ".join(model.actors)
-    assert not model.follower.journal.has_work and not model.waiting
+    assert not model.autoscaler.journal.has_work and not model.waiting
     model.add("m4")
     model.run()
     assert model.nodes == "n1 n2 n3 n6"
@@ -114,17 +114,17 @@ def test_new_lead_coordinator_postpones_a_node_replacement_while_a_live_replica_
     model.add("m4")
     model.run(REPLACE_AFTER_S)
     [unsent] = model.decide()
-    journal, model.follower = model.follower.journal, Follower("c2")
-    model.follower.on_journal(journal, model.now)
-    assert not model.follower.may_take_over(model.now + LEADER_TIMEOUT_S, ["c1", "c2"])
-    assert model.follower.may_take_over(model.now, ["c2"])
+    journal, model.autoscaler = model.autoscaler.journal, Autoscaler("c2")
+    model.autoscaler.on_journal(journal, model.now)
+    assert not model.autoscaler.may_take_over(model.now + LEADER_TIMEOUT_S, ["c1", "c2"])
+    assert model.autoscaler.may_take_over(model.now, ["c2"])
     model.reports["n1"] = {"doubted": 1}
     assert model.decide() == []
     model.reports.clear()
     assert model.decide() == [unsent]
 
 
-def decided_but_unsent() -> tuple[Model, FollowerEffect]:
+def decided_but_unsent() -> tuple[Model, AutoscalerEffect]:
     model = Model(3)
     del model.machines["m3"]
     model.add("m4")
@@ -144,7 +144,7 @@ def test_node_that_returns_during_its_replacement_is_drained_before_it_is_remove
     assert not model.placement.view.removals and model.statuses()["n4"]["owned"] == 16
     model.reports.clear()
     model.run()
-    assert model.nodes == "n1 n2 n4 n5" and not model.follower.journal.has_work
+    assert model.nodes == "n1 n2 n4 n5" and not model.autoscaler.journal.has_work
     assert isinstance(unsent, Publish) and unsent.view.removals == model.placement.view.removals
 
 
@@ -188,7 +188,7 @@ def test_drain_starts_moving_partitions_while_unrelated_transfers_are_still_runn
     assert {at: one for at, one in moves.items() if at // 3 in busy} == earlier
     model.moves = True
     model.run()
-    assert "n1" not in model.nodes and not model.follower.journal.has_work
+    assert "n1" not in model.nodes and not model.autoscaler.journal.has_work
 
 
 def test_autoscaler_makes_no_membership_changes_while_it_reaches_only_a_minority_of_nodes():
@@ -197,7 +197,7 @@ def test_autoscaler_makes_no_membership_changes_while_it_reaches_only_a_minority
     del model.machines["m4"]
     model.add("m5")
     model.run(100)
-    assert model.follower.journal.version == 1 and "n5" not in model.nodes
+    assert model.autoscaler.journal.version == 1 and "n5" not in model.nodes
 
 
 @pytest.mark.parametrize("report", [{"hints": {"n1": 1}}, {"strays": 1}, {"owned": 1}])
@@ -256,7 +256,7 @@ def test_nodes_drained_or_removed_by_an_operator_are_not_restored_automatically(
     assert "n4" in model.nodes and model.actors["n4"].weight == 0
     model.add("m4")
     model.learn(removal_by_operator(model.actors.pop("n4")))
-    model.follower = Follower("c1")  # Ray has restarted, and lost the journal
+    model.autoscaler = Autoscaler("c1")  # Ray has restarted, and lost the journal
     model.run()
     assert model.nodes == "n1 n2 n3 n5 n6"
 
@@ -274,7 +274,7 @@ def test_pending_new_node_is_abandoned_if_its_machine_disappears():
     assert model.decide() == model.decide() != []
     del model.machines["m4"]
     model.run()
-    assert not model.follower.journal.has_work and model.nodes == "n1 n2 n3"
+    assert not model.autoscaler.journal.has_work and model.nodes == "n1 n2 n3"
 
 
 def test_dead_node_is_replaced_on_an_already_used_machine_only_if_that_machine_has_enough_memory():
@@ -329,7 +329,7 @@ def test_rebuild_of_a_lost_nodes_data_is_retried_on_another_machine_if_it_fails_
     del model.machines["m4"]
     model.broken = model.machines.keys() - {working}
     model.run(700)
-    assert model.nodes == "n1 n2 n3" and not model.follower.journal.has_work
+    assert model.nodes == "n1 n2 n3" and not model.autoscaler.journal.has_work
 
 
 def test_autoscaler_tries_at_most_three_existing_machines_to_rebuild_a_lost_nodes_data():
@@ -337,11 +337,11 @@ def test_autoscaler_tries_at_most_three_existing_machines_to_rebuild_a_lost_node
     del model.machines["m8"]
     model.broken = {*model.machines}
     model.run(1000)
-    assert len(model.follower.journal.starting) == 3
+    assert len(model.autoscaler.journal.starting) == 3
     assert "no temporary node has started" in model.waiting
     model.add("m9")
     model.run()
-    assert "n8" not in model.nodes and not model.follower.journal.has_work
+    assert "n8" not in model.nodes and not model.autoscaler.journal.has_work
 
 
 @pytest.mark.parametrize("rounds", range(1, 5))
@@ -351,7 +351,7 @@ def test_node_added_only_to_rebuild_lost_data_is_removed_even_if_the_autoscaler_
     model = Model()
     del model.machines["m4"]
     model.run(REPLACE_AFTER_S + rounds * ROUND_S)
-    model.follower = Follower("c1")
+    model.autoscaler = Autoscaler("c1")
     model.run()
     assert model.nodes == "n1 n2 n3"
 
@@ -361,6 +361,6 @@ def test_restarted_coordinator_finishes_a_pending_join_and_reports_a_node_left_h
     model.add("m5")
     model.draining = {"m4"}
     model.run(ROUND_S)
-    model.follower, model.draining = Follower("c1"), set()
+    model.autoscaler, model.draining = Autoscaler("c1"), set()
     model.run()
     assert model.statuses()["n5"]["owned"] and "node drain n4 --weight 1" in model.waiting

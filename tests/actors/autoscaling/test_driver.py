@@ -10,27 +10,28 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.actors import briefing, fleet, following, placement
+from dynamo_ray.actors import briefing, fleet, placement
+from dynamo_ray.actors.autoscaling import driver
+from dynamo_ray.actors.autoscaling.driver import NodeChanger
+from dynamo_ray.actors.autoscaling.records import read_journal, write_journal, write_setting
 from dynamo_ray.actors.fleet import ClusterInfo
-from dynamo_ray.actors.following import NodeChanger
-from dynamo_ray.actors.following_store import read_journal, write_journal, write_setting
 from dynamo_ray.actors.keeper.loop import POLL_S, KeeperLoop
 from dynamo_ray.actors.keeper.roster import Entry
 from dynamo_ray.actors.ray_cluster import presence
-from dynamo_ray.admin.following_status import STALE, following_status
+from dynamo_ray.admin.autoscaling_status import STALE, autoscaling_status
 from dynamo_ray.cluster.node_changes import _pick_machine
 from dynamo_ray.cluster.starting.preparing import check_start
-from dynamo_ray.cluster.starting.start_arguments import StartArguments, plain_following
-from dynamo_ray.core.following.checks import Observation
-from dynamo_ray.core.following.follower import Publish
-from dynamo_ray.core.following.journal import Journal
-from dynamo_ray.core.following.setting import Following
+from dynamo_ray.cluster.starting.start_arguments import StartArguments, plain_follow_machines
+from dynamo_ray.core.autoscaling.autoscaler import Publish
+from dynamo_ray.core.autoscaling.checks import Observation
+from dynamo_ray.core.autoscaling.journal import Journal
+from dynamo_ray.core.autoscaling.setting import AutoscalingSetting
 from dynamo_ray.core.keeper.observation import KEEPER_ACTOR, Survey
 from dynamo_ray.core.membership.machines import MACHINE, Disk, Machine
 from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.errors import BadRequestError
-from tests.core.following.model import Model
+from tests.core.autoscaling.model import Model
 
 ID = bytes(16)
 
@@ -56,7 +57,7 @@ class Store(dict[bytes, Any]):
 def store(monkeypatch):
     found = Store()
     monkeypatch.setitem(sys.modules, "ray.experimental.internal_kv", found)
-    monkeypatch.setattr(following, "is_upgrading", lambda _: False)
+    monkeypatch.setattr(driver, "is_upgrading", lambda _: False)
     return found
 
 
@@ -79,7 +80,7 @@ def pool_of(model: Model, count: int, calls: list[Any]) -> list[Any]:
             pass
 
     class Changer(NodeChanger):
-        def observe(self, info, follower):
+        def observe(self, info, autoscaler):
             calls.append("look")
             return Observation(model.placement, model.machines, (), model.statuses(), 300)
 
@@ -90,7 +91,7 @@ def pool_of(model: Model, count: int, calls: list[Any]) -> list[Any]:
     view = View().with_records(MemberRecord(b"", 0, b"", "coordinator", c, "h", 1) for c in names)
     server: Any = SimpleNamespace(config=model.placement.config, view=view)
     server.ring, server.detector = model.placement.ring, SimpleNamespace(suspected=set())
-    write_setting(ID, Following(300.0))
+    write_setting(ID, AutoscalingSetting(300.0))
     return [Loop(name) for name in names]
 
 
@@ -106,11 +107,11 @@ def test_only_the_lead_coordinator_polls_ray_for_machines_and_only_if_autoscalin
     calls: list[Any] = []
     pool = pool_of(Model(), 256, calls)
     for setting in (300.0, 0.0):
-        write_setting(ID, Following(setting))
+        write_setting(ID, AutoscalingSetting(setting))
         for loop in pool:
             loop.run_round()
         assert calls == ["look"]
-        assert following_status([loop.status() for loop in pool]).replace_after_s == setting
+        assert autoscaling_status([loop.status() for loop in pool]).replace_after_s == setting
 
 
 def test_coordinator_adds_no_node_if_it_loses_leadership_while_listing_rays_machines():
@@ -133,22 +134,22 @@ def test_failing_automatic_node_change_is_logged_once_and_shown_in_the_status(mo
     loop._changer._perform = refuse
     for _ in range(4):
         loop.run_round()
-    assert "its release is too old" in following_status([loop.status()]).waiting
+    assert "its release is too old" in autoscaling_status([loop.status()]).waiting
     assert caplog.messages.count("its release is too old") == 1
-    monkeypatch.setattr(following, "time", SimpleNamespace(monotonic=lambda: 1e12))
-    assert following_status([loop.status()]).waiting == [STALE]
+    monkeypatch.setattr(driver, "time", SimpleNamespace(monotonic=lambda: 1e12))
+    assert autoscaling_status([loop.status()]).waiting == [STALE]
 
 
 def test_new_node_is_not_started_during_an_upgrade(monkeypatch):
     model, calls = Model(), list[Any]()
     model.add("m5")
     [loop] = pool_of(model, 1, calls)
-    monkeypatch.setattr(following, "is_upgrading", lambda _: True)
+    monkeypatch.setattr(driver, "is_upgrading", lambda _: True)
     loop.run_round()
     loop.run_round()
     assert calls == ["look", "look"]
-    assert "n5 starts once the upgrade has finished" in following_status([loop.status()]).waiting
-    monkeypatch.setattr(following, "is_upgrading", lambda _: False)
+    assert "n5 starts once the upgrade has finished" in autoscaling_status([loop.status()]).waiting
+    monkeypatch.setattr(driver, "is_upgrading", lambda _: False)
     loop.run_round()
     assert calls[-1].member.name == "n5"
 
@@ -203,7 +204,7 @@ class SpreadRay:
         for module in (
             placement,
             presence,
-            following,
+            driver,
             sys.modules[KeeperLoop.__module__],
             presence.ray_internals,
         ):
@@ -278,7 +279,7 @@ def test_host_with_a_duplicate_hostname_gets_a_storage_node_only_if_its_address_
     assert is_used != ("a machine gets no node" in " ".join(read_journal(ID).waiting))
 
 
-@pytest.mark.parametrize(("pause_s", "is_learned"), [(1, True), (following.PUBLISH_S, False)])
+@pytest.mark.parametrize(("pause_s", "is_learned"), [(1, True), (driver.PUBLISH_S, False)])
 def test_node_ignores_a_stale_membership_update_from_a_leader_that_was_paused(
     monkeypatch, pause_s, is_learned
 ):
@@ -317,7 +318,7 @@ def test_spare_host_is_written_to_only_once_a_machine_is_in_doubt(monkeypatch, d
 def test_wait_for_a_lost_machine_starts_again_after_following_was_off(monkeypatch):
     ray = SpreadRay(monkeypatch)
     for after_s in (600.0, 0.0, 600.0):  # for 500 s each
-        write_setting(ID, Following(after_s))
+        write_setting(ID, AutoscalingSetting(after_s))
         ray.run()
     assert "n4" in ray.model.nodes
     ray.run()
@@ -336,9 +337,9 @@ def test_unresponsive_ray_worker_does_not_delay_the_replacement_of_a_lost_node(m
 def test_autoscaling_setting_is_refused_if_out_of_range_or_on_a_single_machine_cluster(
     tmp_path,
 ):
-    assert [*map(plain_following, (None, True, False, 60))] == [None, 300, 0, 60]
+    assert [*map(plain_follow_machines, (None, True, False, 60))] == [None, 300, 0, 60]
     for wrong in (1, -60, float("nan"), float("inf")):
         with pytest.raises(SettingsError):
-            plain_following(wrong)
+            plain_follow_machines(wrong)
     with pytest.raises(SettingsError, match="one machine cannot follow"):
         check_start(tmp_path, "c", StartArguments({}, None, (), (), follow_machines=300.0))

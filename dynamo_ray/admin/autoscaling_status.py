@@ -29,7 +29,7 @@ class FollowingStatus:
     max_machines: int = 0
 
 
-def following_status(coordinators: Sequence[Mapping[str, Any]]) -> FollowingStatus:
+def autoscaling_status(coordinators: Sequence[Mapping[str, Any]]) -> FollowingStatus:
     reports = [one["following"] for one in coordinators if one.get("following")]
     if not reports:
         shutdowns = (text for one in coordinators for text in one.get("shutdowns", ()))

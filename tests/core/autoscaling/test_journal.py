@@ -1,6 +1,6 @@
 """Tests that coordinators of different releases can read each other's journal."""
 
-from dynamo_ray.core.following.journal import Ending, Journal, journal_from
+from dynamo_ray.core.autoscaling.journal import Ending, Journal, journal_from
 
 JOURNAL = Journal(3, "c1", ending=Ending(b"old", "n2", b"new", "n2 is lost"), replacement=b"last")
 STORED = {

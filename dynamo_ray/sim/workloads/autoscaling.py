@@ -35,7 +35,7 @@ EVENTS += ("shut", "shut", "shut", "mistake")
 KILLS = ("", "kill", "kill all", "restart Ray", "restart Ray unnoticed", "restart all of Ray")
 
 
-class FollowingRun(Run):
+class AutoscalingRun(Run):
     def __init__(self, seed: int, plan: Plan, schedule: Sequence[Fault] | None = None) -> None:
         super().__init__(seed, plan, schedule)
         self.ray = SimRay(self.cluster)
@@ -140,7 +140,7 @@ class FollowingRun(Run):
             yield "not every node has its share"
 
 
-def following_plan(seed: int) -> Plan:
+def autoscaling_plan(seed: int) -> Plan:
     """Return random parameters for a run on several machines, without faults that lose data."""
     world = World(seed)
     plan, rng = draw_plan(world), world.stream("following")
@@ -176,8 +176,8 @@ def following_plan(seed: int) -> Plan:
     )
 
 
-def run_following(seed: int) -> Result:
-    with FollowingRun(seed, following_plan(seed)) as run:
+def run_autoscaling(seed: int) -> Result:
+    with AutoscalingRun(seed, autoscaling_plan(seed)) as run:
         run.begin()
         run.draw_events()
         run.work()

@@ -7,17 +7,17 @@ from typing import Any
 
 import msgpack
 
-from dynamo_ray.core.following.checks import Observation, Shutdown
-from dynamo_ray.core.following.follower import (
+from dynamo_ray.core.autoscaling.autoscaler import (
     REPLACE_AFTER_S,
-    Follower,
-    FollowerEffect,
+    Autoscaler,
+    AutoscalerEffect,
     Publish,
     SetWeight,
     StartNode,
     StopNode,
 )
-from dynamo_ray.core.following.journal import journal_from
+from dynamo_ray.core.autoscaling.checks import Observation, Shutdown
+from dynamo_ray.core.autoscaling.journal import journal_from
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.levels import FIRST_REVISION
 from dynamo_ray.core.membership.machines import Machine
@@ -49,14 +49,14 @@ class Model:
         self.broken: set[str] = set()  # the machines on which no node starts
         self.reports: dict[str, dict[str, Any]] = {}
         self.actors: dict[str, Member] = {}
-        self.follower, self.now, self.moves = Follower("c1"), 0.0, True
+        self.autoscaler, self.now, self.moves = Autoscaler("c1"), 0.0, True
         for member in members:
             self.perform(StartNode(member))
 
     def learn(self, view: View) -> None:
         self.placement = self.placement.learn(view)
 
-    def perform(self, effect: FollowerEffect) -> None:
+    def perform(self, effect: AutoscalerEffect) -> None:
         match effect:
             case StartNode(m) if m.machine not in self.broken:
                 self.actors[m.name] = m
@@ -81,17 +81,17 @@ class Model:
             for name, m in self.actors.items()
         }
 
-    def decide(self) -> list[FollowerEffect]:
+    def decide(self) -> list[AutoscalerEffect]:
         self.now += ROUND_S
-        self.follower.on_journal(self.follower.journal, self.now)
+        self.autoscaler.on_journal(self.autoscaler.journal, self.now)
         machines = self.machines, self.draining
         seen = Observation(self.placement, *machines, self.statuses(), REPLACE_AFTER_S)
         ended = {name: Shutdown("SIGTERM", self.now - at) for name, at in self.shut_at.items()}
         seen = replace(seen, shutdowns=ended, limit=self.limit, avoid_spot=True)
-        journal, effects = self.follower.decide(seen, self.now, self.now)
+        journal, effects = self.autoscaler.decide(seen, self.now, self.now)
         if journal:
             assert journal_from(msgpack.unpackb(msgpack.packb(journal.to_dict()))) == journal
-            self.follower.on_journal(journal, self.now)
+            self.autoscaler.on_journal(journal, self.now)
         return effects
 
     def run(self, for_s: float = 500) -> None:
@@ -122,4 +122,4 @@ class Model:
 
     @property
     def waiting(self) -> str:
-        return " ".join(self.follower.journal.waiting)
+        return " ".join(self.autoscaler.journal.waiting)

@@ -2,10 +2,10 @@
 
 import pytest
 
-from dynamo_ray.core.following.follower import StartNode
-from dynamo_ray.core.following.setting import Following
+from dynamo_ray.core.autoscaling.autoscaler import StartNode
+from dynamo_ray.core.autoscaling.setting import AutoscalingSetting
 from dynamo_ray.core.membership.ring import Member
-from tests.core.following.model import ROUND_S, Model
+from tests.core.autoscaling.model import ROUND_S, Model
 
 SOON_S = 3 * ROUND_S
 
@@ -24,7 +24,7 @@ def test_passing_workers_get_nodes_only_up_to_the_limit_and_spot_workers_none():
     model.add("y")
     for model.limit, used in ((3, ""), (4, " x"), (3, " x"), (0, " x y")):
         model.run(100)
-        assert model.used == f"m1 m2 m3{used}" and not model.follower.journal.has_work
+        assert model.used == f"m1 m2 m3{used}" and not model.autoscaler.journal.has_work
 
 
 @pytest.mark.parametrize("limit", [0, 3])
@@ -39,7 +39,7 @@ def test_machines_that_are_shut_down_in_turn_are_each_replaced_at_once(limit, is
         model.run(SOON_S)
         assert f"m{old}" not in model.used
         model.run(100)
-    assert model.used == "m7 m8 m9" and "shut down (SIGTERM)" in str(model.follower.journal.done)
+    assert model.used == "m7 m8 m9" and "shut down (SIGTERM)" in str(model.autoscaler.journal.done)
 
 
 @pytest.mark.parametrize("reported_after_s", [None, 60, -60])
@@ -85,7 +85,7 @@ def test_spare_leaves_again_if_the_disk_turns_up(zone):
     assert "m4" in model.used and not model.statuses()["n4"]["owned"]
     model.reports.clear()
     model.run(100)
-    assert model.nodes == "n1 n2 n3" and not model.follower.journal.has_work
+    assert model.nodes == "n1 n2 n3" and not model.autoscaler.journal.has_work
 
 
 @pytest.mark.parametrize("comes_back", [False, True])
@@ -102,7 +102,7 @@ def test_drain_that_is_cut_short_ends_with_the_same_number_of_machines(comes_bac
     assert ("m3" in model.used) == comes_back
     model.moves = True
     model.run(100)
-    assert model.used == f"m1 m2 m{4 - comes_back}" and not model.follower.journal.has_work
+    assert model.used == f"m1 m2 m{4 - comes_back}" and not model.autoscaler.journal.has_work
 
 
 def test_spare_that_took_partitions_of_a_drain_is_emptied_if_the_lost_machine_returns():
@@ -114,7 +114,7 @@ def test_spare_that_took_partitions_of_a_drain_is_emptied_if_the_lost_machine_re
     model.run(ROUND_S)
     model.add("m3")
     model.run(200)
-    assert len(model.used.split()) == 4 and not model.follower.journal.has_work
+    assert len(model.used.split()) == 4 and not model.autoscaler.journal.has_work
 
 
 def test_leader_with_an_old_view_forgets_no_spare():
@@ -152,7 +152,7 @@ def test_another_spare_is_tried_if_no_node_starts_on_the_first():
     model.broken = {"m4"}
     model.shut_down("m3")
     model.run(200)
-    assert model.used == "m1 m2 m5" and not model.follower.journal.has_work
+    assert model.used == "m1 m2 m5" and not model.autoscaler.journal.has_work
 
 
 def test_broken_machines_are_tried_only_once_and_keep_no_good_one_out():
@@ -165,7 +165,7 @@ def test_broken_machines_are_tried_only_once_and_keep_no_good_one_out():
     assert not model.placement.view.removals
     model.add("m4")
     model.run(100)
-    assert model.used == "m1 m2 m4" and not model.follower.journal.has_work
+    assert model.used == "m1 m2 m4" and not model.autoscaler.journal.has_work
 
 
 def test_another_spare_is_tried_if_the_disk_of_the_first_is_full():
@@ -223,7 +223,7 @@ def test_two_machines_that_are_shut_down_together_wait_for_an_operator_who_is_to
     ],
 )
 def test_explicit_options_replace_the_default_size(starts, after_s, limit):
-    setting = Following(kept_machines=3)
+    setting = AutoscalingSetting(kept_machines=3)
     for options in starts:
         setting = setting.with_options(*options)
     assert (setting.replace_after_s, setting.limit) == (after_s, limit)
@@ -231,5 +231,5 @@ def test_explicit_options_replace_the_default_size(starts, after_s, limit):
 
 def test_commands_change_the_default_size_but_no_chosen_limit():
     changes = (5, 6), (5, 4), (3, 4)
-    assert [Following(kept_machines=5).resized(*one).limit for one in changes] == [6, 4, 5]
-    assert Following(300, max_machines=5).resized(5, 4).limit == 5
+    assert [AutoscalingSetting(kept_machines=5).resized(*one).limit for one in changes] == [6, 4, 5]
+    assert AutoscalingSetting(300, max_machines=5).resized(5, 4).limit == 5

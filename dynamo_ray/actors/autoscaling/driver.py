@@ -1,4 +1,4 @@
-"""The Ray side of adding and replacing nodes as machines come and go (core/following/follower.py).
+"""Observes Ray's machines for the autoscaler (core/autoscaling/), and carries out its changes.
 
 The keeper's loop calls it in every coordinator. Only the leader looks at machines and nodes.
 """
@@ -11,29 +11,30 @@ import time
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from dynamo_ray.actors import fleet, following_store
+from dynamo_ray.actors import fleet
+from dynamo_ray.actors.autoscaling import records
 from dynamo_ray.actors.fleet import NODE, ClusterInfo
 from dynamo_ray.actors.ray_cluster.presence import Presence, shutdowns
 from dynamo_ray.actors.rolling_restart import is_upgrading
-from dynamo_ray.core.following.checks import Observation
-from dynamo_ray.core.following.follower import (
-    Follower,
-    FollowerEffect,
+from dynamo_ray.core.autoscaling.autoscaler import (
+    Autoscaler,
+    AutoscalerEffect,
     Publish,
     SetWeight,
     StartNode,
     StopNode,
     is_left_empty,
 )
-from dynamo_ray.core.following.journal import Journal
-from dynamo_ray.core.following.setting import Following
+from dynamo_ray.core.autoscaling.checks import Observation
+from dynamo_ray.core.autoscaling.journal import Journal
+from dynamo_ray.core.autoscaling.setting import AutoscalingSetting
 from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.errors import DynamoError
 
 if TYPE_CHECKING:
     from dynamo_ray.server.member import Member
 
-REPORTERS = 3  # the coordinators that look for shutdowns if following is off
+REPORTERS = 3  # the coordinators that look for shutdowns if autoscaling is off
 PUBLISH_S = 20.0  # a leader that was paused for longer may act on facts that no longer hold
 _log = logging.getLogger("dynamo_ray.following")
 
@@ -48,23 +49,26 @@ class NodeChanger:
         self._server, self._stopping = server, stopping
         self._cluster, self._cluster_id = server.config.name, server.config.cluster_id
         self._presence = Presence()
-        self._me, self.setting = me, Following()
+        self._me, self.setting = me, AutoscalingSetting()
         self._shutdowns: list[str] = []
         self.failures: list[str] = []
 
-    def status(self, follower: Follower, error: str) -> dict[str, Any]:
+    def status(self, autoscaler: Autoscaler, error: str) -> dict[str, Any]:
         if not self.setting.replace_after_s:
             return {"following": {}, "shutdowns": self._shutdowns}
-        journal, problem = follower.journal, error and f"Ray's machines cannot be checked ({error})"
+        journal, problem = (
+            autoscaler.journal,
+            error and f"Ray's machines cannot be checked ({error})",
+        )
         report = {name: getattr(journal, name) for name in ("version", "leader", "done", "waiting")}
         report |= {"replace_after_s": self.setting.replace_after_s, "problem": problem}
-        age_s = round(time.monotonic() - follower.changed_at, 1) if journal.version else 0.0
+        age_s = round(time.monotonic() - autoscaler.changed_at, 1) if journal.version else 0.0
         report |= {"max_machines": self.setting.limit, "age_s": age_s}
         return {"following": report, "shutdowns": []}
 
-    def is_following(self) -> bool:
+    def is_autoscaling(self) -> bool:
         """Read the setting, and return whether the cluster follows Ray's machines."""
-        self.setting = following_store.read_setting(self._cluster_id) or Following()
+        self.setting = records.read_setting(self._cluster_id) or AutoscalingSetting()
         if not self.setting.replace_after_s:
             self._shutdowns = self._describe_shutdowns()
         return bool(self.setting.replace_after_s)
@@ -78,7 +82,7 @@ class NodeChanger:
             _log.warning("%s", text)
         return bool(news)
 
-    def perform(self, effect: FollowerEffect, seen: Observation) -> bool:
+    def perform(self, effect: AutoscalerEffect, seen: Observation) -> bool:
         """Try to make a change, and return whether that worked."""
         # A new node could copy its encryption mode from a member that has not restarted yet.
         if isinstance(effect, StartNode) and is_upgrading(self._cluster):
@@ -106,7 +110,7 @@ class NodeChanger:
             if one.machine in ended
         ]
 
-    def observe(self, info: ClusterInfo, follower: Follower) -> Observation:
+    def observe(self, info: ClusterInfo, autoscaler: Autoscaler) -> Observation:
         placement, suspected = self._server.placement, self._server.detector.suspected
         members, heard = placement.ring.members, placement.view.nodes().keys() - suspected
         used = {one.machine for one in members}
@@ -118,16 +122,16 @@ class NodeChanger:
 
         info = replace(info, view=placement.view)
         setting, presence = self.setting, self._presence
-        limit = 0 if follower.journal.starting else setting.limit
+        limit = 0 if autoscaler.journal.starting else setting.limit
         machines, draining, without_disk = presence.look(info, members, is_in_doubt, limit)
         seen = Observation(placement, machines, draining, {}, setting.replace_after_s, without_disk)
         seen = replace(
             seen, limit=setting.limit, kept=setting.kept_machines, avoid_spot=setting.avoid_spot
         )
-        if not follower.needs_statuses(seen):
+        if not autoscaler.needs_statuses(seen):
             return seen
         # Calls to an actor that waits for its machine would pile up.
-        nodes = [*members, *follower.journal.starting]
+        nodes = [*members, *autoscaler.journal.starting]
         gone = {one.name for one in nodes if one.machine not in machines and one.node not in heard}
         actors = fleet.members(self._cluster, NODE)
         asked = {name: actor for name, actor in actors.items() if name not in gone}
@@ -140,7 +144,7 @@ class NodeChanger:
         ended = shutdowns(placement.view, [one for one in nodes if one.name in gone])
         return replace(seen, placement=placement, statuses=statuses, shutdowns=ended)
 
-    def _perform(self, effect: FollowerEffect, seen: Observation) -> None:
+    def _perform(self, effect: AutoscalerEffect, seen: Observation) -> None:
         cluster, statuses = self._cluster, seen.statuses
         match effect:
             case StartNode(new):

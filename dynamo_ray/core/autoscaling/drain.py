@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from dynamo_ray.core.following.checks import Observation
-from dynamo_ray.core.following.journal import Ending
+from dynamo_ray.core.autoscaling.checks import Observation
+from dynamo_ray.core.autoscaling.journal import Ending
 from dynamo_ray.core.membership.ring import NodeId
 
 

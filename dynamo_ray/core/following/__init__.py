@@ -1,1 +1,0 @@
-"""Decides what a cluster does as the machines of Ray come and go."""
