@@ -36,6 +36,7 @@ _RENAMED = {
     "SpareOrder": "CandidateOrder",
     "SpareVotes": "RetainedVotes",
     "Spares": "Candidates",
+    "Speculation": "Hedging",
 }
 
 

@@ -8,7 +8,7 @@ from dynamo_ray import AsyncClient
 from dynamo_ray.client.transport.relaying import relay
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.coordination.activity import ClientName, SlowCall, SlowCalls, client_name_from
-from dynamo_ray.core.coordination.speculation import Speculation
+from dynamo_ray.core.coordination.hedging import Hedging
 from dynamo_ray.core.messages.kinds import REPAIR
 from dynamo_ray.core.messages.messages import Refused
 from dynamo_ray.core.settings import Settings
@@ -110,7 +110,7 @@ def test_slow_call_names_its_client_and_the_node_that_it_waited_for(tmp_path, pa
 @pytest.mark.parametrize("has_fast_path", [True, False])
 @pytest.mark.parametrize("operation", ["put", "delete", "exact_put", "exact_delete", "exact_add"])
 def test_slow_write_is_named_by_its_operation(tmp_path, monkeypatch, operation, has_fast_path):
-    monkeypatch.setattr(Speculation, "max_fallbacks", 0)  # or Python would finish a late request
+    monkeypatch.setattr(Hedging, "max_fallbacks", 0)  # or Python would finish a late request
     if not has_fast_path:
         monkeypatch.setenv("DYNAMO_RAY_NATIVE", "0")
 

@@ -77,7 +77,7 @@ class Cluster:
         # The fast path counts requests and the slow path groups, so disable the concurrency limit.
         self.server.coordinator._limit.size = 1 << 40
         # The fast path reports latencies only at each tick, so keep the first estimate on both.
-        self.server.coordinator.speculation.lateness.on_answer = ignore
+        self.server.coordinator.hedging.lateness.on_answer = ignore
         self.suspected: frozenset[bytes] = frozenset()
         self.server.detector = SimpleNamespace(is_long_silent=lambda node, now: False, beat_s=0.1)
         self.answers: list[tuple[int, Any]] = []
@@ -295,9 +295,9 @@ def messages_during_hang(cluster: Cluster, seed: int, draw: Any) -> list[tuple[A
     hung, *others = rng.sample(NODES, len(NODES))
     for node in NODES:
         distance_s = rng.choice((0.0003, 0.0043))
-        for speculation in cluster.server._speculations:
-            speculation.lateness.on_answer = ignore
-            speculation.on_heard(node, cluster.clock.now, distance_s, b"")
+        for hedging in cluster.server._hedgings:
+            hedging.lateness.on_answer = ignore
+            hedging.on_heard(node, cluster.clock.now, distance_s, b"")
     cluster.suspect(frozenset(others[: rng.choice((0, 0, 1, 2))]))
     bursts = {ms: rng.choice((1, 3, 12)) for ms in (0, *rng.sample(range(150), 2))}
     for ms in range(700):

@@ -141,7 +141,7 @@ def test_both_paths_hedge_a_put_at_the_same_moment_and_node(clock: Clock) -> Non
         clock.now = NOW_MS / 1000
         cluster = Cluster(clock, with_fast_path)
         sent = messages_during_hang(cluster, seed, put_of_new_keys)
-        hedges.append(min(cluster.left, cluster.server.coordinator.speculation.speculated))
+        hedges.append(min(cluster.left, cluster.server.coordinator.hedging.hedged_writes))
         return [one for one in sent if one[2][HEADER_BYTES + 1] == Mint.KIND]
 
     hedges: list[int] = []

@@ -130,7 +130,7 @@ def test_both_paths_hedge_an_exact_write_at_the_same_moment_and_node(clock: Cloc
         cluster = cluster_of(clock, with_fast_path)
         sent = messages_during_hang(cluster, seed, random_writes)
         if with_fast_path and any(fast_path_keys(cluster.server._fast_path).values()):
-            hedges.append(cluster.server.exact_requests.speculation.speculated)
+            hedges.append(cluster.server.exact_requests.hedging.hedged_writes)
         return sent
 
     hedges: list[int] = []

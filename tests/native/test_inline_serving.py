@@ -546,15 +546,15 @@ def test_timer_that_steady_puts_have_postponed_still_finds_a_late_one(tmp_path, 
     async def scenario():
         async with Loopback(tmp_path, nodes=3, coordinators=1, settings=settings) as cluster:
             client = await cluster.connect()
-            speculation = cluster.coordinators["c1"].coordinator.speculation
+            hedging = cluster.coordinators["c1"].coordinator.hedging
             with counting(monkeypatch, LateRequests, "_postponed") as calls:
                 while len(calls) < 3:
                     await client.put(b"key", b"old")
-            await until(lambda: not speculation.slow)
-            before = speculation.speculated
+            await until(lambda: not hedging.slow)
+            before = hedging.hedged_writes
             cluster.hang(cluster.owners_of(b"key")[0])
             with counting(monkeypatch, LateRequests, "_fall_back") as found:
                 await client.put(b"key", b"new", timeout_s=10)
-            assert found and speculation.speculated > before
+            assert found and hedging.hedged_writes > before
 
     run(scenario())

@@ -139,7 +139,7 @@ def with_large_value(clock, with_fast_path):
 @in_loop
 async def test_large_get_does_not_depend_on_the_nearest_owner(clock, with_fast_path, fault):
     cluster, nearest = with_large_value(clock, with_fast_path), RING.owners(0)[0]
-    cluster.server.coordinator.speculation.budget.left = 0
+    cluster.server.coordinator.hedging.budget.left = 0
     cluster.ask(1, ClientGet(KEYS[:1]))
     deliver_except(cluster, nearest)
     if fault == "other epoch":  # and the exchange of views never ends

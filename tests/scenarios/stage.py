@@ -294,7 +294,7 @@ class Stage:
         """Advance the time, and tick the coordinator and all running nodes."""
         self.now_s += float(seconds)
         for machine in self.coordinator, self.exact:
-            machine.speculation.find_overdue(self.now_s)
+            machine.hedging.find_overdue(self.now_s)
             self._take(machine.on_tick(self.now_s, self._ms()))
         self._play()
         down = frozenset(a.node for a in self.actors.values() if a.machine is None)
@@ -353,7 +353,7 @@ class Stage:
         self.exact.on_levels(has_quorum_reads=True)
         for machine in self.coordinator, self.exact:
             for actor in self.actors.values():  # all have answered a ping
-                machine.speculation.on_heard(actor.node, self.now_s, 0.0, b"")
+                machine.hedging.on_heard(actor.node, self.now_s, 0.0, b"")
 
     def _machine_for(self, request: Any) -> Coordinator | ExactRequests:
         return self.exact if isinstance(request, EXACT) else self.coordinator

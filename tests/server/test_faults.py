@@ -221,9 +221,7 @@ def test_hung_node_causes_no_failed_request_before_it_is_suspected(tmp_path: Pat
                 await load.more(200)
                 cluster.hang("n2")
                 hung = cluster.config.member("n2").node
-                await until(
-                    lambda: any(hung in c.coordinator.speculation.slow for c in coordinators)
-                )
+                await until(lambda: any(hung in c.coordinator.hedging.slow for c in coordinators))
                 await load.more(200)
                 assert not any(hung in c.detector.suspected for c in coordinators)
                 cluster.wake("n2")
@@ -244,13 +242,13 @@ def test_resumed_node_does_not_reapply_puts_that_other_nodes_completed_while_it_
     async def scenario() -> None:
         async with Loopback(tmp_path, coordinators=1, settings=settings) as cluster:
             client = await cluster.connect()
-            speculation = cluster.coordinators["c1"].coordinator.speculation
+            hedging = cluster.coordinators["c1"].coordinator.hedging
             cluster.hang(cluster.owners_of(b"key")[0])
             for i in range(5):
                 await client.put("key", b"%d" % i)
-            assert len(speculation.slow) == 1
+            assert len(hedging.slow) == 1
             cluster.wake(cluster.owners_of(b"key")[0])
-            await until(lambda: not speculation.slow)
+            await until(lambda: not hedging.slow)
             assert (await client.get("key", r=3, strict=True)).values == (b"4",)
 
     run(scenario())

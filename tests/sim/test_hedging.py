@@ -106,9 +106,9 @@ def first_owner(run):
     return run.cluster.node(run.cluster.owners(KEYS[0])[0])
 
 
-def speculations(run):
+def hedgings(run):
     servers = [host.server for host in run.cluster.coordinators]
-    return [one.speculation for at in servers for one in (at.coordinator, at.exact_requests)]
+    return [one.hedging for at in servers for one in (at.coordinator, at.exact_requests)]
 
 
 @pytest.mark.parametrize("call", [Caller.put, Caller.add])
@@ -157,7 +157,7 @@ def test_coordinator_inside_the_client_hedges_too(call):
 def test_hedging_resumes_soon_after_overload_has_used_up_its_budget():
     with started() as run:
         caller = Caller(run)
-        for one in speculations(run):
+        for one in hedgings(run):
             one.budget.spend(10_000)
         caller.time(Caller.put, 3)
         stall(run, first_owner(run), *STALLS["hangs"], 1)
@@ -172,10 +172,10 @@ def test_slow_disk_is_avoided_although_its_node_answers_pings_and_is_used_again_
         usual_s, computer.sync_s = computer.sync_s, 0.75
         took_s = caller.time(Caller.put, 6, 0.02)
         assert median(took_s) < 1.2 * median(healthy) and max(took_s) < 0.1
-        assert 0 < sum(one.speculated for one in speculations(run)) < len(took_s) / 20
+        assert 0 < sum(one.hedged_writes for one in hedgings(run)) < len(took_s) / 20
         computer.sync_s = usual_s
         caller.time(Caller.put, 4, 0.05)
-        assert not any(one.slow for one in speculations(run))
+        assert not any(one.slow for one in hedgings(run))
 
 
 @pytest.mark.parametrize("machine, call", [(Coordinator, Caller.put), (ExactRequests, Caller.add)])
@@ -186,7 +186,7 @@ def test_writes_that_avoid_a_slow_node_stay_on_the_fast_path(monkeypatch, machin
         monkeypatch.setattr(machine, "on_request", lambda *a: in_python.append(a) or usual(*a))
         stall(run, first_owner(run), 0.4, 0.0, 0.4)
         caller.time(call, 0.45)
-        assert sum(one.speculated for one in speculations(run)) == 2 and not in_python
+        assert sum(one.hedged_writes for one in hedgings(run)) == 2 and not in_python
 
 
 @pytest.mark.parametrize("call", [Caller.put, Caller.add])
@@ -197,9 +197,9 @@ def test_nothing_is_hedged_while_all_disks_are_slow(call):
         for host in run.cluster.nodes:
             host.computer.sync_s = 0.08
         caller.time(call, 5)
-        before = sum(one.speculated for one in speculations(run))
+        before = sum(one.hedged_writes for one in hedgings(run))
         caller.time(call, 10)
-        assert sum(one.speculated for one in speculations(run)) == before < 10
+        assert sum(one.hedged_writes for one in hedgings(run)) == before < 10
 
 
 def calls_to(monkeypatch, cls, name):
@@ -235,7 +235,7 @@ def test_sudden_load_that_delays_all_nodes_is_not_hedged(monkeypatch, path, call
     taken_over = calls_to(monkeypatch, Coordinator, "take_over")
     with started(nodes=8, partitions=32, coordinators=1, **PATHS[path]) as run:
         put_during_stall(run, run.cluster.nodes, 0.03, calls, keys_each)
-        assert not any(one.speculated for one in speculations(run))
+        assert not any(one.hedged_writes for one in hedgings(run))
     dropped = sum(isinstance(result, Refused) for *_, result in ended)
     assert len(taken_over) <= dropped <= FEW_KEYS + (0.03 - MIN_LATE_S) / LOAD_S_PER_KEY
 
@@ -252,7 +252,7 @@ def test_sudden_load_that_delays_all_coordinators_is_not_hedged(monkeypatch):
 def test_large_request_is_not_hedged_although_its_parts_are_small(path, keys):
     with started(**PATHS[path]) as run:
         put_during_stall(run, [first_owner(run)], 0.16, 1, keys)
-        assert any(one.speculated for one in speculations(run)) == (keys == MAX_KEYS)
+        assert any(one.hedged_writes for one in hedgings(run)) == (keys == MAX_KEYS)
 
 
 @pytest.mark.parametrize("path", PATHS)
@@ -261,7 +261,7 @@ def test_hedged_put_without_a_context_replaces_no_later_put(path, keys, has_budg
     with started(coordinators=1, **PATHS[path]) as run:
         first, second = Caller(run), Caller(run, "second", is_embedded=True)
         first.time(Caller.put, 1.3, 0.03)
-        world, node, budget = run.world, first_owner(run), speculations(run)[0].budget
+        world, node, budget = run.world, first_owner(run), hedgings(run)[0].budget
         if not has_budget:  # until just after the mint is sent
             vars(budget).update(left=0, on_tick=lambda now: None)
             world.run(0.3)
@@ -300,7 +300,7 @@ def test_proposers_of_a_hedged_write_do_not_keep_outbidding_each_other_on_slow_d
             for host in run.cluster.nodes:
                 host.computer.sync_s = sync_s
             took_s += Caller(run).time(lambda caller, _: caller.add(KEYS[0]), 3)
-            hedged += sum(one.speculated for one in speculations(run))
+            hedged += sum(one.hedged_writes for one in hedgings(run))
     assert hedged > 6 and max(took_s) < 10 * sync_s
 
 
@@ -323,4 +323,4 @@ def test_hedging_changes_no_result_while_all_members_stall(path, put, seeds):
             tasks = [caller.start(call, 3.2, 0.001) for caller, call in callers]
             assert run.cluster.run(10, lambda tasks=tasks: all(task.done() for task in tasks))
             assert all(task.result() for task in tasks)
-            assert sum(one.speculated for one in speculations(run)) > 0
+            assert sum(one.hedged_writes for one in hedgings(run)) > 0

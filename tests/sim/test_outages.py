@@ -87,7 +87,7 @@ def test_writes_of_any_size_go_around_a_node_that_answers_only_pings(path, write
 def test_small_write_goes_around_such_a_node_after_the_budget_is_spent(path):
     with started(coordinators=1, **PATHS[path]) as run:
         app, server = App(run), run.cluster.coordinators[0].server
-        vars(server.coordinator.speculation.budget).update(left=0, on_tick=lambda now: None)
+        vars(server.coordinator.hedging.budget).update(left=0, on_tick=lambda now: None)
         ignore_requests(owners_and_others(run)[0][0])
         assert not app.put("k", b"v").degraded
 

@@ -16,8 +16,8 @@ from dynamo_ray.core.anti_entropy.rebuild import Rebuild
 from dynamo_ray.core.anti_entropy.schedule import RepairSchedule
 from dynamo_ray.core.client import call as client_call
 from dynamo_ray.core.coordination.coordinator import Coordinator
+from dynamo_ray.core.coordination.hedging import Hedging
 from dynamo_ray.core.coordination.open_mints import OpenMints
-from dynamo_ray.core.coordination.speculation import Speculation
 from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.messages.encoding import to_fields
 from dynamo_ray.core.messages.messages import ClientPut, Mint
@@ -91,7 +91,7 @@ def started(native=True, **changes):
         run.world.run(1)
         patch.setattr(RepairSchedule, "next", lambda schedule: None)
         # The stale owner must mint, as it does for a coordinator that has not seen it away.
-        patch.setattr(Speculation, "on_behind", lambda *_: None)
+        patch.setattr(Hedging, "on_behind", lambda *_: None)
         yield run, [run.cluster.node(name) for name in run.cluster.owners(b"k")]
         assert not run.world.problems
 

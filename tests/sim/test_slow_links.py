@@ -13,8 +13,8 @@ from tests.sim.test_hedging import (
     Caller,
     calls_to,
     first_owner,
+    hedgings,
     put_during_stall,
-    speculations,
     started,
 )
 
@@ -71,7 +71,7 @@ def test_writes_avoid_a_node_whose_replies_keep_arriving_too_late_until_it_recov
         assert max(caller.time(call, 4, 0.1)) < UNNOTICED_S
         delay(run, node, 0.0)
         run.world.run(6)
-        assert not any(one.slow for one in speculations(run))
+        assert not any(one.slow for one in hedgings(run))
 
 
 @pytest.mark.parametrize("call", CALLS)
@@ -110,7 +110,7 @@ def test_node_that_restarts_farther_away_is_not_slow():
         node.start()
         caller.time(Caller.put, 5, 0.05)
         assert max(caller.time(Caller.put, 1)) > 0.04
-        assert not any(one.slow for one in speculations(run))
+        assert not any(one.slow for one in hedgings(run))
 
 
 @pytest.mark.parametrize("is_renewal", [False, True])

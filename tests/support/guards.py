@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 import pytest
 
 from dynamo_ray.core.anti_entropy.schedule import RepairSchedule
-from dynamo_ray.core.coordination.speculation import Speculation
+from dynamo_ray.core.coordination.hedging import Hedging
 from dynamo_ray.core.versions.version import MalformedStateError
 from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.plan import Plan
@@ -82,7 +82,7 @@ class Guard:
             if self.repairs_late:
                 patch.setattr(RepairSchedule, "next", lambda schedule: None)
             if self.asks_stale_nodes:
-                patch.setattr(Speculation, "on_behind", lambda *_: None)
+                patch.setattr(Hedging, "on_behind", lambda *_: None)
             run.work()
 
     def _is_caught(self, seed: int) -> bool:

@@ -11,6 +11,12 @@ from dataclasses import replace
 from itertools import takewhile
 from math import inf
 
+from dynamo_ray.core.coordination.base_coordinator import (
+    BaseCoordinator,
+    CoordinatorEffect,
+    ToClient,
+    ToNode,
+)
 from dynamo_ray.core.coordination.combined_reply import CallResult, Failed
 from dynamo_ray.core.coordination.delayed_repair import DelayedRepairs, age_ms
 from dynamo_ray.core.coordination.fairness import (
@@ -27,18 +33,12 @@ from dynamo_ray.core.coordination.fallback_to_python import (
     SentCalls,
 )
 from dynamo_ray.core.coordination.get import Get
+from dynamo_ray.core.coordination.hedging import SilenceOf
 from dynamo_ray.core.coordination.late_copies import LateCopies, LateCopy, batches
 from dynamo_ray.core.coordination.operation import NodeCall, Operation, calls_of
-from dynamo_ray.core.coordination.owner_calls import (
-    BaseCoordinator,
-    CoordinatorEffect,
-    ToClient,
-    ToNode,
-)
 from dynamo_ray.core.coordination.put import Put
 from dynamo_ray.core.coordination.requests import GetRequest, Group, PutRequest, RoutingContext
 from dynamo_ray.core.coordination.row_results import RowResults
-from dynamo_ray.core.coordination.speculation import SilenceOf
 from dynamo_ray.core.coordination.staleness import StaleReads
 from dynamo_ray.core.deadlines import Deadlines
 from dynamo_ray.core.lateness import MAX_KEYS, ROUNDING_S, drop_after_s, load_s
@@ -345,7 +345,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         # Do not split while another node is minting these puts: a second mint would add siblings.
         if put.on_split(send.node):
             self._close(operation)
-            groups = results.split_again(operation.group, self.routing, self.speculation.slow)
+            groups = results.split_again(operation.group, self.routing, self.hedging.slow)
             self._begin_all(operation, groups)
 
     def _on_done(self, operation: Operation, outcome: PutOutcome | GetOutcome) -> None:
@@ -360,7 +360,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
                         operation, results.restart(group, self.routing, operation.minter)
                     )
                     return
-                last = self.speculation.slow | {operation.minter}
+                last = self.hedging.slow | {operation.minter}
                 if again := results.retry_elsewhere(group, outcome, self.routing, last):
                     self._begin_all(operation, again)
                     return
@@ -413,7 +413,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         effects = operation.state_machine.on_lapsed(node)
         for sent in operation.calls.values() if effects else ():
             # Or the client's next attempt would wait for that node again.
-            self.speculation.lateness.on_late(sent.node, self._now)
+            self.hedging.lateness.on_late(sent.node, self._now)
         self._perform(operation, effects)
 
     def _on_deadline(self, operation: Operation) -> None:
@@ -458,20 +458,20 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
 
     def _time_write(self, operation: Operation, call: int, sent: NodeCall) -> float:
         """Measure a mint or merge. Return the time within which the node must begin or drop it."""
-        message, speculation = sent.part.message, self.speculation
+        message, hedging = sent.part.message, self.hedging
         size, keys = self._size_of(operation.request), len(operation.request.message.keys)
-        is_small, lateness = keys <= MAX_KEYS, speculation.lateness
-        speculation.on_write(call, sent.node, self._now, size)
+        is_small, lateness = keys <= MAX_KEYS, hedging.lateness
+        hedging.on_write(call, sent.node, self._now, size)
         if is_small:
-            speculation.on_sent(call, sent.node, self._now, size)
+            hedging.on_sent(call, sent.node, self._now, size)
         if isinstance(message, Merge):
             return inf
-        late_s = speculation.start_timer(call) if is_small else lateness.late_s(sent.node, size)
+        late_s = hedging.start_timer(call) if is_small else lateness.late_s(sent.node, size)
         in_c = self._sent_in_c.get((sent.node, message.KIND, message.keys[0]))
         drop_s = in_c.drop_s if in_c else self._drop_s(operation, sent.send.node, late_s)
         # An earlier hedge could only make a duplicate, because its answer would be held until then.
         if _lacks_context(message):
-            speculation.hedge_no_sooner(call, self._now + drop_s + ROUNDING_S)
+            hedging.hedge_no_sooner(call, self._now + drop_s + ROUNDING_S)
         return drop_s
 
     def _drop_s(self, operation: Operation, node: bytes, late_s: float) -> float:
@@ -480,13 +480,13 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         A node that stalls then drops the put, instead of making a duplicate of the hedged one.
         `mint_drop_s` in native/coordinator/hedging.c repeats this.
         """
-        put, speculation = operation.state_machine, self.speculation
+        put, hedging = operation.state_machine, self.hedging
         assert isinstance(put, Put)
         if not put.may_drop_if_overdue(node):
             return inf
         keys = len(operation.request.message.keys)
-        after_s = drop_after_s(speculation.lateness.overdue_s, operation.deadline - self._now)
-        if keys <= MAX_KEYS and put.may_drop(node) and speculation.has_budget:
+        after_s = drop_after_s(hedging.lateness.overdue_s, operation.deadline - self._now)
+        if keys <= MAX_KEYS and put.may_drop(node) and hedging.has_budget:
             # Other requests count as one key each, or a large batch would delay every hedge.
             after_s = min(after_s, load_s(max(self.load + self._fast_load(), keys)))
         return late_s + after_s
@@ -502,24 +502,24 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             request.size = self._size_of(request) + sum(map(omitted_bytes, digests))
         if len(request.message.keys) <= MAX_KEYS:
             took_s = self._now - operation.begun_at
-            self.speculation.lateness.on_answer(node, took_s, self._now, request.size)
+            self.hedging.lateness.on_answer(node, took_s, self._now, request.size)
         # A suspected node that has just replied may be asked for its values.
         operation.suspected |= self.routing.suspected & {node}
 
     def _time_values(self, operation: Operation) -> None:
         """Start the timer of each call whose values a get with digests waits for."""
-        get, speculation = operation.state_machine, self.speculation
+        get, hedging = operation.state_machine, self.hedging
         assert isinstance(get, Get)
         for call, sent in operation.calls.items():
-            if get.waits_for_values(sent.send.node) and not speculation.is_measured(call):
+            if get.waits_for_values(sent.send.node) and not hedging.is_measured(call):
                 # A get must not fail for lack of budget while other owners have its values.
-                speculation.on_sent(call, sent.node, self._now, 0, needs_budget=False)
-                speculation.start_timer(call)
+                hedging.on_sent(call, sent.node, self._now, 0, needs_budget=False)
+                hedging.start_timer(call)
 
     def _values_late_at(self, operation: Operation, call: int, silence_s: float) -> float:
         """Return when a get's values are late. An owner that keeps sending gets time for them."""
-        late_s = self.speculation.lateness.late_s
-        node, since = operation.calls[call].node, self.speculation.sent_at(call)
+        late_s = self.hedging.lateness.late_s
+        node, since = operation.calls[call].node, self.hedging.sent_at(call)
         half_s = (operation.deadline - since) / 2
         latest = since + min(half_s, late_s(node, operation.request.size))
         return min(latest, self._now - silence_s + late_s(node))
@@ -529,21 +529,21 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
     ) -> None:
         if isinstance(operation.state_machine, Get):
             if not operation.state_machine.waits_for_values(sent.send.node):
-                self.speculation.on_end(call)  # a further digest starts a new timer
+                self.hedging.on_end(call)  # a further digest starts a new timer
                 return
             late_at = self._values_late_at(operation, call, silence_s(sent.node))
             if late_at > self._now + 0.001:
-                self.speculation.postpone(call, late_at)
+                self.hedging.postpone(call, late_at)
                 return
         # A node with a slow disk is late without being silent.
         if effects := operation.state_machine.on_late(sent.send.node):
-            self.speculation.on_speculated(call, self._now)
+            self.hedging.on_hedged(call, self._now)
             self._perform(operation, effects)
 
     def _handle(self, operation: Operation, call: int, sent: NodeCall, result: CallResult) -> None:
         is_dropped = isinstance(result, Refused) and result.code == Code.EXPIRED
         if is_dropped or isinstance(result, Minted | Merged):
-            self.speculation.on_answer(call, self._now)
+            self.hedging.on_answer(call, self._now)
         if isinstance(sent.part.message, Mint):
             expires_at = self._close_mint(operation, call, result)
             is_over = max(self._now, expires_at) >= operation.request.mint_by
@@ -553,7 +553,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
                     return
         # A mint that is asked for again adds load, as a hedge does. A slow node's was hedged.
         if is_dropped and isinstance(sent.part.message, Mint) and sent.node not in self._slow:
-            self.speculation.budget.spend()
+            self.hedging.budget.spend()
         if isinstance(result, Fetched):
             self._note_digests(operation, sent.node, result)
         if sent.node in self._removed and isinstance(result, Merged | Fetched):
@@ -595,7 +595,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
 
     def _on_overdue(self, operation: Operation, sent: NodeCall) -> None:
         if not operation.is_obsolete(sent.send):
-            self.speculation.speculated += isinstance(sent.send.message, Mint)
+            self.hedging.hedged_writes += isinstance(sent.send.message, Mint)
             self._on_silent(operation, [sent])
 
     def _on_answer(self, operation: Operation, sent: NodeCall, result: CallResult) -> None:

@@ -10,19 +10,19 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from dynamo_ray.core.backoff import Backoff
-from dynamo_ray.core.coordination.combined_reply import CallResult, Failed
-from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
-from dynamo_ray.core.coordination.exact_results import ExactResults
-from dynamo_ray.core.coordination.fairness import QueuedRequest
-from dynamo_ray.core.coordination.owner_calls import (
+from dynamo_ray.core.coordination.base_coordinator import (
     BaseCoordinator,
     CoordinatorEffect,
     KeyGroup,
     ToNode,
 )
+from dynamo_ray.core.coordination.combined_reply import CallResult, Failed
+from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
+from dynamo_ray.core.coordination.exact_results import ExactResults
+from dynamo_ray.core.coordination.fairness import QueuedRequest
+from dynamo_ray.core.coordination.hedging import SilenceOf
 from dynamo_ray.core.coordination.quorum_read import QuorumRead, ReadCall
 from dynamo_ray.core.coordination.requests import RoutingContext
-from dynamo_ray.core.coordination.speculation import SilenceOf
 from dynamo_ray.core.lateness import MAX_KEYS
 from dynamo_ray.core.membership.ring import partitions_of
 from dynamo_ray.core.messages.encoding import too_old_for
@@ -178,8 +178,8 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
         read.on_end(result)
         if not read.is_over:
             for call, sent in group.calls.items() if len(read.replies) == self._quorum else ():
-                self.speculation.on_sent(call, sent.node, self._now, 0)
-                self.speculation.start_timer(call)
+                self.hedging.on_sent(call, sent.node, self._now, 0)
+                self.hedging.start_timer(call)
             return
         for row, agreed in read.agreed.items():
             group.results.end_read(row, agreed)
@@ -219,7 +219,7 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
             failures = [Failure(at, Code.UNAVAILABLE, self._quorum, 0) for at in lost]
         elif isinstance(result, ExactDone) and len(result.outcomes) == len(request.rows):
             failures = result.failures
-            self.speculation.on_answer(call, self._now)
+            self.hedging.on_answer(call, self._now)
             self._on_results(request, result)
             if not request.is_awaited:
                 self._on_hedge_lost(group)
@@ -243,7 +243,7 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
         for call, sent in group.calls.items():
             if isinstance(sent, OwnerRequest) and sent.node not in self._slow:
                 if group.results.left.isdisjoint(sent.rows):  # or its timer is still needed
-                    self.speculation.on_answer(call, self._now)
+                    self.hedging.on_answer(call, self._now)
 
     def _on_results(self, request: OwnerRequest, done: ExactDone) -> None:
         results = request.group.results
@@ -294,7 +294,7 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
     def _on_overdue(self, group: RowGroup, request: OwnerRequest | ReadCall) -> None:
         assert isinstance(request, OwnerRequest)
         if request.is_awaited and self._next_owner(request, request.node) is not None:
-            self.speculation.speculated += 1
+            self.hedging.hedged_writes += 1
             self._on_silent(group, [request])
 
     def _on_late(
@@ -307,11 +307,11 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
             return
         # A proposer that answers other calls is probably waiting for a contended key, and a second
         # proposer would only compete with it.
-        left_s = self.speculation.lateness.late_s(request.node) - silence_s(request.node)
+        left_s = self.hedging.lateness.late_s(request.node) - silence_s(request.node)
         if left_s > 0:
-            self.speculation.postpone(call, self._now + max(left_s, MIN_RECHECK_S))
+            self.hedging.postpone(call, self._now + max(left_s, MIN_RECHECK_S))
         else:
-            self.speculation.on_speculated(call, self._now)
+            self.hedging.on_hedged(call, self._now)
             self._on_silent(group, [request])
 
     def _next_owner(self, request: OwnerRequest, *without: bytes) -> bytes | None:
@@ -350,10 +350,10 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
         request.node, request.again, request.is_awaited = node, message.again, True
         call = self._new_call(request.group, request, "operate", message)
         size = self._size_of(request.group.request)
-        self.speculation.on_write(call, node, self._now, size)
+        self.hedging.on_write(call, node, self._now, size)
         if len(request.group.request.message.keys) <= MAX_KEYS:
-            self.speculation.on_sent(call, node, self._now, size)
-            self.speculation.start_timer(call, RETRY_FACTOR if request.tried else 1)
+            self.hedging.on_sent(call, node, self._now, size)
+            self.hedging.start_timer(call, RETRY_FACTOR if request.tried else 1)
         self._out.append(ToNode(node, call, message, results.retry_until - self._now, epoch))
 
     def _end_round(self, request: OwnerRequest) -> None:

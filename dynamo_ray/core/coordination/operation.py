@@ -6,10 +6,10 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import NamedTuple, cast
 
+from dynamo_ray.core.coordination.base_coordinator import KeyGroup
 from dynamo_ray.core.coordination.combined_reply import CallResult, CombinedReply, Failed
 from dynamo_ray.core.coordination.fairness import QueuedRequest
 from dynamo_ray.core.coordination.get import Get
-from dynamo_ray.core.coordination.owner_calls import KeyGroup
 from dynamo_ray.core.coordination.put import Put
 from dynamo_ray.core.coordination.requests import GetRequest, Group, PutRequest, RoutingContext
 from dynamo_ray.core.coordination.rerouting import TRIES, Part, reroute

@@ -42,7 +42,7 @@ typedef struct {
     } writes[KEY_KINDS];
 } Peer;
 
-/* What core/coordination/speculation.py has decided for one kind of keys. */
+/* What core/coordination/hedging.py has decided for one kind of keys. */
 typedef struct {
     double usual_s; /* see Lateness.usual_s */
     bool has_budget;

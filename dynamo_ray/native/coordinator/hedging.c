@@ -176,7 +176,7 @@ static bool is_late_at(const Coordinator *coord, const Pending *req, uint32_t no
     return false;
 }
 
-/* fall_back_if_overdue(is_exact, connection index, now): see `Speculation.overdue_calls`. */
+/* fall_back_if_overdue(is_exact, connection index, now): see `Hedging.overdue_calls`. */
 PyObject *coord_fall_back_if_overdue(Coordinator *coord, PyObject *args) {
     int kind;
     unsigned int node;

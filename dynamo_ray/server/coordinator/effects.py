@@ -10,7 +10,7 @@ from itertools import chain
 from typing import Any
 
 from dynamo_ray.core.coordination.activity import SLOW_S
-from dynamo_ray.core.coordination.owner_calls import BaseCoordinator, CoordinatorEffect, ToNode
+from dynamo_ray.core.coordination.base_coordinator import BaseCoordinator, CoordinatorEffect, ToNode
 from dynamo_ray.core.coordination.steps import TraceRecorder
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import ExchangeViews

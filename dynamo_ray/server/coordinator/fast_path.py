@@ -115,9 +115,9 @@ class CoordinatorFastPath:
         # Each tick ends inline serving, and the clients grow with the cluster. So most
         # clients share one allowance, until Python next runs.
         self.usual_allowance: Allowance | None = None
-        speculations = server.coordinator.speculation, server.exact_requests.speculation
+        hedgings = server.coordinator.hedging, server.exact_requests.hedging
         self._late = LateRequests(
-            compiled, *speculations, self._nodes, server.settings.times.tick_s, self.end
+            compiled, *hedgings, self._nodes, server.settings.times.tick_s, self.end
         )
         self._restarting: asyncio.Task[None] | None = None
         server.coordinator.on_fast_path(lambda: compiled.load)
@@ -507,7 +507,7 @@ class CoordinatorFastPath:
 
     def _connect(self, index: int) -> None:
         node, connection = self._nodes[index], self._connections[index]
-        distance_s = self._server.coordinator.speculation.lateness.distance_s(node)
+        distance_s = self._server.coordinator.hedging.lateness.distance_s(node)
         inline = None if connection is None else connection.inline
         rank = self._server.coordinator.routing.ranks.get(node, 0)
         self._compiled.connect(index, connection, distance_s, inline, rank)

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from math import inf
 from typing import TYPE_CHECKING
 
-from dynamo_ray.core.coordination.speculation import Speculation
+from dynamo_ray.core.coordination.hedging import Hedging
 from dynamo_ray.process import runtime
 from dynamo_ray.wire.event_loop import InlineTimer
 
@@ -24,8 +24,8 @@ class LateRequests:
     def __init__(
         self,
         compiled: Coordinator,
-        ordinary: Speculation,
-        exact: Speculation,
+        ordinary: Hedging,
+        exact: Hedging,
         nodes: Sequence[bytes],
         tick_s: float,
         end: Callable[[], None],
@@ -39,35 +39,35 @@ class LateRequests:
     def update(self) -> None:
         """Tell the C code what is late, and which nodes are slow."""
         self._compiled.overdue_after_s = self._kinds[False][1].lateness.overdue_s
-        for is_exact, speculation in self._kinds:
+        for is_exact, hedging in self._kinds:
             told = (
-                speculation.lateness.usual_s,
-                speculation.has_budget,
-                speculation.slow,
+                hedging.lateness.usual_s,
+                hedging.has_budget,
+                hedging.slow,
                 len(self._nodes),
             )
             if told != self._told[is_exact]:
                 self._told[is_exact] = told
                 if runtime.monotonic() + 2 * told[0] < self._due:  # the estimate has fallen
                     self._compiled.has_timer &= ~(1 << is_exact)
-                nodes = enumerate(self._nodes if speculation.slow else ())
-                indexes = tuple(index for index, node in nodes if node in speculation.slow)
+                nodes = enumerate(self._nodes if hedging.slow else ())
+                indexes = tuple(index for index, node in nodes if node in hedging.slow)
                 self._compiled.set_hedging(is_exact, *told[:3], indexes)
 
     def collect(self, now: float) -> None:
         """Pass the latencies that the C code has measured to the estimates."""
-        for is_exact, speculation in self._kinds:
+        for is_exact, hedging in self._kinds:
             requests, latencies = self._compiled.write_latencies(is_exact)
             by_node = [(self._nodes[index], took_s) for index, took_s in latencies]
-            speculation.on_fast_writes(requests, by_node, now)
+            hedging.on_fast_writes(requests, by_node, now)
 
     def find_overdue(self, now: float) -> None:
         """Find the overdue nodes, and queue the writes that wait for them for a fallback."""
-        for is_exact, speculation in self._kinds:
+        for is_exact, hedging in self._kinds:
             waits = self._compiled.write_waits(is_exact, now, True)
-            speculation.find_overdue(now, ((self._nodes[at], wait_s) for at, wait_s in waits))
+            hedging.find_overdue(now, ((self._nodes[at], wait_s) for at, wait_s in waits))
             for at, _ in waits:
-                if self._nodes[at] in speculation.overdue:
+                if self._nodes[at] in hedging.overdue:
                     self._compiled.fall_back_if_overdue(is_exact, at, now)
 
     def start_timer(self) -> None:
@@ -81,9 +81,9 @@ class LateRequests:
         compiled = self._compiled
         # Under steady load the timer keeps running, because each start ends inline serving.
         compiled.has_timer, compiled.needs_timer = compiled.has_timer | compiled.needs_timer, 0
-        for is_exact, speculation in self._kinds:
+        for is_exact, hedging in self._kinds:
             if compiled.has_timer & 1 << is_exact:
-                due = min(due, now + speculation.lateness.usual_s)
+                due = min(due, now + hedging.lateness.usual_s)
         return max(due, now)
 
     def _set_timer(self, due: float) -> None:
@@ -119,7 +119,7 @@ class LateRequests:
                 self._fall_back(now, now - due)
                 late_at = self._compiled.late_at()
             if late_at <= now:  # the budget or this process's own stall has held some back
-                late_at = now + min(speculation.max_lag_s for _, speculation in self._kinds)
+                late_at = now + min(hedging.max_lag_s for _, hedging in self._kinds)
         finally:
             if self._timer is not None:  # a request that began meanwhile may have set another
                 self._timer.cancel()
@@ -128,13 +128,13 @@ class LateRequests:
 
     def _fall_back(self, now: float, lag_s: float) -> None:
         self.collect(now)  # if all nodes have become slower, nothing is late
-        for is_exact, speculation in self._kinds:
-            if speculation.has_budget and speculation.is_punctual(lag_s):
+        for is_exact, hedging in self._kinds:
+            if hedging.has_budget and hedging.is_punctual(lag_s):
                 waits = self._compiled.write_waits(is_exact, now)
-                speculation.compare_waits(now, ((self._nodes[at], wait_s) for at, wait_s in waits))
+                hedging.compare_waits(now, ((self._nodes[at], wait_s) for at, wait_s in waits))
         self.update()
-        for is_exact, speculation in self._kinds:
-            if speculation.is_punctual(lag_s):
-                most = speculation.max_fallbacks
-                speculation.on_fallbacks(self._compiled.fall_back_to_hedge(is_exact, now, most))
+        for is_exact, hedging in self._kinds:
+            if hedging.is_punctual(lag_s):
+                most = hedging.max_fallbacks
+                hedging.on_fallbacks(self._compiled.fall_back_to_hedge(is_exact, now, most))
         self._end()

@@ -84,7 +84,7 @@ class CoordinatorServer(SlowPath):
         routing = RoutingContext(self.ring, settings, contexts)
         self.coordinator = Coordinator(routing, _finishes_puts)
         self.exact_requests = ExactRequests(routing)
-        self._speculations = self.coordinator.speculation, self.exact_requests.speculation
+        self._hedgings = self.coordinator.hedging, self.exact_requests.hedging
         self._conditions = NodeConditions(settings)
         # Each mint is followed by N-1 merges. So mints may fill only 1/N of a send queue, which
         # leaves space for the remaining messages of the requests in flight.
@@ -255,8 +255,8 @@ class CoordinatorServer(SlowPath):
             self.activity.on_pong(node, at, took_s)
         record = self.view.records.get((NODE_ROLE, node))
         incarnation = b"" if record is None else record.incarnation
-        for speculation in self._speculations:
-            has_changed = speculation.on_heard(node, at, took_s, incarnation)
+        for hedging in self._hedgings:
+            has_changed = hedging.on_heard(node, at, took_s, incarnation)
             self._must_rank |= has_changed
             if has_changed and self._fast_path is not None:
                 self._fast_path.update_distance(node)
@@ -272,7 +272,7 @@ class CoordinatorServer(SlowPath):
             self.coordinator.on_full(conditions.full)
         if conditions.bypassed(self.ring, self.detector.suspected) != self.bypassed:
             self._report_suspicion(frozenset())
-        self.coordinator.speculation.on_behind(conditions.behind)
+        self.coordinator.hedging.on_behind(conditions.behind)
 
     def on_suspicion(self, new: frozenset[bytes]) -> None:
         before = self.bypassed
@@ -329,7 +329,7 @@ class CoordinatorServer(SlowPath):
         return self.requests != self._ticked_requests or not is_idle_in_c
 
     def can_wait_for(self, node: bytes) -> bool:
-        is_slow = any(node in one.lateness.slow for one in self._speculations)
+        is_slow = any(node in one.lateness.slow for one in self._hedgings)
         return super().can_wait_for(node) and not is_slow
 
     def on_tick(self) -> None:
@@ -339,8 +339,8 @@ class CoordinatorServer(SlowPath):
         if self._fast_path is not None:
             self._fast_path.on_tick(now)
         else:
-            for speculation in self._speculations:
-                speculation.find_overdue(now)
+            for hedging in self._hedgings:
+                hedging.find_overdue(now)
         if self._must_rank:
             self._rank_nodes()
         self.ordinary.on_tick(now)
@@ -410,7 +410,7 @@ class CoordinatorServer(SlowPath):
     def _slow_s(self) -> dict[str, float]:
         """Return for how long this coordinator has avoided each slow node, by name."""
         now = runtime.monotonic()
-        pairs = [pair for one in self._speculations for pair in one.lateness.slow_s(now).items()]
+        pairs = [pair for one in self._hedgings for pair in one.lateness.slow_s(now).items()]
         up = [pair for pair in sorted(pairs) if pair[0] not in self.detector.suspected]
         return {self._name(node): round(slow_s, 1) for node, slow_s in up}
 
@@ -425,7 +425,7 @@ class CoordinatorServer(SlowPath):
             **dict(pair for one in self.add_ons for pair in one.metrics().items()),
             "dynamo_watched_keys": [[self.watches.machine.count]],
             "dynamo_read_repairs_total": [[machine.repaired]],
-            "dynamo_speculative_mints_total": [[sum(one.speculated for one in self._speculations)]],
+            "dynamo_speculative_mints_total": [[sum(one.hedged_writes for one in self._hedgings)]],
         }
 
     def _check_level(self) -> None:
@@ -455,7 +455,7 @@ class CoordinatorServer(SlowPath):
         else:
             connections = filter(None, (peer.connection for peer in self.peers.values()))
             host, zone = next((connection.own_host for connection in connections), ""), ""
-        distance_s = self.coordinator.speculation.lateness.distance_s
+        distance_s = self.coordinator.hedging.lateness.distance_s
         ranks = node_ranks(self.view.nodes().values(), host, zone, distance_s)
         if ranks != self.coordinator.routing.ranks:
             self.coordinator.on_ranks(ranks)

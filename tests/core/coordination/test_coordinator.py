@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from dynamo_ray.core.coordination.coordinator import Coordinator, ToNode
+from dynamo_ray.core.coordination.hedging import BURST
 from dynamo_ray.core.coordination.rerouting import TRIES
-from dynamo_ray.core.coordination.speculation import BURST
 from dynamo_ray.core.lateness import FIRST_LATE_S, FIRST_SLOW_S, MAX_KEYS
 from dynamo_ray.core.membership.ring import Ring, claim, partition_of
 from dynamo_ray.core.messages.effects import ExchangeViews
@@ -707,7 +707,7 @@ def test_late_refusal_by_a_suspected_owner_does_not_cause_the_put_to_be_resent()
 
 def test_batch_put_split_by_a_ring_change_still_tries_slow_nodes_last() -> None:
     at = coordinator()
-    at.speculation.lateness.on_late(OWNERS[0], 0.0)
+    at.hedging.lateness.on_late(OWNERS[0], 0.0)
     (mint,) = ask(at, put_of(keys=[TWIN, b"k"]))
     assert mint.node == OWNERS[1]
     at.on_ring(GIVEN, 0.1, WALL)
@@ -760,15 +760,15 @@ def test_strict_quorum_put_tries_an_owner_suspected_to_be_down_while_another_own
 @pytest.mark.parametrize("is_late_first", [False, True])
 def test_removed_node_does_not_stay_flagged_as_slow(is_late_first: bool) -> None:
     at, gone = coordinator(), frozenset(OWNERS[:1])
-    at.speculation.budget.spend(BURST // 2 + 1)  # so that one late call is enough
+    at.hedging.budget.spend(BURST // 2 + 1)  # so that one late call is enough
     ask(at, put_of(keys=[b"k"]))
     if is_late_first:
         at.on_wake(at.wakes_at(), WALL, never_heard)
-        assert at.speculation.slow == gone
+        assert at.hedging.slow == gone
     at.on_ring(without(OWNERS[0], SPARES[0]), 0.3, WALL)
     if not is_late_first:
         at.on_wake(at.wakes_at(), WALL, never_heard)
-    assert not at.speculation.slow
+    assert not at.hedging.slow
 
 
 def test_fast_path_admits_fewer_reads_from_a_client_that_fetches_large_values() -> None:

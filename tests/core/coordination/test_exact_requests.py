@@ -338,7 +338,7 @@ LATE_S = FIRST_LATE_S + 0.001
 
 def test_write_is_hedged_as_a_possible_duplicate_if_its_owner_is_late_and_silent() -> None:
     at = Coordinating()
-    at.requests.speculation.lateness.on_delay(A, -1.0, -0.5)
+    at.requests.hedging.lateness.on_delay(A, -1.0, -0.5)
     assert at.requests.on_wake(LATE_S, WALL, never_heard) == [to_node(B, 2, True, LATE_S)]
     assert at.reply(1, REFUSED, LATE_S) == [], "the condition may still hold at the second owner"
     assert at.reply(2, DONE, LATE_S) == to_client(outcomes=[Outcome.DONE], versions=[5], clock=7)

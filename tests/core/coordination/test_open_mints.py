@@ -116,7 +116,7 @@ def test_put_lapses_unapplied_if_its_node_has_missed_the_window(now):
     at = coordinator()
     (mint,) = ask(at, put_until(30))
     assert failures(reply(at, mint, EXPIRED, now)) == [(Code.EXPIRED, LAPSED)]
-    assert at.in_flight == 0 and not at.speculation.slow
+    assert at.in_flight == 0 and not at.hedging.slow
 
 
 def test_mint_that_was_dropped_within_the_window_is_sent_again_and_expires_with_that():

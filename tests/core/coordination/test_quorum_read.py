@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from dynamo_ray.core.coordination.base_coordinator import ToNode
 from dynamo_ray.core.coordination.exact_requests import ExactRequests
-from dynamo_ray.core.coordination.owner_calls import ToNode
 from dynamo_ray.core.messages.exact import FetchedExact, FetchExact, Kind, Operate
 from dynamo_ray.core.messages.read_replies import encode_read_reply
 from tests.core.coordination.routes import ROUTING

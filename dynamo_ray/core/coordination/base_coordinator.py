@@ -23,9 +23,9 @@ from dynamo_ray.core.coordination.fallback_to_python import (
     SentCall,
     SentCalls,
 )
+from dynamo_ray.core.coordination.hedging import Hedging, SilenceOf
 from dynamo_ray.core.coordination.requests import RoutingContext
 from dynamo_ray.core.coordination.row_results import RowResults
-from dynamo_ray.core.coordination.speculation import SilenceOf, Speculation
 from dynamo_ray.core.coordination.steps import TracedCall, TraceRecorder
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import ExchangeViews, ReplyTo
@@ -107,7 +107,7 @@ class BaseCoordinator(ABC, Generic[G, S]):
         queued in `_fairness` ── `_limit` has room ──► waited for ──► lingering ──► closed
 
     routing       the ring, settings and suspected nodes for the groups that begin from now on
-    speculation   which calls are late, and which nodes are slow
+    hedging   which calls are late, and which nodes are slow
     late_replies  how many replies came for calls that were no longer awaited
     _groups       the groups that are waited for or linger, oldest first
     _unanswered   how many are waited for, plus the requests that the C code has reported
@@ -121,7 +121,7 @@ class BaseCoordinator(ABC, Generic[G, S]):
     def __init__(self, routing: RoutingContext, overdue_factor: int = 1) -> None:
         self.routing = routing
         self.late_replies = 0
-        self.speculation = Speculation(overdue_factor)
+        self.hedging = Hedging(overdue_factor)
         self._replayed: FastPathRequest | None = None
         self._sent_in_c: SentCalls = {}
         self._limits, self._times = routing.settings.limits, routing.settings.times
@@ -142,7 +142,7 @@ class BaseCoordinator(ABC, Generic[G, S]):
     @property
     def _slow(self) -> frozenset[bytes]:
         """The owners to ask last. A replay must choose the same owners as the fast path did."""
-        return self.speculation.slow if self._replayed is None else self._replayed.slow
+        return self.hedging.slow if self._replayed is None else self._replayed.slow
 
     def on_request(
         self,
@@ -212,7 +212,7 @@ class BaseCoordinator(ABC, Generic[G, S]):
     def on_ring(self, ring: Ring, now: float, wall_ms: int) -> list[CoordinatorEffect]:
         self._now, self._wall_ms = now, wall_ms
         before = {member.node for member in self.routing.ring.members}
-        self.speculation.lateness.forget(before.difference(one.node for one in ring.members))
+        self.hedging.lateness.forget(before.difference(one.node for one in ring.members))
         self.routing = replace(self.routing, ring=ring)
         self._limit.on_ring()
         return self._effects()
@@ -224,7 +224,7 @@ class BaseCoordinator(ABC, Generic[G, S]):
         self._now, self._wall_ms = now, wall_ms
         self.routing = replace(self.routing, suspected=suspected)
         for node in new:
-            self.speculation.lateness.on_disconnected(node)
+            self.hedging.lateness.on_disconnected(node)
         for group in list(self._groups) if new else ():
             self._suspect(group, new)
         return self._effects()
@@ -237,17 +237,17 @@ class BaseCoordinator(ABC, Generic[G, S]):
 
     @property
     def is_idle(self) -> bool:
-        lateness = self.speculation.lateness
+        lateness = self.hedging.lateness
         return not (self._groups or self.in_flight or lateness.slow or lateness.congested())
 
     def on_tick(self, now: float, wall_ms: int) -> list[CoordinatorEffect]:
         self._now, self._wall_ms = now, wall_ms
-        self.speculation.on_tick(now)
+        self.hedging.on_tick(now)
         for request in self._fairness.late(now):
             self._refuse(request)
         for group in [group for group in self._groups if group.deadline <= now]:
             self._on_deadline(group)
-        for call in self.speculation.overdue_calls(now):
+        for call in self.hedging.overdue_calls(now):
             if (waiting := self._by_call.get(call)) is not None and waiting.is_waited_for:
                 self._on_overdue(waiting, waiting.calls[call])
         return self._effects()
@@ -369,16 +369,16 @@ class BaseCoordinator(ABC, Generic[G, S]):
 
     def wakes_at(self) -> float | None:
         """Return the monotonic time at which to call `on_wake`, or None if no timer is set."""
-        return self.speculation.wakes_at()
+        return self.hedging.wakes_at()
 
     def on_wake(self, now: float, wall_ms: int, silence_s: SilenceOf) -> list[CoordinatorEffect]:
         """Handle due timers. `silence_s(node)` gives the seconds since that node's last message."""
         self._now, self._wall_ms = now, wall_ms
-        for call in self.speculation.late(now):
+        for call in self.hedging.late(now):
             group = self._by_call[call]
             self._on_late(group, call, group.calls[call], silence_s)
-        if slow := self.speculation.lateness.slow:  # a call may outlast its node's removal
-            self.speculation.lateness.forget(slow - {one.node for one in self.routing.ring.members})
+        if slow := self.hedging.lateness.slow:  # a call may outlast its node's removal
+            self.hedging.lateness.forget(slow - {one.node for one in self.routing.ring.members})
         return self._effects()
 
     def _size_of(self, request: QueuedRequest) -> int:
@@ -522,7 +522,7 @@ class BaseCoordinator(ABC, Generic[G, S]):
         if group.request.steps is not None:
             group.request.steps.on_end(call, result, now)
         self._handle(group, call, group.calls.pop(call), result)
-        self.speculation.on_end(call)
+        self.hedging.on_end(call)
 
     def _exchange(self, group: G, sent: S) -> None:
         waiting = self._refused.setdefault(sent.node, [])
@@ -536,7 +536,7 @@ class BaseCoordinator(ABC, Generic[G, S]):
         self._groups.pop(group, None)
         for call in group.calls:
             del self._by_call[call]
-            self.speculation.on_end(call)
+            self.hedging.on_end(call)
         group.calls.clear()
         if group.request.steps is not None:
             group.request.steps.on_closed(group)

@@ -44,11 +44,11 @@ def _longest_waits_s(
     return longest_s
 
 
-class Speculation:
+class Hedging:
     """The timing of a coordinator's calls for one kind of keys.
 
     lateness      what is late, and which nodes are slow
-    budget        how many late calls may be hedged now. `speculated` counts the hedges so far
+    budget        how many late calls may be hedged now. `hedged_writes` counts the hedges so far
     overdue       the nodes that were overdue at the last tick, at `overdue_factor` times the wait
     _behind       the nodes that may lack writes, which are asked last like the slow ones
     _open         the small calls, whose answers show what is usual
@@ -64,7 +64,7 @@ class Speculation:
         self._writes: dict[int, _Call] = {}
         self.lateness: Lateness[bytes] = Lateness()
         self.budget = HedgeBudget(BURST)
-        self.speculated = 0
+        self.hedged_writes = 0
         self._open: dict[int, _Call] = {}
         self._timers: list[tuple[float, int]] = []
         self._compared_at = -inf
@@ -193,11 +193,11 @@ class Speculation:
     def postpone(self, call: int, until: float) -> None:
         heappush(self._timers, (until, call))
 
-    def on_speculated(self, call: int, now: float) -> None:
+    def on_hedged(self, call: int, now: float) -> None:
         """Record that another owner was asked, because `call` is late."""
         if self._open[call].needs_budget:
             assert self.has_budget
-            self.speculated += 1
+            self.hedged_writes += 1
             self.budget.spend()
         self._on_delay(self._open[call], now)
 
