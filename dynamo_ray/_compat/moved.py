@@ -31,6 +31,7 @@ _RENAMED = {
     "HealingError": "RepairError",
     "HealingSchedule": "CheckSchedule",
     "Lasting": "Stub",
+    "Member": "MemberServer",
     "Release": "Confirmation",
     "SpareCapacity": "IdleTime",
     "SpareOrder": "CandidateOrder",

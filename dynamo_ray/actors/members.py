@@ -51,7 +51,7 @@ from dynamo_ray.core.membership.cluster_config import config_from
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import View, merge_views, view_from
 from dynamo_ray.core.membership.pool import LEAVING
-from dynamo_ray.core.membership.ring import Member as RingMember
+from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.setting_changes import needing_restart
 from dynamo_ray.core.settings import Durability
 from dynamo_ray.errors import ClusterNotFoundError
@@ -59,7 +59,7 @@ from dynamo_ray.profiles import stop_marks
 from dynamo_ray.profiles.restarts import SETTLED_S, CrashHistory
 from dynamo_ray.server.allocator import keep_large_buffers
 from dynamo_ray.server.host import ENVIRONMENT
-from dynamo_ray.server.member import Member, monotonic_ms
+from dynamo_ray.server.member_server import MemberServer, monotonic_ms
 from dynamo_ray.server.node.log_sync_watchdog import LogSyncWatchdog
 from dynamo_ray.server.node.recovery_progress import RecoveryProgress
 from dynamo_ray.server.ray_worker import lower_oom_score
@@ -209,13 +209,13 @@ class MemberActor:
         if _actor_id() and threading.current_thread() is threading.main_thread():
             signal.signal(signal.SIGTERM, self._on_sigterm)
 
-    async def _open(self) -> Member:
+    async def _open(self) -> MemberServer:
         raise NotImplementedError
 
     def _is_restart(self) -> bool:
         return self._life.is_restart or _was_restarted()
 
-    async def _begin(self) -> Member:
+    async def _begin(self) -> MemberServer:
         """Start the server, or raise CrashLoopError during the backoff after a crash loop."""
         if time.monotonic() < self._begin_at:
             raise CrashLoopError(self._run.describe())
@@ -270,7 +270,7 @@ class MemberActor:
         fleet.end_all(self.config.name, but=self.name)
         fleet.end_own_actor()
 
-    def _ask_ray_soon(self, server: Member) -> None:
+    def _ask_ray_soon(self, server: MemberServer) -> None:
         """Get the members' records through Ray, since gossip may have no way to bring them."""
 
         async def ask() -> None:
@@ -297,7 +297,7 @@ class MemberActor:
         if server is not None:
             server.set_config(self.config)
 
-    def _set_secrets(self, server: Member, secrets: list[bytes]) -> None:
+    def _set_secrets(self, server: MemberServer, secrets: list[bytes]) -> None:
         server.set_secrets(secrets)
         self.secrets = secrets
 
@@ -366,7 +366,7 @@ class NodeActor(MemberActor):
         self._open_node = open_node
         self.data_dir = data_dir
         self.host = host or own_machine(founding.get("spread_dir", "")).address
-        self.member = RingMember(*member)
+        self.member = Member(*member)
         if founding.get("spread_dir") and not self.member.machine:  # its cluster is spreading
             self.member = replace(self.member, machine=disk_names.name_in(Path(data_dir).parent))
         if memory := founding.get("node_memory"):
@@ -411,7 +411,7 @@ class NodeActor(MemberActor):
             self.closer.dismiss()
         return True
 
-    async def _open(self) -> Member:
+    async def _open(self) -> MemberServer:
         from dynamo_ray.storage.ownership import LOCK
         from dynamo_ray.storage.views import read_view
 
@@ -498,7 +498,7 @@ class CoordinatorActor(MemberActor):
             self.hosted.run(self.hosted.server.leave(timeout_s))
         return self.stop()
 
-    async def _open(self) -> Member:
+    async def _open(self) -> MemberServer:
         view = self._view()
         if self._is_restart():
             known = await asyncio.to_thread(current_view, self.config.name)

@@ -14,14 +14,14 @@ from typing import Any
 from dynamo_ray.core.membership.levels import Level, Levels, published_level
 from dynamo_ray.core.membership.membership import MemberRecord
 from dynamo_ray.core.messages.kinds import STATUS, STATUSED
-from dynamo_ray.server.member import Member
+from dynamo_ray.server.member_server import MemberServer
 from dynamo_ray.wire.errors import Failure
 
 STATUS_TIMEOUT_S = 2.0
 
 
 class FeatureNegotiation:
-    def __init__(self, server: Member) -> None:
+    def __init__(self, server: MemberServer) -> None:
         self._server = server
         self._levels = Levels()
         self._requested: set[bytes] = set()

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
-from dynamo_ray.server.member import Member
+from dynamo_ray.server.member_server import MemberServer
 from dynamo_ray.wire.errors import PortInUseError
 from dynamo_ray.wire.handshake import Identity
 
 
 async def listen(
-    server: Member, host: str, previous: int, allowed: Sequence[int], identity: Identity
+    server: MemberServer, host: str, previous: int, allowed: Sequence[int], identity: Identity
 ) -> tuple[str, int]:
     """Listen on a free port of `allowed`, or on any if that is empty; return the host and port.
 

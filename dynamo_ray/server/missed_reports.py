@@ -6,10 +6,10 @@ from dynamo_ray.core.membership.levels import Level, published_level
 from dynamo_ray.core.membership.missed_copies import MissedCopies, Report
 from dynamo_ray.core.messages.kinds import MISSED, NOTED
 from dynamo_ray.process import runtime
-from dynamo_ray.server.member import Member
+from dynamo_ray.server.member_server import MemberServer
 
 
-def report_missed(member: Member, missed: MissedCopies, now_s: float) -> None:
+def report_missed(member: MemberServer, missed: MissedCopies, now_s: float) -> None:
     if not missed.owners:
         return
     records = member.view.nodes()
@@ -21,7 +21,7 @@ def report_missed(member: Member, missed: MissedCopies, now_s: float) -> None:
         _send(member, missed, report)
 
 
-def _send(member: Member, missed: MissedCopies, report: Report) -> None:
+def _send(member: MemberServer, missed: MissedCopies, report: Report) -> None:
     def on_end(kind: object, *_: object) -> None:
         missed.on_end(report, kind == NOTED, runtime.monotonic())
 

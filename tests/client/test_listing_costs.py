@@ -8,7 +8,7 @@ from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.ranges import ClientRange, Range
 from dynamo_ray.core.node.ranges import RangeQueries
 from dynamo_ray.core.settings import Settings
-from dynamo_ray.server.member import Member
+from dynamo_ray.server.member_server import MemberServer
 from tests.native.inline_servers import counting
 from tests.support.loopback import Loopback, run
 
@@ -34,7 +34,7 @@ async def with_dead_keys(cluster, expires=False):
 
 
 def as_release_0_9(monkeypatch, kind, count):
-    handle = Member.handle
+    handle = MemberServer.handle
 
     def refusing(member, connection, call, given, fields):
         if given == kind and len(fields) > count:
@@ -42,7 +42,7 @@ def as_release_0_9(monkeypatch, kind, count):
         else:
             handle(member, connection, call, given, fields)
 
-    monkeypatch.setattr(Member, "handle", refusing)
+    monkeypatch.setattr(MemberServer, "handle", refusing)
 
 
 @pytest.mark.parametrize("expires", [False, True])

@@ -17,7 +17,7 @@ from dynamo_ray.core.messages.messages import Refused
 from dynamo_ray.core.messages.repair import CommitTransfer, Offer, TransferCommitted
 from dynamo_ray.core.settings import Settings, Times
 from dynamo_ray.server.gossip_driver import GossipDriver
-from dynamo_ray.server.member import monotonic_ms
+from dynamo_ray.server.member_server import monotonic_ms
 from dynamo_ray.server.node.storage import NodeStorage
 from tests.server.joining import SETTINGS, balanced, join, start
 from tests.support.load import Load

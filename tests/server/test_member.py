@@ -11,7 +11,7 @@ import pytest
 
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.server.coordinator.server import open_coordinator
-from dynamo_ray.server.member import Member
+from dynamo_ray.server.member_server import MemberServer
 from tests.support.loopback import HOST, Loopback, run, until
 
 
@@ -20,7 +20,7 @@ def set_clock_back() -> None:
     process.wall_offset_s -= 3600
 
 
-async def published(cluster: Loopback, server: Member) -> None:
+async def published(cluster: Loopback, server: MemberServer) -> None:
     """Wait until all nodes have the current record of `server`."""
     views = cluster.nodes.values()
     await until(lambda: all(server.record in one.view.records.values() for one in views), 10)

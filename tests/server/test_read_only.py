@@ -17,7 +17,7 @@ from dynamo_ray.core.messages.exact import ClientExact, Kind
 from dynamo_ray.core.messages.kinds import COPIED, COPY, REPAIR
 from dynamo_ray.core.messages.read_only import ONLY_READS, only_reads
 from dynamo_ray.errors import BadRequestError, ReadOnlyTokenError
-from dynamo_ray.server import member
+from dynamo_ray.server import member_server
 from dynamo_ray.wire.errors import RefusedError
 from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import (
@@ -44,7 +44,7 @@ def test_a_reader_reads_and_each_write_is_refused_once(tmp_path, run, monkeypatc
         verdicts.append(only_reads(*request))
         return verdicts[-1]
 
-    monkeypatch.setattr(member, "only_reads", recording)
+    monkeypatch.setattr(member_server, "only_reads", recording)
 
     async def scenario():
         async with serving(tmp_path) as cluster:

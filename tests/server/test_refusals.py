@@ -31,7 +31,7 @@ from dynamo_ray.core.replica.pages import COPY_KEYS
 from dynamo_ray.core.settings import settings_from
 from dynamo_ray.errors import ClusterNotFoundError, OverloadedError
 from dynamo_ray.process import runtime
-from dynamo_ray.server.member import monotonic_ms
+from dynamo_ray.server.member_server import monotonic_ms
 from dynamo_ray.wire.frames import pack
 from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import Credentials, client_credentials, peer_credentials

@@ -11,7 +11,7 @@ from dynamo_ray.core.anti_entropy.schedule import RepairSchedule
 from dynamo_ray.core.messages.conditions import HINTS_FULL
 from dynamo_ray.native import has_poller
 from dynamo_ray.process import runtime
-from dynamo_ray.server.member import Member
+from dynamo_ray.server.member_server import MemberServer
 from dynamo_ray.wire.connections import Connection
 from tests.support.loopback import Loopback, in_both_ways, rest, run, until
 
@@ -27,7 +27,11 @@ def calls(monkeypatch):
         usual = getattr(owner, name)
         monkeypatch.setattr(owner, name, lambda *args: counts.update([name]) or usual(*args))
 
-    for owner, name in (Member, "_run_tick"), (Connection, "_on_ping"), (Connection, "_on_pong"):
+    for owner, name in (
+        (MemberServer, "_run_tick"),
+        (Connection, "_on_ping"),
+        (Connection, "_on_pong"),
+    ):
         count(owner, name)
     return counts
 

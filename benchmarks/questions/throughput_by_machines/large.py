@@ -24,7 +24,7 @@ from dynamo_ray.core.membership.plan import Plan, plan
 from dynamo_ray.core.membership.pool import coordinator_of
 from dynamo_ray.core.membership.ring import _first_ring
 from dynamo_ray.server.coordinator.server import CoordinatorServer, open_coordinator
-from dynamo_ray.server.member import Member
+from dynamo_ray.server.member_server import MemberServer
 from dynamo_ray.server.node.server import open_node
 
 T = TypeVar("T")
@@ -98,7 +98,7 @@ def _among_stubs(model: Model, config: ClusterConfig, role: str, join: Plan) -> 
     return *stalls_ms, 100 * idle.busy_s / SETTLE_S, lost
 
 
-def _start(model: Model, config: ClusterConfig, role: str, view: View) -> tuple[Core, Member]:
+def _start(model: Model, config: ClusterConfig, role: str, view: View) -> tuple[Core, MemberServer]:
     _first_ring.cache_clear()  # a new process has to compute it
     first = config.members[0]
     host, name = first.machine, coordinator_of(first.name)
@@ -110,7 +110,7 @@ def _start(model: Model, config: ClusterConfig, role: str, view: View) -> tuple[
     return core, *model.gather([(core, work)])
 
 
-async def _learn(server: Member, news: View) -> None:
+async def _learn(server: MemberServer, news: View) -> None:
     server.learn(news)
     if isinstance(server, CoordinatorServer) and server._fast_path is not None:
         server._fast_path.lend()  # computes the routes, as the next request would

@@ -17,7 +17,7 @@ from dynamo_ray.core.membership.membership import MemberRecord, View, merge_view
 from dynamo_ray.core.messages.kinds import DIGESTS, NEWS, STATUS, STATUSED
 from dynamo_ray.process import runtime
 from dynamo_ray.server.gossip_driver import GossipDriver
-from dynamo_ray.server.member import RETRY_S
+from dynamo_ray.server.member_server import RETRY_S
 from dynamo_ray.server.node.incoming_connections import IncomingConnections
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.handshake import Identity

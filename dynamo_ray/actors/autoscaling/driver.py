@@ -32,7 +32,7 @@ from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.errors import DynamoError
 
 if TYPE_CHECKING:
-    from dynamo_ray.server.member import Member
+    from dynamo_ray.server.member_server import MemberServer
 
 REPORTERS = 3  # the coordinators that look for shutdowns if autoscaling is off
 PUBLISH_S = 20.0  # a leader that was paused for longer may act on facts that no longer hold
@@ -45,7 +45,7 @@ class NodeChanger:
     `setting` is the cluster's, as last read. `failures` has the errors of the last round's changes.
     """
 
-    def __init__(self, me: str, server: Member, stopping: threading.Event) -> None:
+    def __init__(self, me: str, server: MemberServer, stopping: threading.Event) -> None:
         self._server, self._stopping = server, stopping
         self._cluster, self._cluster_id = server.config.name, server.config.cluster_id
         self._presence = Presence()

@@ -34,7 +34,7 @@ from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.core.membership.slots import placed
 
 if TYPE_CHECKING:
-    from dynamo_ray.server.member import Member
+    from dynamo_ray.server.member_server import MemberServer
 
 POLL_S, BUSY_POLL_S, MAX_POLL_S = 5.0, 1.0, 30.0
 BUSY_S = 60.0  # how long rounds stay frequent after any news, as machines often change in turn
@@ -69,7 +69,7 @@ class KeeperLoop:
         self._stopping = stopping
         self._keeper = Keeper(me or fleet.keeper_name(cluster), time.monotonic())
         self._watch, self._requests = Watch(), MachineRequests()
-        self._server: Member | None = None
+        self._server: MemberServer | None = None
         self._info: ClusterInfo | None = None
         self._changer: NodeChanger | None = None
         self._entries: list[roster.Entry] = []
@@ -82,7 +82,7 @@ class KeeperLoop:
         self.notices: list[str] = []
         """Why members are down, for the status."""
 
-    def on_serving(self, server: Member, info: ClusterInfo, changes_nodes: bool) -> None:
+    def on_serving(self, server: MemberServer, info: ClusterInfo, changes_nodes: bool) -> None:
         self._info, self._server = info, server
         if changes_nodes:
             self._changer = NodeChanger(self._me, server, self._stopping)

@@ -22,7 +22,7 @@ from dynamo_ray.core.messages.messages import ClientPut, Code, Refused
 from dynamo_ray.core.messages.ranges import ClientRange
 from dynamo_ray.process import runtime
 from dynamo_ray.server.coordinator.client_metrics import ops_of
-from dynamo_ray.server.member import Member, reply_to
+from dynamo_ray.server.member_server import MemberServer, reply_to
 from dynamo_ray.wire.connections import Connection
 
 MAX_SAMPLING_MS = 60_000
@@ -56,7 +56,9 @@ class SampledFastPath(Protocol):
 class ActivityDriver:
     """`late_since(at, wait_s)` returns the nodes at which a call of the slow path took so long."""
 
-    def __init__(self, member: Member, late_since: Callable[[float, float], set[bytes]]) -> None:
+    def __init__(
+        self, member: MemberServer, late_since: Callable[[float, float], set[bytes]]
+    ) -> None:
         self.samplings: list[Sampling] = []
         self.fast_path: SampledFastPath | None = None
         self._member, self._late_since = member, late_since

@@ -16,8 +16,8 @@ from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import ExchangeViews
 from dynamo_ray.core.messages.messages import Code, Mint, Refused
 from dynamo_ray.process import runtime
-from dynamo_ray.server.member import Member
 from dynamo_ray.server.member_requests import ask, decoding
+from dynamo_ray.server.member_server import MemberServer
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.errors import Failure
 
@@ -27,7 +27,7 @@ FULL = Refused(Code.OVERLOADED, "the coordinator's queues to storage nodes are f
 
 class EffectRunner:
     def __init__(
-        self, server: Member, machine: BaseCoordinator[Any, Any], max_unsent: float = math.inf
+        self, server: MemberServer, machine: BaseCoordinator[Any, Any], max_unsent: float = math.inf
     ) -> None:
         self._server = server
         self.machine = machine

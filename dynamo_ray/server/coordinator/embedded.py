@@ -15,7 +15,7 @@ from dynamo_ray.core.messages.encoding import to_fields
 from dynamo_ray.core.messages.kinds import RELAY, STATUS, VIEW, WHERE
 from dynamo_ray.process import runtime
 from dynamo_ray.server.coordinator.server import CoordinatorServer
-from dynamo_ray.server.member import monotonic_ms
+from dynamo_ray.server.member_server import monotonic_ms
 from dynamo_ray.wire.calls import Channel, OnFailure, OnReply
 from dynamo_ray.wire.event_loop import InlineLoop
 from dynamo_ray.wire.flush_scheduler import scheduler_for

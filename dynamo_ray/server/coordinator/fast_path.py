@@ -52,7 +52,7 @@ from dynamo_ray.server.coordinator.client_metrics import OPERATIONS, ClientMetri
 from dynamo_ray.server.coordinator.effects import EffectRunner
 from dynamo_ray.server.coordinator.late_requests import LateRequests
 from dynamo_ray.server.fail_stop import stop_if_invariant_failed
-from dynamo_ray.server.member import Member
+from dynamo_ray.server.member_server import MemberServer
 from dynamo_ray.wire.errors import FrameError
 
 if TYPE_CHECKING:
@@ -78,7 +78,7 @@ ANSWERS = {
 }
 
 
-class SlowPath(Member):
+class SlowPath(MemberServer):
     """The interface through which the C fast path passes requests to the Python coordinator."""
 
     coordinator: coordination.Coordinator

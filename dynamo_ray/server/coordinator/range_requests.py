@@ -19,8 +19,8 @@ from dynamo_ray.core.scan.partition_scan import EpochMismatch, FetchView, Reques
 from dynamo_ray.core.scan.ranging import Answer, KeyPage, PrefixListing
 from dynamo_ray.native.columns import shapes_of
 from dynamo_ray.process import runtime
-from dynamo_ray.server.member import Member
 from dynamo_ray.server.member_requests import ask
+from dynamo_ray.server.member_server import MemberServer
 
 POLL_S = 0.01  # interval for checking whether the replies received so far suffice
 MIN_PAUSE_S = 0.005  # time for a node to exchange views
@@ -41,7 +41,7 @@ StartExact = Callable[[ClientExact, float, Callable[[Any], None]], None]
 
 
 class RangeRequests:
-    def __init__(self, server: Member, start_exact: StartExact) -> None:
+    def __init__(self, server: MemberServer, start_exact: StartExact) -> None:
         self._server = server
         self._start_exact = start_exact
         self._semaphore = asyncio.Semaphore(MAX_CONCURRENT)

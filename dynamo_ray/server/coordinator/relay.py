@@ -13,7 +13,7 @@ from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord
 from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.core.messages.kinds import ACTIVITY, STATUS, STATUS_SUMMARY, UNANSWERED, USAGE
 from dynamo_ray.core.messages.messages import Code, Refused
-from dynamo_ray.server.member import Member, reply_to
+from dynamo_ray.server.member_server import MemberServer, reply_to
 from dynamo_ray.wire.errors import BusyError, CallError, Failure, WireError
 from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import Credentials
@@ -27,7 +27,7 @@ MALFORMED = int(Code.BAD_REQUEST), "this request cannot be relayed; fix the clie
 
 
 class Relay:
-    def __init__(self, member: Member, credentials: Callable[[], Credentials]) -> None:
+    def __init__(self, member: MemberServer, credentials: Callable[[], Credentials]) -> None:
         self._member, self._credentials = member, credentials
         self._relayed = 0  # in progress
 

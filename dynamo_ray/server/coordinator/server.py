@@ -64,7 +64,7 @@ from dynamo_ray.server.coordinator.tracing import ask_traced
 from dynamo_ray.server.coordinator.watches import WatchRunner
 from dynamo_ray.server.feature_levels import FeatureNegotiation
 from dynamo_ray.server.listening import listen
-from dynamo_ray.server.member import reply_to, wall_ms
+from dynamo_ray.server.member_server import reply_to, wall_ms
 from dynamo_ray.server.missed_reports import report_missed
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.handshake import Identity

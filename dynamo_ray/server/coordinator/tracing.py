@@ -25,14 +25,14 @@ from dynamo_ray.core.messages.messages import (
 )
 from dynamo_ray.process import runtime
 from dynamo_ray.server.coordinator.client_metrics import ClientMetrics
-from dynamo_ray.server.member import Member
+from dynamo_ray.server.member_server import MemberServer
 from dynamo_ray.wire.options import ignore
 
 KINDS = frozenset({ClientPut.KIND, ClientGet.KIND, ClientExact.KIND})
 
 
 def ask_traced(
-    server: Member,
+    server: MemberServer,
     metrics: ClientMetrics,
     start: Callable[..., None],
     traced: ClientTraced,
@@ -58,7 +58,7 @@ def ask_traced(
 
 @dataclass(eq=False, repr=False)
 class _DelayedReply:
-    _server: Member
+    _server: MemberServer
     _steps: TraceRecorder
     _expires: float
     _count: Callable[[Any], None]

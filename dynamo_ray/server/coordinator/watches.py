@@ -14,12 +14,12 @@ from dynamo_ray.core.messages.epochs import ANY_EPOCH
 from dynamo_ray.core.messages.long_polls import POLL_TIMEOUT_S
 from dynamo_ray.core.messages.watches import SUBSCRIBER_BYTES, ClientPoll
 from dynamo_ray.process import runtime
-from dynamo_ray.server.member import Member
 from dynamo_ray.server.member_requests import ask
+from dynamo_ray.server.member_server import MemberServer
 
 
 class WatchRunner:
-    def __init__(self, server: Member) -> None:
+    def __init__(self, server: MemberServer) -> None:
         self._server = server
         # A coordinator's id is new for each process.
         self.machine = CoordinatorWatches(server.me.ljust(SUBSCRIBER_BYTES, b"\0"), server.ring)

@@ -10,14 +10,14 @@ from dynamo_ray.core.messages.repair import Copied
 from dynamo_ray.core.node.backup_record import BackupRecord
 from dynamo_ray.native.columns import highest_writers
 from dynamo_ray.process import runtime
-from dynamo_ray.server.member import Member, reply_to
+from dynamo_ray.server.member_server import MemberServer, reply_to
 from dynamo_ray.server.node.log_driver import LogDriver
 
 SAVE_EVERY_S = 1.0
 
 
 class BackupDriver:
-    def __init__(self, member: Member, log: LogDriver) -> None:
+    def __init__(self, member: MemberServer, log: LogDriver) -> None:
         self._member, self._storage = member, log.storage
         earlier = self._storage.store.earlier_incarnation
         saved_by, saved = self._storage.backed_up

@@ -13,14 +13,14 @@ from collections.abc import Callable
 from dynamo_ray.core.node.command_queue import CommandQueue
 from dynamo_ray.process import runtime
 from dynamo_ray.server.fail_stop import stop_if_invariant_failed
-from dynamo_ray.server.member import Member
+from dynamo_ray.server.member_server import MemberServer
 
 Slice = Callable[[], None]
 _log = logging.getLogger("dynamo_ray.server")
 
 
 class SliceDriver:
-    def __init__(self, member: Member, queue: CommandQueue[Slice]) -> None:
+    def __init__(self, member: MemberServer, queue: CommandQueue[Slice]) -> None:
         self._member, self._queue = member, queue
         self._is_busy = False  # in a step or a pause
         self._due: deque[Slice] = deque()  # pushed out of the full queue; the first is running

@@ -35,7 +35,7 @@ from dynamo_ray.core.node.disk_history import (
 )
 from dynamo_ray.core.node.status import is_rebuilt, partitions_of
 from dynamo_ray.process import runtime
-from dynamo_ray.server.member import Member, monotonic_ms, reply_to, wall_ms
+from dynamo_ray.server.member_server import MemberServer, monotonic_ms, reply_to, wall_ms
 from dynamo_ray.server.node.log_driver import LogDriver
 from dynamo_ray.server.node.register_store import RegisterStore
 from dynamo_ray.storage import quarantine
@@ -72,7 +72,7 @@ class DiskCheckDriver:
 
     def __init__(
         self,
-        member: Member,
+        member: MemberServer,
         log: LogDriver,
         registers: RegisterStore,
         on_change: Callable[[bool], None],

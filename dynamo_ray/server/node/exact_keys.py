@@ -18,7 +18,7 @@ from dynamo_ray.core.messages.effects import PersistVotes, Reply
 from dynamo_ray.core.messages.repair import Copy
 from dynamo_ray.core.node.census import Census, scan_registers
 from dynamo_ray.core.node.voting import Voting
-from dynamo_ray.server.member import Member, monotonic_ms
+from dynamo_ray.server.member_server import MemberServer, monotonic_ms
 from dynamo_ray.server.node.log_driver import LogDriver
 from dynamo_ray.server.node.register_store import RegisterStore
 from dynamo_ray.storage.errors import StorageError
@@ -33,7 +33,7 @@ _log = logging.getLogger("dynamo_ray.server")
 
 
 class ExactKeyDriver:
-    def __init__(self, member: Member, log: LogDriver, registers: RegisterStore) -> None:
+    def __init__(self, member: MemberServer, log: LogDriver, registers: RegisterStore) -> None:
         self._member, self._log = member, log
         self._registers = registers
         self._census = Census(registers.maps, scan_registers)

@@ -13,7 +13,7 @@ from dynamo_ray.core.node.fast_path import FastPathHooks
 from dynamo_ray.core.replica.fast_path import FastChanges, FastResults, Serving
 from dynamo_ray.native.node_path import CompiledNode
 from dynamo_ray.process import runtime
-from dynamo_ray.server.member import Member
+from dynamo_ray.server.member_server import MemberServer
 from dynamo_ray.server.node.housekeeping import Housekeeping
 from dynamo_ray.server.node.log_driver import LogDriver
 from dynamo_ray.server.node.metrics import NodeMetrics
@@ -33,7 +33,7 @@ MIN_CHUNK_BYTES = 32  # chunks below this size can hold only a ping, so they ski
 class NodeFastPath:
     def __init__(
         self,
-        member: Member,
+        member: MemberServer,
         compiled: CompiledNode,
         log: LogDriver,
         housekeeping: Housekeeping,

@@ -7,14 +7,16 @@ from collections.abc import Callable
 from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.node.features import NodeFeatures
 from dynamo_ray.server.feature_levels import FeatureNegotiation
-from dynamo_ray.server.member import Member
+from dynamo_ray.server.member_server import MemberServer
 from dynamo_ray.server.node.log_driver import LogDriver
 
 
 class NodeFeatureNegotiation(FeatureNegotiation):
     """Tells core/node/features.py what the other nodes support, and saves the levels it begins."""
 
-    def __init__(self, server: Member, log: LogDriver, start_voting: Callable[[], None]) -> None:
+    def __init__(
+        self, server: MemberServer, log: LogDriver, start_voting: Callable[[], None]
+    ) -> None:
         super().__init__(server)
         self._log, self._start_voting = log, start_voting
         self._features = NodeFeatures(log.node, log.storage.is_held_back)

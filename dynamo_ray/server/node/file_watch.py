@@ -13,7 +13,7 @@ from typing import Any
 
 from dynamo_ray.core.node.voting import Voting
 from dynamo_ray.process import runtime
-from dynamo_ray.server.member import Member
+from dynamo_ray.server.member_server import MemberServer
 from dynamo_ray.server.node.durable_log import DurableLog
 from dynamo_ray.server.node.log_driver import LogDriver
 from dynamo_ray.server.node.register_store import RegisterStore
@@ -29,7 +29,7 @@ def config_file_of(node_dir: str) -> Path | None:
 
 
 class FileWatch:
-    def __init__(self, member: Member, log: LogDriver, registers: RegisterStore) -> None:
+    def __init__(self, member: MemberServer, log: LogDriver, registers: RegisterStore) -> None:
         self._member, self._driver, self._registers = member, log, registers
         self._voting = Voting(log.node)
         self._next_check_s = 0.0

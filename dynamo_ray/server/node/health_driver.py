@@ -14,7 +14,7 @@ from dynamo_ray.core.node.health import NodeHealth
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.pace import busy_time_s
 from dynamo_ray.process import runtime
-from dynamo_ray.server.member import Member, reply_to
+from dynamo_ray.server.member_server import MemberServer, reply_to
 from dynamo_ray.server.missed_reports import report_missed
 from dynamo_ray.wire.keys import PEER
 
@@ -28,7 +28,7 @@ class HealthDriver:
     """`is_new` says that the node starts for the first time, in a new cluster."""
 
     def __init__(
-        self, member: Member, node: Node, name: Callable[[bytes], str], is_new: bool
+        self, member: MemberServer, node: Node, name: Callable[[bytes], str], is_new: bool
     ) -> None:
         self._member, self._name = member, name
         self._health = NodeHealth(node, member.settings.times, name, is_new)

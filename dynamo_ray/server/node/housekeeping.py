@@ -12,7 +12,7 @@ from dynamo_ray.core.node.snapshot_pace import Turn
 from dynamo_ray.core.node.space import for_admission
 from dynamo_ray.native import module
 from dynamo_ray.server.host import MemoryBudget, resident
-from dynamo_ray.server.member import Member
+from dynamo_ray.server.member_server import MemberServer
 from dynamo_ray.server.node.log_driver import LogDriver
 from dynamo_ray.server.node.reclaiming import Defragmenter, HeapTrimmer
 from dynamo_ray.server.node.register_store import RegisterStore
@@ -25,7 +25,7 @@ _log = logging.getLogger("dynamo_ray.server")
 
 class Housekeeping:
     def __init__(
-        self, member: Member, log: LogDriver, registers: RegisterStore, budget: MemoryBudget
+        self, member: MemberServer, log: LogDriver, registers: RegisterStore, budget: MemoryBudget
     ) -> None:
         self._member, self._storage, self._writer = member, log.storage, log
         self._registers, self._budget = registers, budget

@@ -15,8 +15,8 @@ from dynamo_ray.core.messages.encoding import to_fields
 from dynamo_ray.core.messages.exact import ExactDone, Operate
 from dynamo_ray.core.messages.paxos import ALL_ACCEPTED, Accept, Accepted
 from dynamo_ray.core.node.fast_path import FastPathHooks, Handler
-from dynamo_ray.server.member import Member
 from dynamo_ray.server.member_requests import decoding
+from dynamo_ray.server.member_server import MemberServer
 from dynamo_ray.server.node.exact_keys import ExactKeyDriver
 from dynamo_ray.server.node.housekeeping import Housekeeping
 from dynamo_ray.server.node.log_driver import LogDriver
@@ -28,7 +28,7 @@ from dynamo_ray.wire.connections import Connection
 class BorrowedPeers(dict[bytes, Connection | None]):
     """A lazily filled {node id: connection} dict, through which C code reaches other nodes."""
 
-    def __init__(self, member: Member, bind: Bind) -> None:
+    def __init__(self, member: MemberServer, bind: Bind) -> None:
         self._member, self._bind = member, bind
         self._last_calls: dict[Connection, int] = {}
 
@@ -85,7 +85,7 @@ class InlineWrites:
 
     def __init__(
         self,
-        member: Member,
+        member: MemberServer,
         log: LogDriver,
         keys: ExactKeyDriver,
         registers: RegisterStore,

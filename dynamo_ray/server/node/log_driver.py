@@ -14,7 +14,7 @@ from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.messages.effects import Grant, NodeEffect, Persist
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.process import runtime
-from dynamo_ray.server.member import Member, monotonic_ms
+from dynamo_ray.server.member_server import MemberServer, monotonic_ms
 from dynamo_ray.server.node.durable_log import size_of
 from dynamo_ray.server.node.storage import NodeStorage
 from dynamo_ray.server.node.writer import Writer
@@ -27,7 +27,7 @@ INLINE_BYTES = PACKED_BYTES_MAX  # larger appends are encoded and written in a t
 class LogDriver(Writer[Persist]):
     def __init__(
         self,
-        member: Member,
+        member: MemberServer,
         node: Node,
         storage: NodeStorage,
         perform: Callable[[Sequence[NodeEffect]], None],

@@ -22,7 +22,7 @@ from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.drained import phase_after, phase_in, record_id, with_phase
 from dynamo_ray.core.membership.levels import FIRST_REVISION, config_bits
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, View, merge_views
-from dynamo_ray.core.membership.ring import Member as RingMember
+from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.messages.effects import (
     ExchangeViews,
     Fsync,
@@ -67,8 +67,8 @@ from dynamo_ray.native.node_path import CompiledNode, compiled_node
 from dynamo_ray.process import runtime
 from dynamo_ray.server.host import MemoryBudget
 from dynamo_ray.server.listening import listen
-from dynamo_ray.server.member import Member, monotonic_ms, reply_to, wall_ms
 from dynamo_ray.server.member_requests import ask
+from dynamo_ray.server.member_server import MemberServer, monotonic_ms, reply_to, wall_ms
 from dynamo_ray.server.node.backup_driver import BackupConnection, BackupDriver
 from dynamo_ray.server.node.command_driver import Slice, SliceDriver
 from dynamo_ray.server.node.disk_check import CHECKING, DiskCheckDriver
@@ -110,7 +110,7 @@ UNSENT = Refused(Code.NOT_READY, "the node is not connected; try another node")
 STOPPING = Refused(Code.NOT_READY, "the node is stopping; try another node")
 
 
-class NodeServer(Member):
+class NodeServer(MemberServer):
     """A running storage node.
 
     recovered ─► checking its disk (disk_check.py) ─► serving ─► closing
@@ -603,7 +603,7 @@ class NodeServer(Member):
 async def open_node(
     config: ClusterConfig,
     secrets: list[bytes],
-    member: RingMember,
+    member: Member,
     data_dir: str,
     host: str,
     view: View,
@@ -636,14 +636,14 @@ async def open_node(
     return server
 
 
-def _memory_bound(budget: MemoryBudget, member: RingMember, data_dir: str, view: View) -> int:
+def _memory_bound(budget: MemoryBudget, member: Member, data_dir: str, view: View) -> int:
     """Return a node's memory limit before it serves, going by the nodes that shared its host."""
     known = merge_views(view, read_view(Path(data_dir)) or View())
     return budget.bound(nodes_on_host(known, known.nodes().get(member.node))[1])
 
 
 async def _start(
-    server: NodeServer, member: RingMember, data_dir: str, host: str, ports: Sequence[int]
+    server: NodeServer, member: Member, data_dir: str, host: str, ports: Sequence[int]
 ) -> None:
     """Begin a node's incarnation, listen on `host`, and join the cluster."""
     config = server.config

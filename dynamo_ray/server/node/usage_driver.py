@@ -11,7 +11,7 @@ from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.node.usage import UsageCount
 from dynamo_ray.process import runtime
-from dynamo_ray.server.member import Member, reply_to
+from dynamo_ray.server.member_server import MemberServer, reply_to
 from dynamo_ray.server.node.command_driver import SliceDriver
 from dynamo_ray.server.node.health_driver import HealthDriver
 
@@ -26,7 +26,9 @@ MALFORMED = int(Code.BAD_REQUEST), "a request for usage is malformed; fix the cl
 class UsageDriver:
     """Runs a node's counts in turns. Together they take one place in the queue of bulk work."""
 
-    def __init__(self, member: Member, node: Node, health: HealthDriver, bulk: SliceDriver) -> None:
+    def __init__(
+        self, member: MemberServer, node: Node, health: HealthDriver, bulk: SliceDriver
+    ) -> None:
         self._member, self._node, self._health, self._bulk = member, node, health, bulk
         self._counts: deque[tuple[Any, Iterator[bool]]] = deque()  # with their connections
 
@@ -67,7 +69,7 @@ class UsageDriver:
                 self._bulk.add(self._step)
 
 
-def _is_valid(fields: list[Any], member: Member) -> bool:
+def _is_valid(fields: list[Any], member: MemberServer) -> bool:
     match fields:
         case [bytes(prefix), list(starts), list(partitions), int(), *later]:
             if later and not (type(later[0]) is list and all(type(one) is int for one in later[0])):

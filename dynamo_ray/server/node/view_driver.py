@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dynamo_ray.core.membership.membership import View
-from dynamo_ray.server.member import Member
+from dynamo_ray.server.member_server import MemberServer
 from dynamo_ray.server.node.exact_keys import ExactKeyDriver
 from dynamo_ray.server.node.log_driver import LogDriver
 
@@ -17,7 +17,7 @@ class ViewDriver:
     _next_save_s  the time from which a tick may save again
     """
 
-    def __init__(self, member: Member, log: LogDriver, exact_keys: ExactKeyDriver) -> None:
+    def __init__(self, member: MemberServer, log: LogDriver, exact_keys: ExactKeyDriver) -> None:
         self._member = member
         self._log = log
         self._exact_keys = exact_keys

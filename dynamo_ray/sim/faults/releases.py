@@ -46,7 +46,7 @@ from dynamo_ray.core.versions.merge import merge
 from dynamo_ray.core.versions.version import clock_of
 from dynamo_ray.server.coordinator.server import CoordinatorServer
 from dynamo_ray.server.feature_levels import FeatureNegotiation
-from dynamo_ray.server.member import Member, reply_to
+from dynamo_ray.server.member_server import MemberServer, reply_to
 from dynamo_ray.server.node import server as nodes
 from dynamo_ray.server.node import storage
 from dynamo_ray.server.node.disk_check import DiskCheckDriver
@@ -140,19 +140,21 @@ def restrict(patches: Patches, get_level: Callable[[], int]) -> None:
     _restrict_to_0_9(patches, lambda: get_level() < RELEASE_0_10)
     _restrict_to_0_8(patches, lambda: get_level() < Level.DRAINED)
 
-    @patches.wrap(Member, "handle")
-    def handle(original: Any, self: Member, sender: Any, call: int, kind: int, fields: Any) -> None:
+    @patches.wrap(MemberServer, "handle")
+    def handle(
+        original: Any, self: MemberServer, sender: Any, call: int, kind: int, fields: Any
+    ) -> None:
         refused = refusal(get_level(), kind, fields)
         if refused is None:
             original(self, sender, call, kind, fields)
         else:
             reply_to(sender, call, Refused.KIND, to_fields(refused))
 
-    def publish(original: Any, self: Member, record: MemberRecord) -> None:
+    def publish(original: Any, self: MemberServer, record: MemberRecord) -> None:
         shown = min(get_level(), LATEST) if get_level() >= Level.PUBLISHED else 0
         original(self, replace(record, revision=shown * REVISIONS + record.revision % REVISIONS))
 
-    patches.wrap(Member, "join")(publish)
+    patches.wrap(MemberServer, "join")(publish)
     patches.wrap(NodeServer, "announce")(publish)
 
     @patches.wrap(NodeServer, "summary")

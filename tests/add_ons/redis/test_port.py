@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from dynamo_ray.core.membership.levels import REVISIONS, Level
-from dynamo_ray.server.member import Member
+from dynamo_ray.server.member_server import MemberServer
 from dynamo_ray.server.node.server import NodeServer
 from tests.add_ons.redis.harness import RedisCluster, free_port, request, serving
 from tests.support.loopback import in_both_ways, run, until
@@ -158,6 +158,6 @@ def test_redis_reads_and_writes_are_refused_until_every_node_is_upgraded(tmp_pat
             await until(lambda: cluster.coordinators["c1"].add_ons.redis.is_supported)
             assert await client.pipeline("GET k", "INCR k") == [None, 1]
 
-    monkeypatch.setattr(Member, "join", with_earlier_level(Member.join))
+    monkeypatch.setattr(MemberServer, "join", with_earlier_level(MemberServer.join))
     monkeypatch.setattr(NodeServer, "announce", with_earlier_level(NodeServer.announce))
     run(scenario())

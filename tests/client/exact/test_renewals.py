@@ -18,7 +18,7 @@ from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.expiry import KEEP_TTL
 from dynamo_ray.server.coordinator import server as coordinator_server
-from dynamo_ray.server.member import reply_to
+from dynamo_ray.server.member_server import reply_to
 from dynamo_ray.server.node import server
 from tests.client.exact.exact_owner import without_inline_writes
 from tests.support.loopback import Loopback, run

@@ -76,7 +76,7 @@ def wall_ms() -> int:
     return runtime.wall_ms()
 
 
-class Member:
+class MemberServer:
     """Passes events between the parts that every member has, and to the hooks of its subclass.
 
         created ──open──► listening ──join──► in the view, ticking ──close──► closed
