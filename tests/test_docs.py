@@ -29,13 +29,13 @@ from dynamo_ray.add_ons.redis.sim.clients import check_redis
 from dynamo_ray.core.membership.machines import MACHINE, ZONE
 from dynamo_ray.core.messages.messages import Code
 from dynamo_ray.core.settings import Settings
+from dynamo_ray.sim.black_box.calls import Calls
+from dynamo_ray.sim.black_box.limits import Limits
+from dynamo_ray.sim.black_box.promises import judge
 from dynamo_ray.sim.checkers.history import History
 from dynamo_ray.sim.checkers.mints import Mints
 from dynamo_ray.sim.checkers.ordinary_keys import CHECKERS
 from dynamo_ray.sim.checkers.prefix_checks import check_prefixes
-from dynamo_ray.sim.outside.calls import Calls
-from dynamo_ray.sim.outside.limits import Limits
-from dynamo_ray.sim.outside.promises import judge
 from dynamo_ray.sim.workloads.exact import ExactHistory
 from tests.sim.guards.test_coverage import GUARDS
 from tests.support.manual import PAGES, README, ROOT, RUN, program
@@ -294,7 +294,7 @@ def test_checkers_quote_the_manual_as_it_is(file: str) -> None:
         return " ".join(re.findall(r"\w+", re.sub(r"\]\(.*?\)", "", text.lower())))
 
     manual = words(" ".join(PAGES.values()))
-    tree = ast.parse((ROOT / f"dynamo_ray/sim/outside/{file}.py").read_text("utf-8"))
+    tree = ast.parse((ROOT / f"dynamo_ray/sim/black_box/{file}.py").read_text("utf-8"))
     texts = [ast.get_docstring(x) or "" for x in ast.walk(tree) if isinstance(x, ast.FunctionDef)]
     quotes = [words(quote) for text in texts for quote in text.split('"')[1::2]]
     assert quotes and [quote for quote in quotes if quote not in manual] == []

@@ -16,6 +16,7 @@ from dynamo_ray.core.messages.messages import Merge, Merged, PutDone
 from dynamo_ray.core.messages.ranges import ClientRange
 from dynamo_ray.server.coordinator.embedded import EmbeddedChannel
 from dynamo_ray.server.coordinator.server import CoordinatorServer
+from dynamo_ray.sim.black_box.limits import Span
 from dynamo_ray.sim.checkers.history import Write
 from dynamo_ray.sim.checkers.instruments import install
 from dynamo_ray.sim.checkers.state_machines import check_state_machines
@@ -26,7 +27,6 @@ from dynamo_ray.sim.faults.schedule import SURVIVOR
 from dynamo_ray.sim.faults.upgrading import RollingUpgrade
 from dynamo_ray.sim.hosts import Hosts, NodeHost
 from dynamo_ray.sim.network import NAMES, WatchedNetwork, WatchedStream, WireFrame
-from dynamo_ray.sim.outside.limits import Span
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.resends import count_resends
 from dynamo_ray.sim.virtual.network import DEFAULT_LINKS, Stream

@@ -18,10 +18,10 @@ from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Durability, Settings
 from dynamo_ray.server.coordinator.server import CoordinatorServer, open_coordinator
 from dynamo_ray.server.node.server import NodeServer, open_node
+from dynamo_ray.sim.black_box.limits import Limits, Loss, Span
 from dynamo_ray.sim.checkers.history import History, RunConfig
 from dynamo_ray.sim.checkers.mints import Mints
 from dynamo_ray.sim.network import REDIS_PORT, WatchedNetwork
-from dynamo_ray.sim.outside.limits import Limits, Loss, Span
 from dynamo_ray.sim.plan import CURRENT, Plan
 from dynamo_ray.sim.virtual.computers import Computer
 from dynamo_ray.sim.virtual.times import MILLISECOND, SECOND

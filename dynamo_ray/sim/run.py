@@ -16,6 +16,8 @@ from typing import Any, Self
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.versions.self_contained import is_droppable
 from dynamo_ray.sim.add_ons import NO_CALLS, PLANS, AddOns, SharedCounts
+from dynamo_ray.sim.black_box.calls import Calls
+from dynamo_ray.sim.black_box.promises import judge
 from dynamo_ray.sim.checkers.history import OK, History, Read
 from dynamo_ray.sim.checkers.observed import calls_in
 from dynamo_ray.sim.checkers.ordinary_keys import Verdict, are_equal, check
@@ -42,8 +44,6 @@ from dynamo_ray.sim.faults.schedule import (
     draw_wrong_clocks,
 )
 from dynamo_ray.sim.ladder import draw_ladder
-from dynamo_ray.sim.outside.calls import Calls
-from dynamo_ray.sim.outside.promises import judge
 from dynamo_ray.sim.plan import Plan, draw_mixed_plan
 from dynamo_ray.sim.virtual.times import SECOND
 from dynamo_ray.sim.virtual.world import World

@@ -77,9 +77,9 @@ LAYERS |= {
     | SYSTEM
     | BASE,
     "sim.virtual": {"server", "client", "wire", "storage", "native", RUNTIME} | BASE,
-    "sim.outside": set(),
+    "sim.black_box": set(),
     "sim": {"sim.virtual", "admin", "server", "client", "wire", "storage", "native", RUNTIME}
-    | {"sim.outside"}
+    | {"sim.black_box"}
     | BASE,
     "rows": {"actors", "client", "codecs"} | BASE,
     "admin": {"client", "codecs.add_ons", "native", "wire", "storage", RUNTIME} | BASE,

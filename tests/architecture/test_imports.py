@@ -61,8 +61,8 @@ def test_forbidden_layers_are_not_reachable_even_indirectly() -> None:
 
 
 def test_checkers_of_the_promises_borrow_nothing_from_the_store() -> None:
-    assert reach("sim.outside") == set()
-    assert Module("dynamo_ray/sim/outside/values.py", "").layer == "sim.outside"
+    assert reach("sim.black_box") == set()
+    assert Module("dynamo_ray/sim/black_box/values.py", "").layer == "sim.black_box"
 
 
 def test_core_imports_no_add_on_package_even_indirectly() -> None:

@@ -14,10 +14,10 @@ from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.membership.machines import partitions_for
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.versions.version import decode, values
+from dynamo_ray.sim.black_box.calls import OK, Get, by_key
 from dynamo_ray.sim.faults import upgrading
 from dynamo_ray.sim.faults.nemesis import inject
 from dynamo_ray.sim.faults.schedule import Fault
-from dynamo_ray.sim.outside.calls import OK, Get, by_key
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.virtual.network import LinkQuality
 from dynamo_ray.sim.virtual.patching import Patches

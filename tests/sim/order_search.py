@@ -17,7 +17,7 @@ returned. Timers need no step. They fire while a fault delays a message, and an 
 message puts that message between any two of their effects.
 
 The process forks at each choice, so a case repeats nothing, and the members' memory of latencies
-is the same in all. The checkers in sim/outside/ judge each case by what its callers saw.
+is the same in all. The checkers in sim/black_box/ judge each case by what its callers saw.
 """
 
 import asyncio
@@ -46,9 +46,9 @@ from dynamo_ray.core.messages.messages import (
     PutDone,
     Refused,
 )
+from dynamo_ray.sim.black_box.promises import judge
 from dynamo_ray.sim.checkers.history import UNRECORDED
 from dynamo_ray.sim.ladder import draw_ladder
-from dynamo_ray.sim.outside.promises import judge
 from dynamo_ray.sim.plan import Plan, with_shipped_settings
 from dynamo_ray.sim.run import Run
 from dynamo_ray.sim.virtual import network

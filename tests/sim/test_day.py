@@ -9,7 +9,7 @@ import pytest
 
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.core.membership import rolling
-from dynamo_ray.sim.outside.calls import OK
+from dynamo_ray.sim.black_box.calls import OK
 from dynamo_ray.storage import archive
 from tests.sim.day import EVENTS, Day
 

@@ -7,8 +7,8 @@ import pytest
 from dynamo_ray.core.membership.detector import FailureDetector
 from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.settings import Times
+from dynamo_ray.sim.black_box.calls import OK, SECOND, Put
 from dynamo_ray.sim.faults.schedule import Fault
-from dynamo_ray.sim.outside.calls import OK, SECOND, Put
 from dynamo_ray.sim.plan import Plan, draw_plan, with_shipped_settings
 from dynamo_ray.sim.run import Run
 from dynamo_ray.sim.virtual.world import World

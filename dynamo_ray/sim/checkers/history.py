@@ -13,13 +13,13 @@ from dynamo_ray.core.versions.mint import CONCURRENT, stored_put_id
 from dynamo_ray.core.versions.self_contained import last_expiry_ms
 from dynamo_ray.core.versions.version import Kind, State, Version, had_context, is_expired, purged
 from dynamo_ray.core.versions.version import decode as _decode
-from dynamo_ray.sim.outside.calls import FAILED as FAILED
-from dynamo_ray.sim.outside.calls import OK as OK
-from dynamo_ray.sim.outside.calls import UNKNOWN as UNKNOWN
+from dynamo_ray.sim.black_box.calls import FAILED as FAILED
+from dynamo_ray.sim.black_box.calls import OK as OK
+from dynamo_ray.sim.black_box.calls import UNKNOWN as UNKNOWN
 
 OPEN = "open"
 # The history leaves out keys with this prefix. They are many, and only the public client knows the
-# ids of their puts, so sim/outside/ alone judges them.
+# ids of their puts, so sim/black_box/ alone judges them.
 UNRECORDED = b"user:"
 
 

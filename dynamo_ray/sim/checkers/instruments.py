@@ -43,13 +43,13 @@ from dynamo_ray.server.node.recovery_memory import RecoveryMemory
 from dynamo_ray.server.node.register_store import RegisterStore
 from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.server.node.storage import NodeStorage
+from dynamo_ray.sim.black_box.calls import OK, Put
 from dynamo_ray.sim.checkers.mints import PutId
 from dynamo_ray.sim.checkers.ticks import check_ticks
 from dynamo_ray.sim.checkers.witness import witness_of
 from dynamo_ray.sim.faults.releases import restrict
 from dynamo_ray.sim.hosts import Hosts, NodeHost
 from dynamo_ray.sim.network import decode_mint
-from dynamo_ray.sim.outside.calls import OK, Put
 from dynamo_ray.sim.plan import RELEASE_BEFORE_LAST
 from dynamo_ray.sim.virtual.patching import Patches
 from dynamo_ray.sim.workloads.recorded_calls import outcome_of

@@ -10,10 +10,10 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
 
+from dynamo_ray.sim.black_box.calls import FAILED, FOREVER, OK, SECOND, UNKNOWN, Put
+from dynamo_ray.sim.black_box.limits import Limits
+from dynamo_ray.sim.black_box.promises import EVIDENCE_MAX
 from dynamo_ray.sim.checkers.ordinary_keys import Verdict
-from dynamo_ray.sim.outside.calls import FAILED, FOREVER, OK, SECOND, UNKNOWN, Put
-from dynamo_ray.sim.outside.limits import Limits
-from dynamo_ray.sim.outside.promises import EVIDENCE_MAX
 
 PutId = tuple[bytes, bytes]  # a key, and the id that the client gave its put
 

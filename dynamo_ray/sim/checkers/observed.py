@@ -1,11 +1,11 @@
-"""Reduces a history to what its clients saw, for the checkers in sim/outside/."""
+"""Reduces a history to what its clients saw, for the checkers in sim/black_box/."""
 
 from __future__ import annotations
 
 from collections.abc import Container
 
+from dynamo_ray.sim.black_box.calls import FOREVER, UNKNOWN, Calls, Get, Put
 from dynamo_ray.sim.checkers.history import OPEN, History, Read, Write
-from dynamo_ray.sim.outside.calls import FOREVER, UNKNOWN, Calls, Get, Put
 from dynamo_ray.sim.virtual.times import MILLISECOND
 
 

@@ -1,4 +1,4 @@
-"""Tells the checkers in sim/outside/ when each member and link was faulty.
+"""Tells the checkers in sim/black_box/ when each member and link was faulty.
 
 A period begins only with something that the simulator has done to a machine. It ends once that is
 undone and the members have noticed, but at most `RECOVERY_US` after the last fault of any machine.
@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+from dynamo_ray.sim.black_box.calls import FOREVER
+from dynamo_ray.sim.black_box.limits import EVERY_MEMBER, HEDGE_US, Span
 from dynamo_ray.sim.faults.operator import Operator
 from dynamo_ray.sim.hosts import Host, Hosts, NodeHost
-from dynamo_ray.sim.outside.calls import FOREVER
-from dynamo_ray.sim.outside.limits import EVERY_MEMBER, HEDGE_US, Span
 from dynamo_ray.sim.plan import CURRENT
 from dynamo_ray.sim.virtual.network import no_delay
 from dynamo_ray.sim.virtual.times import MILLISECOND, SECOND

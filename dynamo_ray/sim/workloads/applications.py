@@ -11,10 +11,10 @@ from dataclasses import replace
 from functools import partial
 
 from dynamo_ray.core.membership.levels import Level
+from dynamo_ray.sim.black_box.calls import Calls
 from dynamo_ray.sim.checkers.history import UNRECORDED
 from dynamo_ray.sim.cluster import SimCluster
 from dynamo_ray.sim.faults.schedule import Fault
-from dynamo_ray.sim.outside.calls import Calls
 from dynamo_ray.sim.virtual.times import MILLISECOND
 from dynamo_ray.sim.workloads.clients import Worker
 from dynamo_ray.sim.workloads.default_calls import DefaultCalls

@@ -8,10 +8,10 @@ from dynamo_ray.admin.scan import open_reader
 from dynamo_ray.core.versions.duplicate_puts import visible_state
 from dynamo_ray.core.versions.version import values
 from dynamo_ray.errors import UnavailableError
+from dynamo_ray.sim.black_box.calls import OK, BackedUp, Calls, by_key
 from dynamo_ray.sim.checkers.history import Backup, History, decode
 from dynamo_ray.sim.checkers.ordinary_keys import ms
 from dynamo_ray.sim.cluster import SimCluster
-from dynamo_ray.sim.outside.calls import OK, BackedUp, Calls, by_key
 from dynamo_ray.sim.workloads.clients import Worker
 from dynamo_ray.wire.keys import client_credentials, client_token
 

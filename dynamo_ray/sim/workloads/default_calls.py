@@ -1,6 +1,6 @@
 """A loader, an asyncio server and a session store, which pass no options to the public client.
 
-They record their calls for sim/outside/, and run in the simulator and against real clusters.
+They record their calls for sim/black_box/, and run in the simulator and against real clusters.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Simulates many short faults on one cluster, each aimed at calls that are under way.
 
 Other runs spend most of their time on starting, idling and settling. Here a fault follows as soon
-as the last one is over, and the checkers in sim/outside/ and checkers/mints.py judge the calls.
+as the last one is over, and the checkers in sim/black_box/ and checkers/mints.py judge the calls.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from functools import partial
 from typing import Any
 
 from dynamo_ray.client.async_client import AsyncClient
+from dynamo_ray.sim.black_box.calls import Calls
 from dynamo_ray.sim.checkers.history import UNRECORDED
 from dynamo_ray.sim.faults.aimed import AimedFaults
-from dynamo_ray.sim.outside.calls import Calls
 from dynamo_ray.sim.plan import Plan, with_shipped_settings
 from dynamo_ray.sim.run import SETTLE_S_MAX, Result, Run
 from dynamo_ray.sim.virtual.network import LinkQuality

@@ -1,6 +1,6 @@
 """Simulates minutes of use, in which tombstones leave and backups are made and restored.
 
-Programs use the public client, and only the checkers in sim/outside/ judge them. The faults come
+Programs use the public client, and only the checkers in sim/black_box/ judge them. The faults come
 one after another, and are long enough for keys to be removed meanwhile.
 """
 
@@ -19,12 +19,12 @@ from dynamo_ray.admin import backup
 from dynamo_ray.admin.restore import ClusterInternals, restore
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.errors import DynamoError
+from dynamo_ray.sim.black_box.calls import Calls
 from dynamo_ray.sim.checkers.ordinary_keys import Verdict
 from dynamo_ray.sim.faults.nemesis import inject
 from dynamo_ray.sim.faults.old_disk import VolumeSnapshot
 from dynamo_ray.sim.faults.schedule import CLOCK_ERRORS_S, Fault, draw_sides
 from dynamo_ray.sim.hosts import NodeHost
-from dynamo_ray.sim.outside.calls import Calls
 from dynamo_ray.sim.plan import Plan, has_shipped_settings, with_shipped_settings
 from dynamo_ray.sim.run import Result, Run
 from dynamo_ray.sim.virtual.network import LinkQuality

@@ -1,4 +1,4 @@
-"""Programs that use only the public client, and record their calls for sim/outside/.
+"""Programs that use only the public client, and record their calls for sim/black_box/.
 
 They run in the simulator and against real clusters, so they get the time from their caller.
 """
@@ -14,14 +14,7 @@ from typing import Any
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.results import CONCURRENT
 from dynamo_ray.errors import DynamoError
-from dynamo_ray.sim.outside.calls import (
-    OK,
-    SECOND,
-    Call,
-    Change,
-    Get,
-    Lock,
-)
+from dynamo_ray.sim.black_box.calls import OK, SECOND, Call, Change, Get, Lock
 from dynamo_ray.sim.workloads.recorded_calls import RecordedCalls, outcome_of, ttl_us_of
 
 BATCH_KEYS = 6

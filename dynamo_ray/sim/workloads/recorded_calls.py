@@ -1,4 +1,4 @@
-"""Makes calls of ordinary keys with the public client, and records them for sim/outside/."""
+"""Makes calls of ordinary keys with the public client, and records them for sim/black_box/."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.errors import BatchError, DynamoError, OperationTimeoutError
-from dynamo_ray.sim.outside.calls import FAILED, OK, SECOND, UNKNOWN, Calls, Get, Put
+from dynamo_ray.sim.black_box.calls import FAILED, OK, SECOND, UNKNOWN, Calls, Get, Put
 
 
 class RecordedCalls:

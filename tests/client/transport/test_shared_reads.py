@@ -1,4 +1,4 @@
-"""Tests of a key that many callers of a client read at once, judged by sim/outside/."""
+"""Tests of a key that many callers of a client read at once, judged by sim/black_box/."""
 
 import asyncio
 
@@ -7,8 +7,8 @@ import pytest
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.native import module
 from dynamo_ray.process import runtime
-from dynamo_ray.sim.outside.limits import Limits
-from dynamo_ray.sim.outside.promises import judge
+from dynamo_ray.sim.black_box.limits import Limits
+from dynamo_ray.sim.black_box.promises import judge
 from dynamo_ray.sim.workloads.recorded_calls import RecordedCalls
 from tests.client.transport.test_locality import cluster_of, make_busy
 

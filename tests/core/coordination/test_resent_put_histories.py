@@ -2,7 +2,7 @@
 
 Messages are delivered in any order, or lost, so these histories are far deeper than those of
 tests/sim/test_every_order.py. Time and connections are left out. Callers resend at any moment, and
-make second puts. The checkers in sim/outside/ judge what the callers saw.
+make second puts. The checkers in sim/black_box/ judge what the callers saw.
 """
 
 from dataclasses import replace
@@ -22,8 +22,8 @@ from dynamo_ray.core.versions.merge import merge_all
 from dynamo_ray.core.versions.mint import CONCURRENT
 from dynamo_ray.core.versions.taking_effect import with_read_marks
 from dynamo_ray.core.versions.version import EMPTY_CLOCK, clock_of, decode
-from dynamo_ray.sim.outside import calls, values
-from dynamo_ray.sim.outside.limits import EVERY_MEMBER, Limits, Span
+from dynamo_ray.sim.black_box import calls, values
+from dynamo_ray.sim.black_box.limits import EVERY_MEMBER, Limits, Span
 from tests.core.replica.replicas import OWNED, A, B, C, merge_of, mint, replica
 
 KEY, STEP_US = b"k", 20_000

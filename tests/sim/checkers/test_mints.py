@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from dynamo_ray.sim.black_box.calls import FAILED, OK, UNKNOWN, Put
+from dynamo_ray.sim.black_box.limits import Limits, Span
 from dynamo_ray.sim.checkers.mints import Mints, SeenMint
-from dynamo_ray.sim.outside.calls import FAILED, OK, UNKNOWN, Put
-from dynamo_ray.sim.outside.limits import Limits, Span
 
 PUT = b"key", b"id"
 LATE, REFUSED = ["no_late_mints"], ["no_failed_mints"]

@@ -1,4 +1,4 @@
-"""Plants bugs that hit calls with default options, and expects sim/outside/ to notice each.
+"""Plants bugs that hit calls with default options, and expects sim/black_box/ to notice each.
 
 The runs are random seeds of `mixed`, without the C code, so that all calls pass the changed lines.
 """

@@ -11,8 +11,8 @@ import pytest
 from dynamo_ray.core.client.mint_windows import OpenWindows, RoundTrips
 from dynamo_ray.core.lateness import MAX_KEYS
 from dynamo_ray.errors import OperationTimeoutError
+from dynamo_ray.sim.black_box.calls import OK
 from dynamo_ray.sim.faults.aimed import KINDS
-from dynamo_ray.sim.outside.calls import OK
 from dynamo_ray.sim.workloads.dense import DenseRun, dense_plan, run_dense
 from tests.support.assertions import disable_core_assertions
 

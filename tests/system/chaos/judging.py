@@ -23,12 +23,12 @@ from dynamo_ray.core.versions.context import CLOCK_AT
 from dynamo_ray.core.versions.duplicate_puts import is_mark, marked_puts
 from dynamo_ray.core.versions.mint import CONCURRENT
 from dynamo_ray.core.versions.version import Kind, value_hash
+from dynamo_ray.sim.black_box.limits import EVERY_MEMBER, Limits, Span
+from dynamo_ray.sim.black_box.promises import judge
 from dynamo_ray.sim.checkers import ordinary_keys
 from dynamo_ray.sim.checkers.history import OK, History, MintEvent, Write, decode
 from dynamo_ray.sim.checkers.observed import calls_in
 from dynamo_ray.sim.checkers.ordinary_keys import Oracle, Verdict
-from dynamo_ray.sim.outside.limits import EVERY_MEMBER, Limits, Span
-from dynamo_ray.sim.outside.promises import judge
 
 APPLY = (
     ordinary_keys.nothing_lost,

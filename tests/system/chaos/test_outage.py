@@ -17,9 +17,9 @@ from random import Random
 import pytest
 
 import dynamo_ray
-from dynamo_ray.sim.outside.calls import OK, SECOND, Calls
-from dynamo_ray.sim.outside.limits import Limits, Span
-from dynamo_ray.sim.outside.promises import judge
+from dynamo_ray.sim.black_box.calls import OK, SECOND, Calls
+from dynamo_ray.sim.black_box.limits import Limits, Span
+from dynamo_ray.sim.black_box.promises import judge
 from dynamo_ray.sim.workloads.default_calls import DefaultCalls
 from dynamo_ray.sim.workloads.recorded_calls import RecordedCalls
 from tests.system.chaos.clusters import BACK_S, COMMAND, DrillCluster, _ran, hurt, wait

@@ -12,9 +12,9 @@ from random import Random
 
 import pytest
 
-from dynamo_ray.sim.outside.calls import OK
-from dynamo_ray.sim.outside.limits import EVERY_MEMBER, Limits, Loss, Span
-from dynamo_ray.sim.outside.promises import judge
+from dynamo_ray.sim.black_box.calls import OK
+from dynamo_ray.sim.black_box.limits import EVERY_MEMBER, Limits, Loss, Span
+from dynamo_ray.sim.black_box.promises import judge
 from dynamo_ray.sim.workloads.programs import Programs
 from tests.system.chaos.clusters import DrillCluster, _ran, hurt, wait
 from tests.system.chaos.recording import now_us

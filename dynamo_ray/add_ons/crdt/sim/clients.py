@@ -30,10 +30,10 @@ from dynamo_ray.errors import (
     WrongTypeError,
 )
 from dynamo_ray.process import runtime
+from dynamo_ray.sim.black_box.calls import Calls, Change
 from dynamo_ray.sim.checkers.history import FAILED, OK, UNKNOWN, Read, Write
 from dynamo_ray.sim.checkers.ordinary_keys import Verdict
 from dynamo_ray.sim.cluster import SimCluster
-from dynamo_ray.sim.outside.calls import Calls, Change
 from dynamo_ray.sim.workloads.clients import Worker
 
 FIRST_NUMBER = 1_000_000  # above those of the other writes of ordinary keys

@@ -1,4 +1,4 @@
-"""Reduces the calls of shared values to what their clients saw, for sim/outside/items.py.
+"""Reduces the calls of shared values to what their clients saw, for sim/black_box/items.py.
 
 An item is a member of a set, also of one in a dict's field, or a flag that is set. The other values
 of a dict hide each other, so only the model in crdt/sim/history.py judges them.
@@ -10,9 +10,9 @@ from collections.abc import Hashable
 from typing import Any
 
 from dynamo_ray.add_ons.crdt.sim.history import Fact, SharedCall
+from dynamo_ray.sim.black_box.calls import Change, Get
 from dynamo_ray.sim.checkers.history import OK
 from dynamo_ray.sim.checkers.observed import ending
-from dynamo_ray.sim.outside.calls import Change, Get
 
 
 def observed(call: SharedCall) -> Change | Get:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import chain
 
-from dynamo_ray.sim.outside.calls import OK, Call, Calls, Change, Put, by_key
-from dynamo_ray.sim.outside.limits import Limits
+from dynamo_ray.sim.black_box.calls import OK, Call, Calls, Change, Put, by_key
+from dynamo_ray.sim.black_box.limits import Limits
 
 
 def calls_answered(calls: Calls, limits: Limits) -> Iterator[str]:

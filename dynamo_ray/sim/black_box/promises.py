@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from dataclasses import replace
 from itertools import chain, islice
 
-from dynamo_ray.sim.outside import answers, items, values
-from dynamo_ray.sim.outside.calls import OK, Calls, by_key
-from dynamo_ray.sim.outside.limits import Limits
+from dynamo_ray.sim.black_box import answers, items, values
+from dynamo_ray.sim.black_box.calls import OK, Calls, by_key
+from dynamo_ray.sim.black_box.limits import Limits
 
 EVIDENCE_MAX = 20
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterator, Sequence
 
-from dynamo_ray.sim.outside.calls import FAILED, OK, Calls, Get, Put, by_key
-from dynamo_ray.sim.outside.limits import Limits
+from dynamo_ray.sim.black_box.calls import FAILED, OK, Calls, Get, Put, by_key
+from dynamo_ray.sim.black_box.limits import Limits
 
 
 class KeyCalls:

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import chain
 
-from dynamo_ray.sim.outside.calls import FOREVER, OK, SECOND, BackedUp, Call, Change, Get, Put
+from dynamo_ray.sim.black_box.calls import FOREVER, OK, SECOND, BackedUp, Call, Change, Get, Put
 
 NOTICE_US = 2 * SECOND  # an idle node ticks once a second, and two ticks date the end of a copy
 HEDGE_US = 10_000  # guide.md: a call "is also sent to another after ... at least 10 ms"

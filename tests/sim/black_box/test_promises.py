@@ -9,7 +9,7 @@ from __future__ import annotations
 import pytest
 
 from dynamo_ray.core.client.misdated_puts import MISDATED
-from dynamo_ray.sim.outside.calls import (
+from dynamo_ray.sim.black_box.calls import (
     FAILED,
     OK,
     SECOND,
@@ -21,8 +21,8 @@ from dynamo_ray.sim.outside.calls import (
     Lock,
     Put,
 )
-from dynamo_ray.sim.outside.limits import EVERY_MEMBER, Limits, Loss, Span
-from dynamo_ray.sim.outside.promises import judge
+from dynamo_ray.sim.black_box.limits import EVERY_MEMBER, Limits, Loss, Span
+from dynamo_ray.sim.black_box.promises import judge
 
 
 def us(seconds):
