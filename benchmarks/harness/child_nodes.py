@@ -157,7 +157,7 @@ async def serve(answer: Callable[[list[NodeServer], str], Awaitable[Any]]) -> No
     config = json.loads(await lines.readline())
     nodes = await _opened(config)
     gc.freeze()
-    gc.set_threshold(50_000, 20, 50)  # the same GC settings as in actors/hosting.py
+    gc.set_threshold(50_000, 20, 50)  # the same GC settings as in actors/hosting/server_thread.py
     tell(msgpack.packb(nodes[0].view.to_rows()).hex())
     while (line := (await lines.readline()).decode().strip()) not in ("", "close"):
         tell(await answer(nodes, line))

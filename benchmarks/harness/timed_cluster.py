@@ -165,7 +165,7 @@ async def coordinate() -> None:
     for server, other in product(servers, servers):
         server.learn(other.view)
     gc.freeze()
-    gc.set_threshold(50_000, 20, 50)  # the same GC settings as in actors/hosting.py
+    gc.set_threshold(50_000, 20, 50)  # the same GC settings as in actors/hosting/server_thread.py
     tell([[one.record.host, one.record.port] for one in servers if one.record is not None])
     while (await lines.readline()).decode().strip() not in ("", "close"):
         tell(process_time())

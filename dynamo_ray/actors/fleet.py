@@ -23,14 +23,15 @@ from typing import Any
 import ray
 
 from dynamo_ray._compat import ray_internals
-from dynamo_ray.actors import briefing, identity, placement, pool_setting, scheduling
-from dynamo_ray.actors.actor_stub import KEEPER, restartable
+from dynamo_ray.actors.calls import briefing, identity
+from dynamo_ray.actors.calls.replies import replies, result_of
+from dynamo_ray.actors.hosting.actor_stub import KEEPER, restartable
 from dynamo_ray.actors.keeper import roster
-from dynamo_ray.actors.ray_cluster import attaching, log_filter
+from dynamo_ray.actors.ray_cluster import attaching, log_filter, placement, scheduling
 from dynamo_ray.actors.ray_cluster.job_environment import members_environment
-from dynamo_ray.actors.release_check import installed
-from dynamo_ray.actors.replies import replies, result_of
-from dynamo_ray.actors.scheduling import NAMESPACE, Environment, Where
+from dynamo_ray.actors.ray_cluster.scheduling import NAMESPACE, Environment, Where
+from dynamo_ray.actors.ray_state import pool_setting
+from dynamo_ray.actors.upgrading.release_check import installed
 from dynamo_ray.core.cluster_state import InRay, State, refusal
 from dynamo_ray.core.keeper.observation import KEEPER_ACTOR
 from dynamo_ray.core.keeper.restarts import STOP_ROUNDS

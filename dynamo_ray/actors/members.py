@@ -26,27 +26,24 @@ from typing import Any
 import ray
 from ray.util.annotations import RayDeprecationWarning
 
-from dynamo_ray.actors import (
-    copy_updates,
-    current_secrets,
-    deployment,
-    disk_names,
-    fleet,
-    live_settings,
-    member_logs,
-    rate_limits,
-    scheduling,
-)
-from dynamo_ray.actors.hosting import REQUEST_S, HostedServer
+from dynamo_ray.actors import disk_names, fleet, member_logs
+from dynamo_ray.actors.calls.replies import replies
+from dynamo_ray.actors.hosting.rejoining import introduce_members, tell_head
+from dynamo_ray.actors.hosting.server_thread import REQUEST_S, HostedServer
 from dynamo_ray.actors.keeper import roster
 from dynamo_ray.actors.keeper.loop import KeeperLoop
 from dynamo_ray.actors.keeper.memory_kills import MemoryKills
-from dynamo_ray.actors.placement import at_ray_node, own_machine
 from dynamo_ray.actors.pods.node import NodeInPod
 from dynamo_ray.actors.ports import bind_error, port_range
-from dynamo_ray.actors.ray_cluster import head, interpreter, temporary_files
-from dynamo_ray.actors.rejoining import introduce_members, tell_head
-from dynamo_ray.actors.replies import replies
+from dynamo_ray.actors.ray_cluster import head, interpreter, scheduling, temporary_files
+from dynamo_ray.actors.ray_cluster.placement import at_ray_node, own_machine
+from dynamo_ray.actors.ray_state import (
+    copy_updates,
+    current_secrets,
+    deployment,
+    live_settings,
+    rate_limits,
+)
 from dynamo_ray.core.membership.cluster_config import config_from
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import View, merge_views, view_from
@@ -173,7 +170,7 @@ class MemberActor:
     """The base class of the node and coordinator actors, each of which hosts one server."""
 
     # Do not rename or remove methods. In a cluster started by release 0.1, Ray holds pickled
-    # references to them, so an upgrade would fail (tests/actors/test_actor_stub.py).
+    # references to them, so an upgrade would fail (tests/actors/hosting/test_actor_stub.py).
 
     _role = CLIENT
     _began_stale = False  # it restarted with no view but the one from its creation

@@ -12,10 +12,11 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from dynamo_ray.actors import fleet, pool_setting
+from dynamo_ray.actors import fleet
+from dynamo_ray.actors.calls.replies import replies
 from dynamo_ray.actors.fleet import COORDINATOR, ClusterInfo
 from dynamo_ray.actors.keeper import roster
-from dynamo_ray.actors.replies import replies
+from dynamo_ray.actors.ray_state import pool_setting
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.pool import (
     Scaling,

@@ -201,7 +201,7 @@ def _table(read: ReadSpec, keys: list[bytes], values: list[Any], has_shared: boo
         return pa.table([pa.array(keys, pa.binary()), values], schema=read.schema)
     if has_shared and read.decodes:
         # No Arrow type fits sets, dicts and flags beside each other, or beside plain values.
-        from dynamo_ray.actors.object_column import object_column
+        from dynamo_ray.actors.ray_data.object_column import object_column
 
         return pa.table({"key": pa.array(keys, pa.binary()), "value": object_column(values)})
     if read.codec in BASIC_CODECS:

@@ -98,7 +98,7 @@ def read_dataset(
         raise BadRequestError("schema must be a pyarrow.Schema, and needs key= to read whole rows")
     arguments = arguments_for_tasks(cluster, address, token)
     read = ReadSpec(arguments, siblings, codec, key_prefix)
-    from dynamo_ray.actors.datasets import dataset_of
+    from dynamo_ray.actors.ray_data.datasets import dataset_of
 
     given = types_of(schema or ())
     partitions = run_in_thread(_partitions(arguments))
@@ -152,7 +152,7 @@ def write_dataset(
     check_dataset(dataset, columns, codec is not None, names)
     arguments = arguments_for_tasks(cluster, address, token)
     writing = WriteSpec(arguments, columns, codec, options, key_prefix, names)
-    from dynamo_ray.actors.datasets import write_to
+    from dynamo_ray.actors.ray_data.datasets import write_to
 
     if names:
         run_in_thread(_prepare_prefix(writing))

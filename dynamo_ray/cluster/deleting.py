@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from dynamo_ray import actors
-from dynamo_ray.actors import identity
+from dynamo_ray.actors.calls import identity
 from dynamo_ray.actors.disk_names import delete_name
 from dynamo_ray.actors.ray_cluster import ray_selection
 from dynamo_ray.cluster import directory, set_aside

@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Any
 
 from dynamo_ray import actors
-from dynamo_ray.actors import copy_updates
 from dynamo_ray.actors.disk_names import NAME_FILE, delete_name, name_in
+from dynamo_ray.actors.ray_state import copy_updates
 from dynamo_ray.cluster import set_aside
 from dynamo_ray.cluster.starting.start_arguments import (
     plain_follow_machines,

@@ -11,8 +11,8 @@ from dataclasses import replace
 from typing import Any, Unpack, overload
 
 from dynamo_ray import actors
-from dynamo_ray.actors import pool_setting
 from dynamo_ray.actors.ray_cluster import log_filter
+from dynamo_ray.actors.ray_state import pool_setting
 from dynamo_ray.admin.restore import ClusterInternals
 from dynamo_ray.admin.restore_report import RestoreResult
 from dynamo_ray.admin.status import Status

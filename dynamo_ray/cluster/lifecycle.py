@@ -12,10 +12,10 @@ from typing import Any, Literal, Unpack
 
 from dynamo_ray import actors
 from dynamo_ray._compat.ray_options import AttachOptions, StartOptions
-from dynamo_ray.actors import rate_limits
 from dynamo_ray.actors.ray_cluster import address_lookup, failed_starts, ray_selection
 from dynamo_ray.actors.ray_cluster.process_state import is_connected
 from dynamo_ray.actors.ray_cluster.signal_shield import uninterrupted
+from dynamo_ray.actors.ray_state import rate_limits
 from dynamo_ray.client.arguments import bool_of
 from dynamo_ray.cluster import directory
 from dynamo_ray.cluster.add_ons import PORTS

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from dynamo_ray import actors
-from dynamo_ray.actors import rate_limits
+from dynamo_ray.actors.ray_state import rate_limits
 from dynamo_ray.client.arguments import bool_of, seconds_of
 from dynamo_ray.cluster.arguments import plain_list, plain_number, plain_text, short_repr
 from dynamo_ray.cluster.changing import autoscaling, node_plans, reconfiguring, upgrading

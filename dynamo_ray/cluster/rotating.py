@@ -10,7 +10,7 @@ from secrets import token_bytes
 from typing import Any
 
 from dynamo_ray import actors
-from dynamo_ray.actors import current_secrets
+from dynamo_ray.actors.ray_state import current_secrets
 from dynamo_ray.cluster.changing import upgrading
 from dynamo_ray.cluster.directory import folders_of, keep_secrets, save_anywhere
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
@@ -98,7 +98,7 @@ def _hand_out(config: ClusterConfig, secrets: list[bytes]) -> None:
 
 def _wait_for_members(config: ClusterConfig, secrets: list[bytes]) -> list[dict[str, Any]]:
     """Wait until all members have `secrets`, and return their reports."""
-    from dynamo_ray.actors import secret_reports
+    from dynamo_ray.actors.upgrading import secret_reports
 
     ids, deadline = [token_id(client_token(one)) for one in secrets], time.monotonic() + MEMBERS_S
     while True:

@@ -280,7 +280,7 @@ class NodeHost(Host):
 
     def _rejoin(self, server: NodeServer) -> None:
         """Send the membership view to all members, repeatedly, until they have all started."""
-        # This imitates actors/rejoining.py.
+        # This imitates actors/hosting/rejoining.py.
         if self.server is not server:
             return
         if self.is_serving:

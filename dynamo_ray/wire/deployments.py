@@ -2,7 +2,7 @@
 
 A copy has its original's ids, keys and remembered addresses, and may look the same in every file.
 So a cluster also has a *deployment id*, which is in no file: the Ray cluster in which it runs keeps
-it (actors/deployment.py). Members of earlier releases have none.
+it (actors/ray_state/deployment.py). Members of earlier releases have none.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ import ray
 from dynamo_ray_cli.entry import run
 
 from dynamo_ray._compat import ray_internals
-from dynamo_ray.actors import scheduling
+from dynamo_ray.actors.ray_cluster import scheduling
 
 CUT = 137
 CHANGING_CALLS = "stop", "leave", "learn", "weigh"

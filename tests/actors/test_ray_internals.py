@@ -15,7 +15,7 @@ import ray
 
 from dynamo_ray import BadRequestError
 from dynamo_ray._compat import ray_internals
-from dynamo_ray.actors import placement, scheduling
+from dynamo_ray.actors.ray_cluster import placement, scheduling
 from dynamo_ray.core.membership.machines import Machine
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 import dynamo_ray
-from dynamo_ray.actors import rolling_restart
+from dynamo_ray.actors.upgrading import rolling_restart
 from dynamo_ray.client.transport import session
 from dynamo_ray.cluster.changing import reconfiguring, upgrading
 from dynamo_ray.core.membership import rolling

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dynamo_ray.actors import placement
+from dynamo_ray.actors.ray_cluster import placement
 from dynamo_ray.errors import ClusterExistsError, UnavailableError
 
 

@@ -12,8 +12,9 @@ from cli.cluster import stop
 from dynamo_ray import ClusterNotFoundError
 from dynamo_ray._compat import ray_internals
 from dynamo_ray._compat.ray_internals import ActorRecord
-from dynamo_ray.actors import fleet, scheduling
+from dynamo_ray.actors import fleet
 from dynamo_ray.actors.keeper import memory_kills, roster
+from dynamo_ray.actors.ray_cluster import scheduling
 from dynamo_ray.cluster.finding import running
 from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.core.cluster_state import InRay

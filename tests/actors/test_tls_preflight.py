@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 import trustme
 
-from dynamo_ray.actors import release_check
 from dynamo_ray.actors.tls_preflight import tried
+from dynamo_ray.actors.upgrading import release_check
 from dynamo_ray.wire.tls.encryption import HAS_TLS_PSK, SECRET
 from tests.wire.tls.conftest import HERE, write
 

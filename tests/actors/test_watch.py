@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from dynamo_ray.actors import briefing
+from dynamo_ray.actors.calls import briefing
 from dynamo_ray.actors.keeper import watch
 
 

@@ -27,7 +27,7 @@ ALLOWED = {
     "Ray, pyarrow, Python or a codec has no type for it": [
         "actors/ray_cluster/attaching.py:_connect_error",
         "actors/ray_cluster/local_ray.py:start_here",
-        "actors/scheduling.py:create_actor",
+        "actors/ray_cluster/scheduling.py:create_actor",
         "cli/bulk/csv_rows.py",
         "client/blocking/methods.py:begin",
         "client/coding.py:decode",

@@ -91,8 +91,7 @@ def test_deletion_refuses_folder_of_other_cluster(carts: Path) -> None:
 def test_delete_cluster_checks_every_machine_before_it_deletes_anything(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from dynamo_ray.actors import placement
-    from dynamo_ray.actors.ray_cluster import address_lookup, attaching
+    from dynamo_ray.actors.ray_cluster import address_lookup, attaching, placement
 
     machines = [Machine(name, "", f"192.0.2.{i}") for i, name in enumerate("xyz")]
     folder, asked = tmp_path / "far", []

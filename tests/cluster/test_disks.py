@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 import dynamo_ray
-from dynamo_ray.actors import disk_names, fleet, placement
-from dynamo_ray.actors.ray_cluster import attaching, ray_selection
+from dynamo_ray.actors import disk_names, fleet
+from dynamo_ray.actors.ray_cluster import attaching, placement, ray_selection
 from dynamo_ray.cluster.finding import running
 from dynamo_ray.cluster.starting import launch
 from dynamo_ray.cluster.starting.preparing import create_or_read

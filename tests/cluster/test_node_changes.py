@@ -239,7 +239,11 @@ def test_drained_node_that_is_down_is_removed_if_it_was_empty_or_by_force(
 ) -> None:
     record = MemberRecord(b"i", FIRST_REVISION + phase, b"6" * 8, NODE_ROLE, "n6", "h", 1, "", 0)
     mock_observation(monkeypatch, placed(CONFIG, View().with_records([record])), ("n6",))
-    for module, name in (fleet, "end"), (changing.following, "on_resize"), (changing.time, "sleep"):
+    for module, name in (
+        (fleet, "end"),
+        (changing.autoscaling, "on_resize"),
+        (changing.time, "sleep"),
+    ):
         monkeypatch.setattr(module, name, Mock())
     cluster = NodeChanges()
     cluster.name, cluster.config = "carts", CONFIG

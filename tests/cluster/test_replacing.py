@@ -7,8 +7,9 @@ from dataclasses import replace
 
 import pytest
 
-from dynamo_ray.actors import fleet, placement, pool
-from dynamo_ray.actors.release_check import installed
+from dynamo_ray.actors import fleet, pool
+from dynamo_ray.actors.ray_cluster import placement
+from dynamo_ray.actors.upgrading.release_check import installed
 from dynamo_ray.cluster import node_changes
 from dynamo_ray.cluster.node_changes import NodeChanges, Transfers
 from dynamo_ray.core.membership.cluster_config import ClusterConfig

@@ -10,7 +10,7 @@ import pytest
 
 import dynamo_ray
 from cli.main import run
-from dynamo_ray.actors import current_secrets
+from dynamo_ray.actors.ray_state import current_secrets
 from dynamo_ray.cluster.changing import upgrading
 from dynamo_ray.cluster.directory import read_stored
 from dynamo_ray.errors import AuthenticationError, BadRequestError, ReadOnlyTokenError

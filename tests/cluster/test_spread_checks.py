@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.actors import disk_names, placement
+from dynamo_ray.actors import disk_names
+from dynamo_ray.actors.ray_cluster import placement
 from dynamo_ray.cluster import directory
 from dynamo_ray.cluster.changing import spread_checks, spreading, upgrading
 from dynamo_ray.cluster.starting import preparing

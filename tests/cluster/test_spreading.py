@@ -12,7 +12,8 @@ from typing import Any
 import msgpack
 import pytest
 
-from dynamo_ray.actors import briefing, disk_names, fleet
+from dynamo_ray.actors import disk_names, fleet
+from dynamo_ray.actors.calls import briefing
 from dynamo_ray.actors.members import NodeActor
 from dynamo_ray.cluster import directory
 from dynamo_ray.cluster.changing import node_plans

@@ -7,7 +7,8 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from dynamo_ray import Cluster, errors
-from dynamo_ray.actors import fleet, rolling_restart
+from dynamo_ray.actors import fleet
+from dynamo_ray.actors.upgrading import rolling_restart
 from dynamo_ray.add_ons.first_seen.stored_sets import StoredSet
 from dynamo_ray.add_ons.langgraph.threads import rewriting
 from dynamo_ray.cluster import node_changes

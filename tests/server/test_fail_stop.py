@@ -14,14 +14,14 @@ from typing import Any
 import msgpack
 import pytest
 
-from dynamo_ray.actors.hosting import HostedServer
+from dynamo_ray.actors.hosting.server_thread import HostedServer
 from dynamo_ray.core.coordination.fairness import FairQueue
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
 from dynamo_ray.core.messages.messages import Fetch, Mint
 from dynamo_ray.process import runtime
 from dynamo_ray.server.fail_stop import stop_if_invariant_failed
 from dynamo_ray.wire.keys import PEER
-from tests.actors.test_hosting import opener_of, wait_up
+from tests.actors.hosting.test_server_thread import opener_of, wait_up
 
 
 def break_invariant(*_: object) -> None:

@@ -92,4 +92,4 @@ def test_stored_number_of_machines_is_kept_until_following_is_switched_off(tmp_p
     stored = read_stored(folder)
     assert (stored.autoscaling.replace_after_s, stored.autoscaling.limit) == (300, 4)
     assert stored.avoid_spot and keep_following(folder, stored.config.cluster_id, 0)
-    assert not read_stored(folder).following.replace_after_s
+    assert not read_stored(folder).autoscaling.replace_after_s

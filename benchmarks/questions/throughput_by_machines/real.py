@@ -230,7 +230,7 @@ class Program:
 
     async def learn(self, view: View) -> None:
         self._server.learn(view)
-        gc.freeze()  # as in actors/hosting.py
+        gc.freeze()  # as in actors/hosting/server_thread.py
         gc.set_threshold(50_000, 20, 50)
 
     async def fill(self, view: View) -> None:

@@ -62,7 +62,7 @@ def measure(cluster: str, has_new_settings: bool) -> Parts:
 
 def grown(machines: int, zones: int) -> tuple[Ring, View, float]:
     """Return a cluster's ring and view, and the time that a poll spends on that view."""
-    from dynamo_ray.actors import briefing
+    from dynamo_ray.actors.calls import briefing
 
     whole = shape.config_of(machines, zones=zones)
     config = replace(whole, members=whole.members[:3])

@@ -15,7 +15,7 @@ from dynamo_ray.actors import fleet
 from dynamo_ray.actors.autoscaling import records
 from dynamo_ray.actors.fleet import NODE, ClusterInfo
 from dynamo_ray.actors.ray_cluster.presence import Presence, shutdowns
-from dynamo_ray.actors.rolling_restart import is_upgrading
+from dynamo_ray.actors.upgrading.rolling_restart import is_upgrading
 from dynamo_ray.core.autoscaling.autoscaler import (
     Autoscaler,
     AutoscalerEffect,

@@ -17,14 +17,15 @@ from typing import TYPE_CHECKING, Any
 import ray
 
 from dynamo_ray._compat import ray_internals
-from dynamo_ray.actors import fleet, placement, pool, scheduling
+from dynamo_ray.actors import fleet, pool
 from dynamo_ray.actors.autoscaling import records
 from dynamo_ray.actors.autoscaling.driver import NodeChanger
 from dynamo_ray.actors.fleet import COORDINATOR, NODE, ClusterInfo
 from dynamo_ray.actors.keeper import roster
 from dynamo_ray.actors.keeper.machine_requests import MachineRequests
 from dynamo_ray.actors.keeper.watch import Watch
-from dynamo_ray.actors.rolling_restart import is_upgrading
+from dynamo_ray.actors.ray_cluster import placement, scheduling
+from dynamo_ray.actors.upgrading.rolling_restart import is_upgrading
 from dynamo_ray.core.autoscaling.journal import Journal
 from dynamo_ray.core.keeper import repairs
 from dynamo_ray.core.keeper.absences import absences

@@ -12,7 +12,7 @@ from typing import Any
 import ray
 
 from dynamo_ray._compat import ray_internals
-from dynamo_ray.actors import placement, scheduling
+from dynamo_ray.actors.ray_cluster import placement, scheduling
 from dynamo_ray.core.membership.machines import RAY_MARKET
 
 NO_SPOT = {RAY_MARKET: "!in(spot,preemptible)"}

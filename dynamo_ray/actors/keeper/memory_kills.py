@@ -9,7 +9,7 @@ import os
 import threading
 import time
 
-from dynamo_ray.actors.hosting import HostedServer
+from dynamo_ray.actors.hosting.server_thread import HostedServer
 from dynamo_ray.actors.keeper import roster
 from dynamo_ray.core.keeper.restarts import may_load
 from dynamo_ray.process import memory

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 import msgpack
 
 from dynamo_ray._compat import ray_internals
-from dynamo_ray.actors import scheduling
+from dynamo_ray.actors.ray_cluster import scheduling
 from dynamo_ray.core.keeper.observation import Death
 from dynamo_ray.core.keeper.restarts import failures_after
 from dynamo_ray.errors import UnavailableError

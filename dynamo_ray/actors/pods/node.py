@@ -13,9 +13,9 @@ from typing import Any
 import ray
 
 from dynamo_ray._compat import ray_internals
-from dynamo_ray.actors.hosting import HostedServer
-from dynamo_ray.actors.placement import TASK_S
+from dynamo_ray.actors.hosting.server_thread import HostedServer
 from dynamo_ray.actors.pods import risks
+from dynamo_ray.actors.ray_cluster.placement import TASK_S
 from dynamo_ray.core.autoscaling.readiness import keeps_pod_ready
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.sites import SPILLING

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import ray
 
-from dynamo_ray.actors import placement, scheduling
-from dynamo_ray.actors.placement import TASK_S
+from dynamo_ray.actors.ray_cluster import placement, scheduling
+from dynamo_ray.actors.ray_cluster.placement import TASK_S
 from dynamo_ray.core.membership.machines import RAY_MARKET, is_spot
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.sites import UNKNOWN_ZONE

@@ -1,1 +1,1 @@
-"""The Ray cluster itself: starting one, choosing one, connecting, and listing its machines."""
+"""The Ray cluster itself: starting or choosing one, connecting, and placing actors on machines."""

@@ -6,7 +6,7 @@ import ray
 
 from dynamo_ray._compat import ray_internals
 from dynamo_ray.actors.ports import bind_error
-from dynamo_ray.actors.scheduling import HEAD
+from dynamo_ray.actors.ray_cluster.scheduling import HEAD
 from dynamo_ray.errors import DataDirectoryError
 
 

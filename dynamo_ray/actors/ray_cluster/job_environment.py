@@ -16,9 +16,9 @@ from importlib.util import find_spec
 
 import ray
 
-from dynamo_ray.actors import placement, scheduling
-from dynamo_ray.actors.actor_stub import MEMBERS
-from dynamo_ray.actors.replies import replies
+from dynamo_ray.actors.calls.replies import replies
+from dynamo_ray.actors.hosting.actor_stub import MEMBERS
+from dynamo_ray.actors.ray_cluster import placement, scheduling
 from dynamo_ray.core.release import VERSION
 
 INHERITED = {"env_vars", "config", "excludes", "_ray_commit"}

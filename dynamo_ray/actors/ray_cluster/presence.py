@@ -18,10 +18,17 @@ from typing import Any
 import ray
 
 from dynamo_ray._compat import ray_internals
-from dynamo_ray.actors import fleet, placement, scheduling
+from dynamo_ray.actors import fleet
 from dynamo_ray.actors.disk_names import name_prefix
 from dynamo_ray.actors.fleet import NODE, ClusterInfo
-from dynamo_ray.actors.placement import CONCURRENCY, CONNECT_S, HEAD, TASK_S, draining_nodes
+from dynamo_ray.actors.ray_cluster import placement, scheduling
+from dynamo_ray.actors.ray_cluster.placement import (
+    CONCURRENCY,
+    CONNECT_S,
+    HEAD,
+    TASK_S,
+    draining_nodes,
+)
 from dynamo_ray.core.autoscaling.checks import Shutdown
 from dynamo_ray.core.membership.machines import ADDRESS, MACHINE, Machine
 from dynamo_ray.core.membership.membership import View

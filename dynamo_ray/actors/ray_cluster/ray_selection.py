@@ -10,7 +10,7 @@ from contextlib import contextmanager, nullcontext
 from typing import Any
 
 from dynamo_ray._compat.ray_options import IMPLICIT, StartOptions
-from dynamo_ray.actors import identity
+from dynamo_ray.actors.calls import identity
 from dynamo_ray.actors.ray_cluster import joining, local_ray
 from dynamo_ray.actors.ray_cluster.process_state import check_process, is_connected, wanted_address
 from dynamo_ray.errors import BadRequestError, ClusterNotFoundError, WrongTypeError

@@ -18,7 +18,7 @@ from uuid import UUID
 import numpy as np
 import pyarrow as pa
 
-from dynamo_ray.actors.object_column import object_column, ragged_tensor_type, tensor_type
+from dynamo_ray.actors.ray_data.object_column import object_column, ragged_tensor_type, tensor_type
 from dynamo_ray.add_ons.rows import times
 from dynamo_ray.add_ons.rows.column_types import (
     BYTES,

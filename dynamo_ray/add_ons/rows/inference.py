@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from dynamo_ray.actors.object_column import object_column
+from dynamo_ray.actors.ray_data.object_column import object_column
 from dynamo_ray.add_ons.rows.arrays import MISMATCH, typed_array
 from dynamo_ray.add_ons.rows.column_types import (
     FLOATS,

@@ -2,8 +2,8 @@
 
 A member restarts with its original arguments, which include the settings. So to change
 settings, each member gets new ones. The allowed changes are in core/setting_changes.py. The rate
-limits change in place (actors/rate_limits.py). So does the memory limit, and in an outage, when no
-member may stop, so do the settings that errors advise to change (actors/live_settings.py).
+limits change in place (actors/ray_state/rate_limits.py). So does the memory limit, and in an outage, when no
+member may stop, so do the settings that errors advise to change (actors/ray_state/live_settings.py).
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from dynamo_ray import actors
-from dynamo_ray.actors import live_settings, rate_limits
+from dynamo_ray.actors.ray_state import live_settings, rate_limits
 from dynamo_ray.cluster.changing import upgrading
 from dynamo_ray.cluster.directory import (
     folders_of,
@@ -44,7 +44,7 @@ from dynamo_ray.errors.steps import note
 from dynamo_ray.profiles.files import CONFIG_FILE
 
 if TYPE_CHECKING:
-    from dynamo_ray.actors.rolling_restart import ObservedCluster
+    from dynamo_ray.actors.upgrading.rolling_restart import ObservedCluster
 
 ADOPT_POLL_S = 0.1
 ADOPT_S = 10.0

@@ -9,7 +9,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from dynamo_ray.actors import disk_names, placement, release_check
+from dynamo_ray.actors import disk_names
+from dynamo_ray.actors.ray_cluster import placement
+from dynamo_ray.actors.upgrading import release_check
 from dynamo_ray.cluster import directory
 from dynamo_ray.cluster.changing import upgrading
 from dynamo_ray.cluster.directory import StoredCluster

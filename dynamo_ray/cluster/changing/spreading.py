@@ -19,9 +19,12 @@ from dataclasses import asdict, replace
 from math import inf
 from pathlib import Path
 
-from dynamo_ray.actors import disk_names, fleet, placement, pool, pool_setting, rolling_restart
+from dynamo_ray.actors import disk_names, fleet, pool
 from dynamo_ray.actors.autoscaling.records import write_setting
-from dynamo_ray.actors.rolling_restart import ObservedCluster
+from dynamo_ray.actors.ray_cluster import placement
+from dynamo_ray.actors.ray_state import pool_setting
+from dynamo_ray.actors.upgrading import rolling_restart
+from dynamo_ray.actors.upgrading.rolling_restart import ObservedCluster
 from dynamo_ray.cluster import directory, node_changes
 from dynamo_ray.cluster.add_ons import PORTS
 from dynamo_ray.cluster.changing import node_plans, reconfiguring, spread_checks, upgrading

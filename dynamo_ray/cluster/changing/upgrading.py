@@ -42,7 +42,7 @@ from dynamo_ray.profiles.files import CONFIG_FILE, save_addresses
 from dynamo_ray.wire.tls.encryption import SECRET
 
 if TYPE_CHECKING:
-    from dynamo_ray.actors.rolling_restart import ObservedCluster
+    from dynamo_ray.actors.upgrading.rolling_restart import ObservedCluster
 
 # Builds with the same version number may differ in their features, so the level is compared too.
 RELEASE = VERSION, int(LATEST)

@@ -164,7 +164,7 @@ async def _session(arguments: ConnectArguments, location: Location, members_only
     if (arguments.coordination, arguments.transport) != ("server", "wire"):
         Choice(name, token=arguments.given_token).check_full_access(location.details["secrets"])
     if arguments.transport == "ray":
-        from dynamo_ray.actors.ray_channels import ray_channel, ray_channels
+        from dynamo_ray.actors.calls.ray_channels import ray_channel, ray_channels
 
         channels = ray_channels(name, location.cluster_id, own_name)
         opens = partial(ray_channel, name, cluster_id=location.cluster_id, own_name=own_name)

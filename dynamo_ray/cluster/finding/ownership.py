@@ -7,7 +7,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from dynamo_ray import actors
-from dynamo_ray.actors import identity
+from dynamo_ray.actors.calls import identity
 from dynamo_ray.actors.ray_cluster import ray_selection
 from dynamo_ray.actors.ray_cluster.process_state import is_connected
 from dynamo_ray.cluster import directory

@@ -10,18 +10,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from dynamo_ray.actors import (
-    current_secrets,
-    fleet,
-    live_settings,
-    placement,
-    pool,
-    pool_setting,
-    rate_limits,
-)
+from dynamo_ray.actors import fleet, pool
 from dynamo_ray.actors.keeper import roster
-from dynamo_ray.actors.ray_cluster import attaching, head
+from dynamo_ray.actors.ray_cluster import attaching, head, placement
 from dynamo_ray.actors.ray_cluster.signal_shield import uninterrupted
+from dynamo_ray.actors.ray_state import current_secrets, live_settings, pool_setting, rate_limits
 from dynamo_ray.cluster import directory
 from dynamo_ray.cluster.add_ons import PORTS
 from dynamo_ray.cluster.changing import autoscaling, spread_checks

@@ -14,8 +14,8 @@ from functools import partial
 from pathlib import Path
 
 from dynamo_ray import actors
-from dynamo_ray.actors import pool_setting
 from dynamo_ray.actors.ray_cluster import ray_selection
+from dynamo_ray.actors.ray_state import pool_setting
 from dynamo_ray.cluster import directory
 from dynamo_ray.cluster.add_ons import PORTS
 from dynamo_ray.cluster.changing import autoscaling

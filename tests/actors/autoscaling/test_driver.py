@@ -10,14 +10,15 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.actors import briefing, fleet, placement
+from dynamo_ray.actors import fleet
 from dynamo_ray.actors.autoscaling import driver
 from dynamo_ray.actors.autoscaling.driver import NodeChanger
 from dynamo_ray.actors.autoscaling.records import read_journal, write_journal, write_setting
+from dynamo_ray.actors.calls import briefing
 from dynamo_ray.actors.fleet import ClusterInfo
 from dynamo_ray.actors.keeper.loop import POLL_S, KeeperLoop
 from dynamo_ray.actors.keeper.roster import Entry
-from dynamo_ray.actors.ray_cluster import presence
+from dynamo_ray.actors.ray_cluster import placement, presence
 from dynamo_ray.admin.autoscaling_status import STALE, autoscaling_status
 from dynamo_ray.cluster.node_changes import _pick_machine
 from dynamo_ray.cluster.starting.preparing import check_start

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from dynamo_ray._compat import ray_internals
-from dynamo_ray.actors import fleet, placement
-from dynamo_ray.actors.ray_cluster import head
+from dynamo_ray.actors import fleet
+from dynamo_ray.actors.ray_cluster import head, placement
 from dynamo_ray.cluster.starting import launch, preparing
 from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.core.membership.membership import MemberRecord, View

@@ -189,7 +189,7 @@ def test_ray_address_local_starts_a_ray_that_contacts_no_other_machine(
 def test_read_dataset_starts_ray_if_the_ray_address_is_local(tmp_path: Path) -> None:
     pytest.importorskip("ray.data")
     program = (
-        f"{STAND_IN}from dynamo_ray.actors.datasets import dataset_of\n"
+        f"{STAND_IN}from dynamo_ray.actors.ray_data.datasets import dataset_of\n"
         "dataset_of(None, 1, None, None, False)"
     )
     assert output_of(program, tmp_path, RAY_ADDRESS="local") == "local _skip\n"

@@ -11,8 +11,9 @@ from types import SimpleNamespace
 import pytest
 
 import dynamo_ray
-from dynamo_ray.actors import fleet, placement, replies
-from dynamo_ray.actors.ray_cluster import attaching
+from dynamo_ray.actors import fleet
+from dynamo_ray.actors.calls import replies
+from dynamo_ray.actors.ray_cluster import attaching, placement
 from dynamo_ray.add_ons.redis import port_setting
 from dynamo_ray.add_ons.redis.admin import port_changes
 from dynamo_ray.cluster.directory import keep_encryption, redis_port_in, save_defaults

@@ -25,7 +25,7 @@ from ray.data.block import BlockAccessor
 from ray.data.extensions import ArrowTensorArray, ArrowVariableShapedTensorArray
 
 import dynamo_ray
-from dynamo_ray.actors.object_column import object_column
+from dynamo_ray.actors.ray_data.object_column import object_column
 from dynamo_ray.add_ons.keys import COLUMNS_PREFIX
 from dynamo_ray.add_ons.redis.logic.own_keys import is_own
 from dynamo_ray.add_ons.rows.instances import listed
@@ -112,7 +112,7 @@ def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Threaded]:
 
 @pytest.fixture
 def store(served: Threaded, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
-    module = "dynamo_ray.actors.datasets"
+    module = "dynamo_ray.actors.ray_data.datasets"
     monkeypatch.setattr(f"{module}.write_to", lambda data, write: map(write, data.tasks))
     monkeypatch.setattr(f"{module}.dataset_of", lambda read, n, *_: Blocks(read(range(n))))
     monkeypatch.setattr("dynamo_ray.cluster.dataset_reading.TABLE_ROWS", 1)

@@ -62,9 +62,9 @@ def test_logs_of_all_machines_are_merged_and_an_unresponsive_machine_is_reported
     ran(tmp_path / "b", "c1", 1, "before")
     monkeypatch.setenv("RAY_ADDRESS", "127.0.0.1:1")
     monkeypatch.setattr("dynamo_ray.actors.ray_cluster.attaching.attach_ray", lambda address: True)
-    monkeypatch.setattr("dynamo_ray.actors.placement.alive_ids", lambda: {*"1234"})
+    monkeypatch.setattr("dynamo_ray.actors.ray_cluster.placement.alive_ids", lambda: {*"1234"})
     monkeypatch.setattr(
-        "dynamo_ray.actors.placement.do_on_each",
+        "dynamo_ray.actors.ray_cluster.placement.do_on_each",
         lambda act, *args: [act(*args, str(tmp_path / machine)) for machine in "aab"],
     )
     done = dr("logs", "c1", "-c", "carts", "--json")
@@ -76,8 +76,8 @@ def test_logs_refuses_another_cluster_that_has_the_name(dr, at_home, monkeypatch
     save_profile(Profile("carts", "aa", [], "", ray_address="127.0.0.1:1"))
     monkeypatch.setenv("RAY_ADDRESS", "127.0.0.1:1")
     monkeypatch.setattr("dynamo_ray.actors.ray_cluster.attaching.attach_ray", lambda address: True)
-    monkeypatch.setattr("dynamo_ray.actors.placement.alive_ids", set)
-    monkeypatch.setattr("dynamo_ray.actors.placement.do_on_each", lambda *_: [])
+    monkeypatch.setattr("dynamo_ray.actors.ray_cluster.placement.alive_ids", set)
+    monkeypatch.setattr("dynamo_ray.actors.ray_cluster.placement.do_on_each", lambda *_: [])
     for ids, code in (({"aa"}, 3), (set(), 3), ({"bb"}, 8)):
         monkeypatch.setattr("dynamo_ray.actors.fleet.ids_on_roster", lambda _, ids=ids: ids)
         assert dr("logs", "n1", "-c", "carts").code == code

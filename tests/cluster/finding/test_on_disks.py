@@ -10,8 +10,8 @@ import pytest
 
 import dynamo_ray
 from dynamo_ray._compat import ray_internals
-from dynamo_ray.actors import copy_updates
 from dynamo_ray.actors.fleet import ClusterInfo
+from dynamo_ray.actors.ray_state import copy_updates
 from dynamo_ray.cluster import directory
 from dynamo_ray.cluster.finding import on_disks
 from dynamo_ray.cluster.starting import launch

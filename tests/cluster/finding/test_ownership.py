@@ -12,7 +12,8 @@ from ray import cloudpickle
 
 import dynamo_ray
 from dynamo_ray import Cluster, ClusterExistsError, ClusterNotFoundError
-from dynamo_ray.actors import fleet, ray_channels
+from dynamo_ray.actors import fleet
+from dynamo_ray.actors.calls import ray_channels
 from dynamo_ray.actors.ray_cluster import address_lookup, attaching, ray_selection
 from dynamo_ray.cluster import node_changes
 from dynamo_ray.cluster.finding import ownership, running

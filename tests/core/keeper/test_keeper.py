@@ -91,7 +91,7 @@ def test_missing_machines_are_requested_within_the_limit_and_only_by_the_leader(
         model.placement, model.machines, draining, model.statuses(), 300, **size
     )
     keeper.claim(Journal(1, "c1"), 0, HOMES)
-    seen = Observation(survey=survey(), is_autoscaling=True, following=ring)
+    seen = Observation(survey=survey(), is_autoscaling=True, autoscaling=ring)
     request = [RequestMachines(count)] * bool(count)
     assert [keeper.decide(seen, now, 0).actions for now in (0, 599, 601)] == [request, [], request]
     assert [keeper.decide(seen, now, 0).actions for now in (1800, 1802)] == [[], request]

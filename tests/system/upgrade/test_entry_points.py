@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 import dynamo_ray
-from dynamo_ray.actors import release_check
+from dynamo_ray.actors.upgrading import release_check
 from tests.support.loopback import Threaded
 from tests.system.upgrade.releases import COMMITS, HERE, release, sources
 

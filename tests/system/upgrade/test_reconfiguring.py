@@ -6,7 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from dynamo_ray.actors import placement, rolling_restart
+from dynamo_ray.actors.ray_cluster import placement
+from dynamo_ray.actors.upgrading import rolling_restart
 from dynamo_ray.cluster.changing import reconfiguring, upgrading
 from dynamo_ray.cluster.directory import read_stored
 from dynamo_ray.cluster.starting.preparing import create_or_read

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from dynamo_ray.actors import rolling_restart
 from dynamo_ray.actors.fleet import ClusterInfo
+from dynamo_ray.actors.upgrading import rolling_restart
 from dynamo_ray.cluster.changing import reconfiguring, upgrading
 from dynamo_ray.core.client.locality import Locality
 from dynamo_ray.core.membership.cluster_config import ClusterConfig

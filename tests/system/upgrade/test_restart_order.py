@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.actors import rolling_restart
 from dynamo_ray.actors.fleet import ClusterInfo
-from dynamo_ray.actors.rolling_restart import ObservedCluster
+from dynamo_ray.actors.upgrading import rolling_restart
+from dynamo_ray.actors.upgrading.rolling_restart import ObservedCluster
 from dynamo_ray.add_ons.redis import port_setting
 from dynamo_ray.cluster.changing import upgrading
 from dynamo_ray.core.membership.cluster_config import ClusterConfig

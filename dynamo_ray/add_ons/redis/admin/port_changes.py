@@ -157,8 +157,8 @@ def _check_members(view: View, described: Described) -> None:
 
 def _check_coordinators(cluster: str, port: int, described: Described) -> None:
     """Test `port` on each reachable coordinator host. Raise BadRequestError if none can bind it."""
+    from dynamo_ray.actors.calls.replies import replies
     from dynamo_ray.actors.ray_cluster import attaching
-    from dynamo_ray.actors.replies import replies
 
     calls = {
         host: handle.__ray_call__.remote(lambda _, *address: bind_error(*address), host, port)

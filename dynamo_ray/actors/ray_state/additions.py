@@ -7,8 +7,9 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from dynamo_ray.actors import fleet, scheduling
+from dynamo_ray.actors import fleet
 from dynamo_ray.actors.keeper import roster
+from dynamo_ray.actors.ray_cluster import scheduling
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import Placement
 

@@ -17,8 +17,8 @@ from typing import Any
 import msgpack
 import pytest
 
-from dynamo_ray.actors import hosting
-from dynamo_ray.actors.hosting import HostedServer
+from dynamo_ray.actors.hosting import server_thread
+from dynamo_ray.actors.hosting.server_thread import HostedServer
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
@@ -34,7 +34,7 @@ REQUEST = msgpack.packb((1, STATUS))
 
 @pytest.fixture
 def host(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., HostedServer]]:
-    monkeypatch.setattr(hosting, "RETRY_S", 0.02)
+    monkeypatch.setattr(server_thread, "RETRY_S", 0.02)
     instances: list[HostedServer] = []
 
     def make(opener: Any) -> HostedServer:
@@ -114,7 +114,7 @@ def test_closed_server_refuses_requests_at_once(
     hosted = host(opener_of(tmp_path, []))
     wait_up(hosted)
     hosted.close()
-    monkeypatch.setattr(hosting, "REQUEST_S", 0)  # so any wait raises TimeoutError
+    monkeypatch.setattr(server_thread, "REQUEST_S", 0)  # so any wait raises TimeoutError
     hosted.close(0)
     call, kind, code, _ = msgpack.unpackb(hosted.handle(REQUEST, "client"))
     assert (call, kind, code) == (1, Refused.KIND, Code.NOT_READY)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from dynamo_ray.actors import fleet
-from dynamo_ray.actors.replies import replies
+from dynamo_ray.actors.calls.replies import replies
 
 ANSWER_S = 5.0
 

@@ -13,7 +13,8 @@ from unittest.mock import Mock
 import pytest
 
 import dynamo_ray
-from dynamo_ray.actors import fleet, members, rejoining
+from dynamo_ray.actors import fleet, members
+from dynamo_ray.actors.hosting import rejoining
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, View
 from dynamo_ray.core.membership.ring import Member

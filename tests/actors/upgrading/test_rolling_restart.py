@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 
 import dynamo_ray
-from dynamo_ray.actors import fleet, rolling_restart
+from dynamo_ray.actors import fleet
+from dynamo_ray.actors.upgrading import rolling_restart
 from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.release import VERSION
 from tests.actors.test_redis_port import until

@@ -7,9 +7,9 @@ from types import SimpleNamespace
 import msgpack
 import pytest
 
-from dynamo_ray.actors import ray_channels
-from dynamo_ray.actors.hosting import _Caller
-from dynamo_ray.actors.ray_channels import RayChannel
+from dynamo_ray.actors.calls import ray_channels
+from dynamo_ray.actors.calls.ray_channels import RayChannel
+from dynamo_ray.actors.hosting.server_thread import _Caller
 from dynamo_ray.core.coordination.activity import ClientName
 from dynamo_ray.core.messages.encoding import to_fields
 from dynamo_ray.core.messages.kinds import NAME

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.actors import placement
-from dynamo_ray.actors.placement import machines, pinned, preferred
+from dynamo_ray.actors.ray_cluster import placement
+from dynamo_ray.actors.ray_cluster.placement import machines, pinned, preferred
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.settings import SettingsError
 

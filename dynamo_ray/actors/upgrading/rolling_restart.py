@@ -20,11 +20,14 @@ from typing import Any
 import ray
 
 from dynamo_ray._compat import ray_internals
-from dynamo_ray.actors import fleet, placement, pool, rate_limits, release_check, scheduling
+from dynamo_ray.actors import fleet, pool
+from dynamo_ray.actors.calls.replies import replies
 from dynamo_ray.actors.fleet import COORDINATOR, NODE, ClusterInfo
 from dynamo_ray.actors.keeper import roster
-from dynamo_ray.actors.replies import replies
-from dynamo_ray.actors.scheduling import NAMESPACE
+from dynamo_ray.actors.ray_cluster import placement, scheduling
+from dynamo_ray.actors.ray_cluster.scheduling import NAMESPACE
+from dynamo_ray.actors.ray_state import rate_limits
+from dynamo_ray.actors.upgrading import release_check
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.machines import MACHINE
 from dynamo_ray.core.membership.pool import Scaling, serving

@@ -12,7 +12,8 @@ from time import sleep
 
 import ray
 
-from dynamo_ray.actors import fleet, scheduling
+from dynamo_ray.actors import fleet
+from dynamo_ray.actors.ray_cluster import scheduling
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View

@@ -29,11 +29,11 @@ import ray
 
 from dynamo_ray._compat import ray_internals
 from dynamo_ray._compat.ray_internals import FALLBACK_STRATEGY, ActorRecord, has
-from dynamo_ray.actors import disk_names, scheduling
-from dynamo_ray.actors.ray_cluster import head
-from dynamo_ray.actors.replies import replies
-from dynamo_ray.actors.scheduling import HEAD as HEAD
-from dynamo_ray.actors.scheduling import NEAR, NODE_ID, Where
+from dynamo_ray.actors import disk_names
+from dynamo_ray.actors.calls.replies import replies
+from dynamo_ray.actors.ray_cluster import head, scheduling
+from dynamo_ray.actors.ray_cluster.scheduling import HEAD as HEAD
+from dynamo_ray.actors.ray_cluster.scheduling import NEAR, NODE_ID, Where
 from dynamo_ray.core.membership.machines import (
     MACHINE,
     Disk,

@@ -13,9 +13,9 @@ from typing import Any
 import msgpack
 import ray
 
-from dynamo_ray.actors import identity
+from dynamo_ray.actors.calls import identity
+from dynamo_ray.actors.calls.replies import replies
 from dynamo_ray.actors.fleet import COORDINATOR, check_identity, find, member_names, members
-from dynamo_ray.actors.replies import replies
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.coordination.activity import ClientName
 from dynamo_ray.core.membership.membership import MemberRecord

@@ -1,0 +1,1 @@
+"""Calls to the members through Ray, for commands, keepers and clients."""

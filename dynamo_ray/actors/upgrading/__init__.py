@@ -1,0 +1,1 @@
+"""The Ray side of rolling upgrades, and of other changes that restart the members in turn."""
