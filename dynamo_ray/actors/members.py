@@ -84,13 +84,13 @@ def current_view(cluster: str, me: str = "") -> View | None:
     """
 
     def ask(role: str) -> dict[tuple[str, str], Any]:
-        names = [name for name in fleet.member_names(cluster, role) if name != me]
+        names = [name for name in fleet.registry.member_names(cluster, role) if name != me]
         calls = dict.fromkeys((role, one) for one in random.sample(names, min(len(names), VIEWS)))
         for member in calls:
             with suppress(
                 ClusterNotFoundError
             ):  # it is about to be restarted, and counts as silent
-                calls[member] = fleet.find(cluster, *member).introduce.remote()
+                calls[member] = fleet.registry.find(cluster, *member).introduce.remote()
         return calls
 
     with suppress(ray.exceptions.RayError, ClusterNotFoundError, ValueError, KeyError):
@@ -99,7 +99,7 @@ def current_view(cluster: str, me: str = "") -> View | None:
         answers = replies({one: call for one, call in calls.items() if call is not None}, ANSWER_S)
         is_current = any(one.get("is_current", True) for one in answers.values())
         if is_current or nodes.keys() <= answers.keys():
-            return fleet.merged(View(), answers.values())
+            return fleet.polling.merged(View(), answers.values())
     return None
 
 
@@ -248,7 +248,9 @@ class MemberActor:
                 *self._keeper.notices,
                 *interpreter.advice(),
             ]
-            self._keeper.on_serving(server, fleet.info_from(self.founding), self._changes_nodes)
+            self._keeper.on_serving(
+                server, fleet.cluster_info.info_from(self.founding), self._changes_nodes
+            )
         return server
 
     def _give_way(self, error: Exception) -> None:
@@ -256,16 +258,20 @@ class MemberActor:
 
         Its nodes would otherwise take each directory back as soon as the other run lets go of it.
         """
-        if fleet.info_from(self.founding).has_machines:  # the holder may be this node's predecessor
+        if fleet.cluster_info.info_from(
+            self.founding
+        ).has_machines:  # the holder may be this node's predecessor
             return
-        nodes = fleet.describe(fleet.members(self.config.name, fleet.NODE), ANSWER_S).values()
+        nodes = fleet.polling.describe(
+            fleet.registry.members(self.config.name, fleet.NODE), ANSWER_S
+        ).values()
         if not any(one["state"] in fleet.SERVING for one in nodes):  # or it is an offline command
             self._end_cluster(str(error))
 
     def _end_cluster(self, why: str) -> None:
         _log.warning("the cluster stops on this machine, because %s", why)
-        fleet.end_all(self.config.name, but=self.name)
-        fleet.end_own_actor()
+        fleet.stopping.end_all(self.config.name, but=self.name)
+        fleet.stopping.end_own_actor()
 
     def _ask_ray_soon(self, server: MemberServer) -> None:
         """Get the members' records through Ray, since gossip may have no way to bring them."""

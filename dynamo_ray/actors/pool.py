@@ -45,27 +45,29 @@ def begin(
     handles: dict[str, Any] = {}
     others = {}
     try:
-        named = fleet.known_machines(info)
+        named = fleet.cluster_info.known_machines(info)
         host = "" if named or info.spread_dir else host
         for name, home in homes.items():
             try:
-                handles[name] = fleet.create_coordinator(info, name, named, host, home)
+                handles[name] = fleet.creating.create_coordinator(info, name, named, host, home)
             except ClusterExistsError:
                 if not exist_ok:
                     raise
-                others[name] = fleet.find(info.config.name, COORDINATOR, name)
-        statuses = fleet.wait_until_up(handles | others)
+                others[name] = fleet.registry.find(info.config.name, COORDINATOR, name)
+        statuses = fleet.polling.wait_until_up(handles | others)
     except BaseException:
-        fleet.end(info.config.name, *handles)
+        fleet.stopping.end(info.config.name, *handles)
         raise
     for name in homes:
         _log.info("%s is up at %s", name, statuses[name]["address"])
-    return list(handles.values()), fleet.merged(info.view, statuses.values())
+    return list(handles.values()), fleet.polling.merged(info.view, statuses.values())
 
 
 def plan(info: ClusterInfo, wanted: Sequence[str]) -> Scaling:
-    described = fleet.brief(fleet.members(info.config.name, COORDINATOR), info.view, ANSWER_S)
-    states = dict.fromkeys(fleet.member_names(info.config.name, COORDINATOR), "down")
+    described = fleet.polling.brief(
+        fleet.registry.members(info.config.name, COORDINATOR), info.view, ANSWER_S
+    )
+    states = dict.fromkeys(fleet.registry.member_names(info.config.name, COORDINATOR), "down")
     return scaling_to(tuple(wanted), states | {c: one["state"] for c, one in described.items()})
 
 
@@ -75,10 +77,10 @@ def reconcile(cluster: str) -> ClusterInfo | None:
     Returns the updated ClusterInfo, or None if the number is fixed. It is safe to interrupt and to
     repeat. Raises UnavailableError if a coordinator cannot start.
     """
-    if not pool_setting.is_automatic(fleet.locate(cluster).config.cluster_id):
+    if not pool_setting.is_automatic(fleet.lookup.locate(cluster).config.cluster_id):
         return None
-    info, _ = fleet.survey(cluster)
-    change = plan(info, [*fleet.default_homes(info)])
+    info, _ = fleet.lookup.survey(cluster)
+    change = plan(info, [*fleet.cluster_info.default_homes(info)])
     change = replace(change, ends=tuple(one for one in change.ends if one != TEMP_COORDINATOR))
     if change.starts or change.ends or {one.name for one in serving(info.view)} - {*change.wanted}:
         with suppress(ClusterExistsError):  # another process scales the pool, perhaps otherwise
@@ -92,31 +94,31 @@ def scale(place: ClusterInfo, change: Scaling, host: str, exist_ok: bool = True)
         roster.forget_restart(cluster, name)  # or the next rolling restart would bring it back
     _stop_coordinators(cluster, [name for name in change.ends if name in change.starts])
     if change.starts:
-        homes = fleet.coordinator_homes(place)
+        homes = fleet.cluster_info.coordinator_homes(place)
         _, view = begin(
             place, {name: homes.get(name, "") for name in change.starts}, host, exist_ok
         )
         steps.note("started coordinator", *change.starts)
-        fleet.publish(cluster, view)
+        fleet.announcing.publish(cluster, view)
     # Taken now, so that a coordinator started after this overrides its final record.
     leaving_ms = time.time_ns() // 1_000_000
     _stop_coordinators(cluster, [name for name in change.ends if name not in change.starts])
-    members = fleet.members(cluster)
-    view = fleet.merged(view, fleet.brief(members, view, ANSWER_S).values())
+    members = fleet.registry.members(cluster)
+    view = fleet.polling.merged(view, fleet.polling.brief(members, view, ANSWER_S).values())
     # Another command may have started a coordinator meanwhile.
     staying = {*change.wanted, *(members.keys() - change.ends)}
     view = with_leave_records(view, staying, leaving_ms)
-    fleet.send_view(list(members.values()), view)
+    fleet.announcing.send_view(list(members.values()), view)
     return replace(place, view=view)
 
 
 def _stop_coordinators(cluster: str, names: Collection[str]) -> None:
-    members = fleet.members(cluster, COORDINATOR)
+    members = fleet.registry.members(cluster, COORDINATOR)
     calls = {name: members[name].leave.remote(LEAVE_S) for name in names if name in members}
     left = replies(calls, LEAVE_S + ANSWER_S)
     for name in calls:
         how = "has left" if name in left else "does not answer and will be killed"
         _log.info("%s %s", name, how)
-    fleet.remove(cluster, COORDINATOR, names)
+    fleet.stopping.remove(cluster, COORDINATOR, names)
     if names:
         steps.note("stopped coordinator", *names)

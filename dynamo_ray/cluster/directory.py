@@ -299,7 +299,7 @@ def folders_of(cluster: str, statuses: Mapping[str, Mapping[str, Any]]) -> set[P
     """Return the cluster's data directory paths, from the nodes' statuses and the local profile."""
     profile = load_profile(cluster)
     saved = [Path(profile.data_dir)] if profile and profile.data_dir else []
-    return {*actors.fleet.data_dirs(statuses), *saved}
+    return {*actors.fleet.polling.data_dirs(statuses), *saved}
 
 
 def _keep(folder: Path, cluster_id: bytes, **defaults: Any) -> bool:

@@ -203,14 +203,16 @@ class Cluster(NodeChanges, ClusterAddOns):
                 f"timeout_s is {timeout_s:g}; it must be above 0 and at most 86400"
             )
         with acting_on(self.config):
-            known = actors.fleet.member_names(self.name, actors.fleet.NODE)
+            known = actors.fleet.registry.member_names(self.name, actors.fleet.NODE)
             for name in wanted:
                 if name not in known:
                     raise BadRequestError(
                         f"cluster {self.name!r} has no node {name!r}; its nodes are"
                         f" {', '.join(known)}"
                     )
-            return actors.fleet.snapshot(self.name, known if nodes is None else wanted, timeout_s)
+            return actors.fleet.node_calls.snapshot(
+                self.name, known if nodes is None else wanted, timeout_s
+            )
 
     def scale_coordinators(
         self, count: int | str, *, host: str | None = None, dry_run: bool = False
@@ -231,13 +233,15 @@ class Cluster(NodeChanges, ClusterAddOns):
         names = () if isinstance(count, str) and count == AUTO else coordinator_pool(count)
         dry_run = bool_of("dry_run", dry_run)
         with acting_on(self.config):
-            place = actors.fleet.locate(self.name)
-            plan = actors.pool.plan(place, names or [*actors.fleet.default_homes(place)])
+            place = actors.fleet.lookup.locate(self.name)
+            plan = actors.pool.plan(
+                place, names or [*actors.fleet.cluster_info.default_homes(place)]
+            )
             if dry_run:
                 return plan
             check_no_host(host, place.has_machines)
             if not serving(place.view):  # its first start may have been interrupted
-                folders = directory.folders_of(self.name, actors.fleet.survey(self.name)[1])
+                folders = directory.folders_of(self.name, actors.fleet.lookup.survey(self.name)[1])
                 directory.note_in_use(folders, place.config.cluster_id)
             pool_setting.set_automatic(place.config.cluster_id, place.has_machines and not names)
             if place.has_machines:
@@ -279,7 +283,7 @@ class Cluster(NodeChanges, ClusterAddOns):
         own_id = self.config.cluster_id.hex()
         with acting_on(self.config):
             self._check_runs_in_this_ray()
-            actors.fleet.end_all(self.name)
+            actors.fleet.stopping.end_all(self.name)
         # The profile may be that of a cluster with the same name in another Ray cluster, or of
         # a machine that took over the directory while this one was paused.
         saved = next(files.load_all(self.name), None)
@@ -287,7 +291,7 @@ class Cluster(NodeChanges, ClusterAddOns):
         if is_own and not (is_out_of_reach(self.name) and other_machine(self.name)):
             files.remove_profile(self.name, ray_goes_on=True)
         self._is_stopped = True
-        if actors.fleet.clusters():
+        if actors.fleet.registry.clusters():
             return
         if self._owns_ray:
             attaching.detach_ray()
@@ -301,7 +305,7 @@ class Cluster(NodeChanges, ClusterAddOns):
         saved = next(files.load_all(self.name), None)
         if not saved or saved.cluster_id != self.config.cluster_id.hex() or not saved.addresses:
             return
-        if self.name in actors.fleet.clusters():
+        if self.name in actors.fleet.registry.clusters():
             return
         if saved.ray_address != (joined := attaching.ray_address()) and in_ray.is_answering(saved):
             raise ClusterNotFoundError(
@@ -336,5 +340,5 @@ def internals(name: str, ray_address: str | None = None) -> ClusterInternals:
     from dynamo_ray.actors.ray_cluster import attaching
 
     attaching.attach_ray(ray_address)
-    place = actors.fleet.locate(name)
+    place = actors.fleet.lookup.locate(name)
     return ClusterInternals(place.config, place.view, place.secrets)

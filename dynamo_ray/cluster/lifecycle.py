@@ -234,7 +234,7 @@ def _start(
     plan = plan_start(request, running)
     if plan.clears:
         _log.warning("ending what is left of the last run of cluster %r", name)
-        actors.fleet.end_remains(name)
+        actors.fleet.stopping.end_remains(name)
         steps.note("ended the remains of the last run")
         plan = plan_start(request, running)
     if plan.clears:

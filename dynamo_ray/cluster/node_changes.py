@@ -90,7 +90,7 @@ class SentCounter:
 
 def observe(name: str) -> tuple[Placement, Transfers, dict[str, dict[str, Any]]]:
     """Query the cluster `name`; return (replica placement, transfer progress, node statuses)."""
-    place, described = actors.fleet.survey(name)
+    place, described = actors.fleet.lookup.survey(name)
     placement = placed(place.config, place.view)
     giving = {node: one["handover"] for node, one in described.items() if "handover" in one}
     moving = {node: one for node, one in giving.items() if one["left"] or one["step"]}
@@ -110,7 +110,9 @@ def commit(name: str, forced: bool = False, known: Plan | None = None) -> int:
     if plan.moves:
         # The timestamp orders concurrent commands, as far as system clocks agree.
         stamp = (time.time_ns() // 1_000_000).to_bytes(6, "big") + os.urandom(8)
-        actors.fleet.publish(name, placement.with_transfer_requests(plan.targets.items(), stamp))
+        actors.fleet.announcing.publish(
+            name, placement.with_transfer_requests(plan.targets.items(), stamp)
+        )
         steps.note("began to move data")
     return len(plan.moves)
 
@@ -188,7 +190,7 @@ def site_for(
     else:
         zone = node_plans.check_zone(placement.ring, zone)
     machine = home.name if home else ""
-    folder = actors.fleet.dir_for_new_node(name, machine, placement.view, described)
+    folder = actors.fleet.node_calls.dir_for_new_node(name, machine, placement.view, described)
     node = node_plans.name_for(node, placement, actors.placement.do_on(machine, names_in, folder))
     member = node_plans.new_member(node, zone, weight, machine)
     return NodeSite(member, str(folder / node), home, given)
@@ -215,7 +217,7 @@ def _pick_machine(placement: Placement, replaced: Member | None) -> Machine | No
         raise BadRequestError(unfinished_spread(placement.config.name))
     lost = replaced.machine if replaced else None
     staying = [member for member in placement.ring.members if member.machine != lost]
-    present = presence.machines_for_node(actors.fleet.locate(placement.config.name), staying)
+    present = presence.machines_for_node(actors.fleet.lookup.locate(placement.config.name), staying)
     if any(one.is_spot for one in present) and autoscaling.current(placement.config).avoid_spot:
         present = [one for one in present if one.name in used or not one.is_spot]
     if not present:
@@ -240,9 +242,9 @@ def join(
     plan = _plan(name, node_plans.add_planner(site.member), forced)
     _name_disk(site)
     if site.is_repeated:  # finds the Ray node to pin the actor to
-        actors.fleet.known_machines(actors.fleet.locate(name))
+        actors.fleet.cluster_info.known_machines(actors.fleet.lookup.locate(name))
     with actors.additions.noted(name, site.given, site.member, site.folder):
-        actors.fleet.join(name, site.member, site.folder, View(), site.is_repeated)
+        actors.fleet.node_calls.join(name, site.member, site.folder, View(), site.is_repeated)
         steps.note("added node", site.member.name)
         others = [one for one in plan.after.members if one.node != site.member.node]
         autoscaling.on_resize(name, others, plan.after.members)
@@ -277,11 +279,13 @@ def replace(
     (gone,) = plan.dead
     member = member_of(plan.after, site.member.name)
     _name_disk(site)
-    actors.fleet.end(name, old)
+    actors.fleet.stopping.end(name, old)
     steps.note("stopped", old)
-    actors.fleet.join(name, member, site.folder, View(removals={gone: member.node}))
+    actors.fleet.node_calls.join(name, member, site.folder, View(removals={gone: member.node}))
     steps.note(f"replaced {old} by {member.name}")
-    actors.fleet.end(name, old)  # the keeper may have recreated it while it was in the ring
+    actors.fleet.stopping.end(
+        name, old
+    )  # the keeper may have recreated it while it was in the ring
     _adjust_pool(name)
 
     if forced and (needed := _absent_sources(name, member)):
@@ -298,7 +302,9 @@ def replace(
 
     _wait_while(remaining, timeout_s)
     placement, _, described = observe(name)
-    actors.fleet.publish(name, placement.view)  # so that every member knows the current nodes
+    actors.fleet.announcing.publish(
+        name, placement.view
+    )  # so that every member knows the current nodes
     # Moves to or from a node that is down would not finish. Its own replacement makes them.
     names = [one.name for one in placement.ring.members]
     away = sorted(one for one in names if described.get(one, {}).get("state") != "up")
@@ -451,7 +457,7 @@ class NodeChanges:
         plan = _plan(self.name, node_plans.weight_planner(name, weight), force)
         if text := node_plans.spread_warning(plan):
             warnings.warn(text, RuntimeWarning, stacklevel=3)
-        actors.fleet.set_weight(self.name, name, weight)
+        actors.fleet.node_calls.set_weight(self.name, name, weight)
         settle(self.name, timeout_s, moved, force)
         # Concurrent drains can each pass their check, and then no plan moves anything.
         placement = observe(self.name)[0]
@@ -498,10 +504,10 @@ class NodeChanges:
             autoscaling.on_resize(self.name, nodes, [one for one in nodes if one.name != name])
             # Send the whole view, because only the leaving node may know its slots' new owners yet.
             end = removal_by_operator(member_of(placement.ring, name))
-            actors.fleet.publish(self.name, placement.learn(end).view)
+            actors.fleet.announcing.publish(self.name, placement.learn(end).view)
             steps.note("removed node", name)
             time.sleep(1.0)  # let the node redirect late requests to the new owners
-            actors.fleet.end(self.name, name)
+            actors.fleet.stopping.end(self.name, name)
             _adjust_pool(self.name)
 
     def replace_node(
@@ -543,7 +549,7 @@ class NodeChanges:
 
             for node, status in observe(self.name)[2].items():
                 if status["state"] == "removed":
-                    actors.fleet.end(self.name, node)
+                    actors.fleet.stopping.end(self.name, node)
 
     def upgrade(
         self,
@@ -634,5 +640,5 @@ class NodeChanges:
             plan = reconfiguring.change(self.name, given, force, dry_run, wait_s)
             if node_memory and not dry_run:
                 self.node_memory = node_memory
-            self.config = rate_limits.applied_to(actors.fleet.locate(self.name).config)
+            self.config = rate_limits.applied_to(actors.fleet.lookup.locate(self.name).config)
         return plan

@@ -78,13 +78,13 @@ def _save_token(config: ClusterConfig, secret: bytes) -> str:
 
 
 def _current(config: ClusterConfig) -> list[bytes]:
-    place = actors.fleet.locate(config.name)
+    place = actors.fleet.lookup.locate(config.name)
     return current_secrets.read(config.cluster_id) or place.secrets
 
 
 def _hand_out(config: ClusterConfig, secrets: list[bytes]) -> None:
     # The file comes first, so that a stop neither loses a new token nor revives an old one.
-    folders = folders_of(config.name, actors.fleet.survey(config.name)[1])
+    folders = folders_of(config.name, actors.fleet.lookup.survey(config.name)[1])
     if why := save_anywhere(folders, keep_secrets, config.cluster_id, secrets):
         raise DataDirectoryError(
             f"the change of the secret stopped because {CONFIG_FILE} could not be saved ({why});"
@@ -92,7 +92,7 @@ def _hand_out(config: ClusterConfig, secrets: list[bytes]) -> None:
         )
     note("saved the new secret" if secrets[1:] else "deleted the old secret")
     current_secrets.write(config.cluster_id, secrets)
-    actors.fleet.announce_settings(config.name)
+    actors.fleet.announcing.announce_settings(config.name)
     _wait_for_members(config, secrets)
 
 

@@ -104,7 +104,7 @@ class SimRay:
         self._update_processes()
 
     def stop(self, rounds: int = STOP_ROUNDS) -> None:
-        """Begin the steps of `fleet.end_all`."""
+        """Begin the steps of `fleet.stopping.end_all`."""
         self._take_steps(self._stop(rounds), lambda: True)
 
     def _stop(self, rounds: int) -> Iterator[float]:

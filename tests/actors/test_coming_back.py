@@ -27,14 +27,14 @@ START = f"start {NAME} --nodes 3 --coordinators 2 --partitions 4"
 def home(ray_here, tmp_path, monkeypatch):
     monkeypatch.setenv("DYNAMO_RAY_HOME", str(tmp_path))
     yield tmp_path
-    fleet.end_remains(NAME)
+    fleet.stopping.end_remains(NAME)
 
 
 def start(nodes=3, coordinators=2):
     cluster = dynamo_ray.start(NAME, nodes=nodes, coordinators=coordinators, partitions=4)
     with cluster.connect() as client:
         client.put("cart", b"milk")
-    wait(lambda: "" in fleet.actor_names(NAME), 60, "the keeper actor", 0.1)
+    wait(lambda: "" in fleet.registry.actor_names(NAME), 60, "the keeper actor", 0.1)
     return cluster
 
 
@@ -50,7 +50,8 @@ def check_serves(cart=b"milk"):
 
 def pids():
     return {
-        name: ray.get(one.pid.remote(), timeout=60) for name, one in fleet.members(NAME).items()
+        name: ray.get(one.pid.remote(), timeout=60)
+        for name, one in fleet.registry.members(NAME).items()
     }
 
 
@@ -61,7 +62,7 @@ def test_start_replaces_members_that_nobody_restarts_and_a_stop_outlasts_restart
     ray.kill(ray.get_actor(f"{NAME}/keeper", "dynamo_ray"))
     for pid in members:
         os.kill(pid, signal.SIGKILL)
-    wait(lambda: not fleet.actor_names(NAME), 60, "the actors' end", 0.1)
+    wait(lambda: not fleet.registry.actor_names(NAME), 60, "the actors' end", 0.1)
     with pytest.raises(dynamo_ray.ClusterExistsError, match=f"dynamo-ray stop {NAME}"):
         dynamo_ray.delete_cluster(NAME)
     dynamo_ray.start(NAME, coordinators=1)
@@ -69,8 +70,8 @@ def test_start_replaces_members_that_nobody_restarts_and_a_stop_outlasts_restart
 
     stop_marks.write(home / "data" / NAME)  # as `stop` does while Ray's head is down
     os.kill(pids()["n1"], signal.SIGKILL)
-    wait(lambda: not fleet.actor_names(NAME), 60, "the cluster's end", 0.1)
-    assert NAME not in fleet.clusters()
+    wait(lambda: not fleet.registry.actor_names(NAME), 60, "the cluster's end", 0.1)
+    assert NAME not in fleet.registry.clusters()
 
 
 @pytest.mark.slow
@@ -85,7 +86,7 @@ def test_status_names_the_command_that_brings_back_a_frozen_or_ended_member():
     assert reconfiguring.restart(NAME, ["n2"], False, 120).members == ("n2",)
     assert pids()["n2"] != pid and not Path(f"/proc/{pid}/fd/0").exists()
     check_serves()
-    ray.kill(fleet.find(NAME, fleet.NODE, "n3"))
+    ray.kill(fleet.registry.find(NAME, fleet.NODE, "n3"))
     wait(lambda: advises("n3"), 60, "the advice", 5)
     reconfiguring.restart(NAME, ["n3"], False, 120)
     check_serves()
@@ -125,11 +126,11 @@ def test_first_start_stop_and_deletion_finish_when_they_are_repeated(home, part)
         was_cut = cuts(START, step)
         check_serves(None)
         was_cut |= cuts(f"stop {NAME} --yes", step)
-        wait(lambda: not fleet.actor_names(NAME), 30, "the actors' end", 0.1)
+        wait(lambda: not fleet.registry.actor_names(NAME), 30, "the actors' end", 0.1)
         if command(f"delete-cluster {NAME} --yes", step) is None:
             was_cut = True
             command(f"delete-cluster {NAME} --yes")
-        assert NAME not in fleet.clusters() and not (home / "data" / NAME).exists()
+        assert NAME not in fleet.registry.clusters() and not (home / "data" / NAME).exists()
         if not was_cut:
             break
 
@@ -149,6 +150,6 @@ def test_change_finishes_when_it_is_repeated(line, part):
         elif "node" in line:
             owners = {one.name: one.state for one in cluster.status().nodes}
             assert owners[f"x{number}"] == "up" and len(owners) == number + 1
-        assert fleet.member_names(NAME, fleet.COORDINATOR) == ["c1", "c2"]
+        assert fleet.registry.member_names(NAME, fleet.COORDINATOR) == ["c1", "c2"]
         if not was_cut:
             break

@@ -28,7 +28,7 @@ dynamo_ray.start({NAME!r}, **{SHAPE!r})
 def folder(ray_here, tmp_path, monkeypatch):
     monkeypatch.setenv("DYNAMO_RAY_HOME", str(tmp_path))
     yield tmp_path / "data" / NAME
-    fleet.end_remains(NAME)
+    fleet.stopping.end_remains(NAME)
 
 
 def interrupt_first_start():

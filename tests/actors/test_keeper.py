@@ -48,7 +48,7 @@ def test_cluster_from_a_full_placement_group_outlives_it_and_the_death_of_all_it
         wait(lambda: names() == {*ACTORS}, 60, "the keeper actor", 0.1)
         for pid in [ask(name, os.getpid) for name in reversed(ACTORS)]:
             os.kill(pid, signal.SIGKILL)
-        assert "kept" in fleet.clusters()
+        assert "kept" in fleet.registry.clusters()
 
         def is_back():
             with suppress(dynamo_ray.DynamoError):

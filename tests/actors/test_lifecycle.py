@@ -42,8 +42,10 @@ def pids(cluster: dynamo_ray.Cluster) -> dict[str, int]:
 
     found = {}
     for role in (fleet.NODE, fleet.COORDINATOR):
-        for name in fleet.member_names(cluster.name, role):
-            found[name] = ray.get(fleet.find(cluster.name, role, name).pid.remote(), timeout=20)
+        for name in fleet.registry.member_names(cluster.name, role):
+            found[name] = ray.get(
+                fleet.registry.find(cluster.name, role, name).pid.remote(), timeout=20
+            )
     return found
 
 
@@ -154,7 +156,7 @@ def test_a_directory_of_another_cluster_is_refused(whole: dynamo_ray.Cluster) ->
         dynamo_ray.start("other", data_dir=whole.data_dir)
     from dynamo_ray.actors import fleet
 
-    assert "other" not in fleet.clusters()
+    assert "other" not in fleet.registry.clusters()
 
 
 def test_invalid_settings_are_refused(ray_here: Any, tmp_path: Path) -> None:
@@ -193,7 +195,7 @@ def test_node_that_is_repeatedly_killed_at_startup_backs_off_before_restarting(
 
     def described() -> dict[str, Any]:
         try:
-            node = fleet.find(cluster.name, fleet.NODE, "n5")
+            node = fleet.registry.find(cluster.name, fleet.NODE, "n5")
             return dict(ray.get(node.describe.remote(), timeout=20))
         except (ray.exceptions.RayError, dynamo_ray.ClusterNotFoundError):
             return {"state": "none", "pid": 0}
@@ -217,10 +219,10 @@ def test_a_whole_cluster_stops_and_starts_again(cluster: dynamo_ray.Cluster) -> 
     """A stop ends all processes. A restart keeps the data and forgets stale coordinators."""
     from dynamo_ray.actors import fleet
 
-    key, place = fresh(), fleet.locate(cluster.name)
+    key, place = fresh(), fleet.lookup.locate(cluster.name)
     larger = [replace(record, name="c9") for record in place.view.coordinators()[:1]]
-    node = fleet.find(cluster.name, fleet.NODE, "n1")
-    fleet.send_view([node], place.view.with_records(larger))
+    node = fleet.registry.find(cluster.name, fleet.NODE, "n1")
+    fleet.announcing.send_view([node], place.view.with_records(larger))
     with cluster.connect() as client:
         done = client.put(key, b"kept", w=3)
     before = pids(cluster)

@@ -132,7 +132,7 @@ def say(text):
 
 from dynamo_ray.actors import fleet
 cluster.scale_coordinators(2)  # c2 belongs to this driver's job
-member = fleet.find("shop", "coordinator", "c2")
+member = fleet.registry.find("shop", "coordinator", "c2")
 ray.get(member.__ray_call__.remote(lambda _: say("of a member")))
 for turn in ("first", "second"):  # by the second, Ray has read the member's log too
     ray.get(ray.remote(lambda: say(f"{os.environ['WORD']}, {turn}")).remote())
@@ -170,10 +170,10 @@ from dynamo_ray.actors import fleet
 
 cluster = dynamo_ray.attach("shop")
 old, deadline = cluster.kill_node("n2"), time.monotonic() + 60
-while fleet.describe(fleet.members("shop"), 5).get("n2", {}).get("pid", old) == old:
+while fleet.polling.describe(fleet.registry.members("shop"), 5).get("n2", {}).get("pid", old) == old:
     assert time.monotonic() < deadline
     time.sleep(0.1)
-print(ray.get(fleet.find("shop", "node", "n2").__ray_call__.remote(lambda _: os.getcwd())))
+print(ray.get(fleet.registry.find("shop", "node", "n2").__ray_call__.remote(lambda _: os.getcwd())))
 """
 
 
@@ -220,7 +220,7 @@ pathlib.Path("release").mkdir()
 pathlib.Path("release/mark").touch()
 job_environment.VERSION = "99.0"
 dynamo_ray.attach("shop", runtime_env={"working_dir": "release"}).scale_coordinators(3)
-member = fleet.find("shop", "coordinator", "c3")
+member = fleet.registry.find("shop", "coordinator", "c3")
 assert ray.get(member.__ray_call__.remote(lambda _: os.path.exists("mark")))
 """
 

@@ -61,35 +61,35 @@ class Actors:
 @pytest.fixture
 def actors(monkeypatch: pytest.MonkeyPatch) -> Actors:
     fake = Actors(set())
-    monkeypatch.setattr(fleet, "ray", fake)
-    monkeypatch.setattr(fleet, "result_of", fake.get)
-    monkeypatch.setattr(fleet, "time", fake)
+    monkeypatch.setattr(fleet.lookup, "ray", fake)
+    monkeypatch.setattr(fleet.lookup, "result_of", fake.get)
+    monkeypatch.setattr(fleet.lookup, "time", fake)
     monkeypatch.setattr(address_lookup, "attach_to_ray_of", lambda *_: None)
-    monkeypatch.setattr(fleet, "find", fake.find)
-    monkeypatch.setattr(fleet, "member_names", lambda cluster, role: MEMBERS[role])
-    monkeypatch.setattr(fleet, "clusters", lambda: ["carts"])
+    monkeypatch.setattr(fleet.registry, "find", fake.find)
+    monkeypatch.setattr(fleet.registry, "member_names", lambda cluster, role: MEMBERS[role])
+    monkeypatch.setattr(fleet.registry, "clusters", lambda: ["carts"])
     monkeypatch.setattr(attaching, "is_attached", lambda: True)
     monkeypatch.setattr(attaching, "ray_address", lambda: "192.0.2.1:6379")
-    monkeypatch.setattr(fleet, "CALL_S", 0.5)
-    monkeypatch.setattr(fleet, "HEDGE_S", 0.01)
+    monkeypatch.setattr(fleet.timeouts, "CALL_S", 0.5)
+    monkeypatch.setattr(fleet.timeouts, "HEDGE_S", 0.01)
     return fake
 
 
 def test_cluster_lookup_asks_one_member_at_a_time_until_one_answers(actors: Actors) -> None:
-    assert fleet.locate("carts").config.name == "carts"
+    assert fleet.lookup.locate("carts").config.name == "carts"
     assert len(actors.asked) == 1
     for _ in range(64):
-        fleet.locate("carts")
+        fleet.lookup.locate("carts")
     assert {*actors.asked} == {"c1", "c2"}, "lookups are spread over the coordinators"
     actors.hang, actors.asked = {"c1", "c2"}, []
-    assert fleet.locate("carts").config.name == "carts"
+    assert fleet.lookup.locate("carts").config.name == "carts"
     assert [name[0] for name in actors.asked] == ["c", "c", "n"]
 
 
 def test_lookup_time_is_limited_if_all_members_hang(actors: Actors, monkeypatch) -> None:
     actors.hang = {name for names in MEMBERS.values() for name in names}
-    monkeypatch.setattr(fleet, "presence", lambda _: InRay.WAITING)
-    monkeypatch.setattr(fleet, "why_down", lambda _: {"n1": "pip failed"})
+    monkeypatch.setattr(fleet.lookup, "presence", lambda _: InRay.WAITING)
+    monkeypatch.setattr(fleet.lookup, "why_down", lambda _: {"n1": "pip failed"})
     with pytest.raises(ClusterNotFoundError, match=r"no member answers yet .n1: pip failed.; wait"):
         address_lookup.locate("carts")
     assert len(actors.asked) == 5

@@ -77,12 +77,14 @@ def interrupted_removal(cluster: dynamo_ray.Cluster) -> None:
     node = cluster.add_node("extra")
     cluster.drain_node(node)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(fleet, "end", lambda *_: None)
+        patch.setattr(fleet.stopping, "end", lambda *_: None)
         cluster.remove_node(node)
-    assert node not in names(cluster) and node in fleet.member_names(cluster.name, fleet.NODE)
+    assert node not in names(cluster) and node in fleet.registry.member_names(
+        cluster.name, fleet.NODE
+    )
     assert changing.observe(cluster.name)[2][node]["state"] == "removed"
     cluster.rebalance()
-    assert node not in fleet.member_names(cluster.name, fleet.NODE)
+    assert node not in fleet.registry.member_names(cluster.name, fleet.NODE)
 
 
 def lost(cluster: dynamo_ray.Cluster, name: str) -> None:
@@ -93,6 +95,6 @@ def lost(cluster: dynamo_ray.Cluster, name: str) -> None:
 
     with pytest.raises(BadRequestError, match="is up"):
         cluster.replace_node(name)
-    ray.kill(fleet.find(cluster.name, fleet.NODE, name), no_restart=True)
+    ray.kill(fleet.registry.find(cluster.name, fleet.NODE, name), no_restart=True)
     with pytest.raises(UnavailableError, match="cannot hand over"):
         cluster.remove_node(name)

@@ -29,7 +29,7 @@ def names(cluster: dynamo_ray.Cluster) -> list[str]:
 def actor(cluster: dynamo_ray.Cluster, name: str) -> Any:
     from dynamo_ray.actors import fleet
 
-    return fleet.find(cluster.name, fleet.COORDINATOR, name)
+    return fleet.registry.find(cluster.name, fleet.COORDINATOR, name)
 
 
 def grow(cluster: dynamo_ray.Cluster) -> None:
@@ -40,7 +40,7 @@ def grow(cluster: dynamo_ray.Cluster) -> None:
     scaling = cluster.scale_coordinators(4)
     assert (scaling.starts, scaling.ends) == (("c2", "c3", "c4"), ("c2",))
     late = replace(scaling, ends=())  # the plan of a keeper or command that ran at the same time
-    actors.pool.scale(actors.fleet.locate(cluster.name), late, "127.0.0.1")
+    actors.pool.scale(actors.fleet.lookup.locate(cluster.name), late, "127.0.0.1")
     assert names(cluster) == ["c1", "c2", "c3", "c4"]
 
 
@@ -91,7 +91,11 @@ def test_coordinator_pool_scales_under_load_without_failed_request(
                 await load.check(client, siblings=True)
 
     run_for_real(scenario(), 50)
-    assert names(cluster) == ["c1", "c2"] == fleet.member_names(cluster.name, fleet.COORDINATOR)
+    assert (
+        names(cluster)
+        == ["c1", "c2"]
+        == fleet.registry.member_names(cluster.name, fleet.COORDINATOR)
+    )
     assert len(cluster.addresses) == 7 == len(dynamo_ray.attach(cluster.name).addresses)
     assert cluster.scale_coordinators(2, dry_run=True).starts == ()
     with pytest.raises(dynamo_ray.BadRequestError, match="1 to 10000 coordinators, not 0"):

@@ -63,8 +63,8 @@ class FakeNode:
 @pytest.fixture
 def ray(monkeypatch: pytest.MonkeyPatch) -> FakeRay:
     played = FakeRay()
-    monkeypatch.setattr(fleet, "ray", played)
-    monkeypatch.setattr(fleet, "time", played)
+    monkeypatch.setattr(fleet.polling, "ray", played)
+    monkeypatch.setattr(fleet.polling, "time", played)
     return played
 
 
@@ -73,7 +73,7 @@ def test_start_waits_while_recovery_makes_progress(
 ) -> None:
     caplog.set_level(logging.INFO, "dynamo_ray.start")
     steps = [reading(10 * i) for i in range(200)]
-    described = fleet.wait_until_up({"n1": FakeNode(*steps, UP), "n2": FakeNode(UP)}, 5.0)
+    described = fleet.polling.wait_until_up({"n1": FakeNode(*steps, UP), "n2": FakeNode(UP)}, 5.0)
     assert described == {"n1": UP, "n2": UP} and ray.now > 200, "progress must extend the timeout"
     assert (
         caplog.messages[0].startswith("n1 is recovering its data") and len(caplog.messages) == 199
@@ -83,21 +83,21 @@ def test_start_waits_while_recovery_makes_progress(
 def test_start_gives_up_on_nodes_without_progress(ray: FakeRay) -> None:
     stuck, silent = FakeNode(reading(10), reading(20)), FakeNode({"state": "starting"})
     with pytest.raises(UnavailableError, match="n1: recovering; n2: starting") as raised:
-        fleet.wait_until_up({"n1": stuck, "n2": silent, "n3": FakeNode(UP)}, 5.0)
+        fleet.polling.wait_until_up({"n1": stuck, "n2": silent, "n3": FakeNode(UP)}, 5.0)
     assert (raised.value.required, raised.value.alive) == (3, 1) and ray.now < 30
 
 
 def test_start_waits_for_nodes_that_come_up_one_by_one(ray: FakeRay) -> None:
     """The timeout restarts whenever a node comes up, so many slow nodes can start on few cores."""
     waits = {f"n{i}": FakeNode(*[{"state": "starting"}] * i, UP) for i in range(30)}
-    assert fleet.wait_until_up(waits, 40.0) == dict.fromkeys(waits, UP) and ray.now > 400
+    assert fleet.polling.wait_until_up(waits, 40.0) == dict.fromkeys(waits, UP) and ray.now > 400
 
 
 def test_node_with_full_disk_counts_as_started(
     ray: FakeRay, caplog: pytest.LogCaptureFixture
 ) -> None:
     full = FakeNode({"state": "read-only"})
-    described = fleet.wait_until_up({"n2": full, "n1": full, "n3": FakeNode(UP)}, 5.0)
+    described = fleet.polling.wait_until_up({"n2": full, "n1": full, "n3": FakeNode(UP)}, 5.0)
     assert described["n1"] == {"state": "read-only"}
     assert caplog.messages == ["n1, n2: the disk is full, so only reads are served"]
 
@@ -105,7 +105,7 @@ def test_node_with_full_disk_counts_as_started(
 def test_start_does_not_wait_for_failed_node(ray: FakeRay) -> None:
     failed = FakeNode({"state": "failed", "problem": "the disk is full"})
     with pytest.raises(UnavailableError, match="n1: the disk is full"):
-        fleet.wait_until_up({"n1": failed}, 5.0)
+        fleet.polling.wait_until_up({"n1": failed}, 5.0)
     assert ray.now < 5
 
 
@@ -132,7 +132,9 @@ def test_recovering_actor_reports_its_progress(
         "view": [],
         "first_start": True,
     }
-    actor = NodeActor(founding, fleet.row_of(config.members[0]), str(tmp_path), "127.0.0.1")
+    actor = NodeActor(
+        founding, fleet.cluster_info.row_of(config.members[0]), str(tmp_path), "127.0.0.1"
+    )
     assert started.wait(5)
     reported = actor.describe()
     assert reported["state"] == "recovering" and reported["recovery"]["records"] == 30

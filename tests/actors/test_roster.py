@@ -38,9 +38,9 @@ class Ray:
         patch.setattr(scheduling, "own_environment", lambda: {"working_dir": "the keeper's"})
         patch.setattr(ray_internals, "actor_id", str)
         patch.setattr(ray_internals, "actor_record", lambda id: self.records.get(id, ActorRecord()))
-        patch.setattr(fleet, "ray", SimpleNamespace(kill=lambda id: self.end(id, was_killed=True)))
-        patch.setattr(fleet, "_actor_names", lambda: ["carts/node/n1"] * bool(self.actor))
-        patch.setattr(fleet, "find", lambda *_: self.actor)
+        patch.setattr("ray.kill", lambda id: self.end(id, was_killed=True))
+        patch.setattr(fleet.registry, "_actor_names", lambda: ["carts/node/n1"] * bool(self.actor))
+        patch.setattr(fleet.registry, "find", lambda *_: self.actor)
 
     def create(self, kind, options, args, environment):
         if self.actor:
@@ -58,7 +58,7 @@ class Ray:
 
 def start(argument="old"):
     where = {"label_selector": {"on": "first"}}
-    return fleet.create(INFO, "node", "n1", where, {"first_start": True}, argument)
+    return fleet.creating.create(INFO, "node", "n1", where, {"first_start": True}, argument)
 
 
 def look():
@@ -77,9 +77,9 @@ def test_two_keepers_restart_a_member_once_and_its_records_do_not_pile_up(ray):
     for _ in range(3):
         assert look() is None
         ray.end()
-        assert fleet.member_names("carts", "node") == ["n1"]
+        assert fleet.registry.member_names("carts", "node") == ["n1"]
         for seen in [look(), look()]:
-            fleet.restart(seen)
+            fleet.creating.restart(seen)
     assert len(ray.records) == 4 and len(ray.store) == 2
     assert ray.options["max_restarts"] == 0 and ray.args[1] == "old"
     assert not ray.args[0]["first_start"], "an empty disk must count as lost data"
@@ -93,31 +93,31 @@ def test_paused_keeper_brings_back_neither_a_stopped_member_nor_old_arguments(
     ray.end()
     seen = look()
     arguments = roster.arguments(seen.entry)
-    fleet.remove("carts", "node", ["n1"])
+    fleet.stopping.remove("carts", "node", ["n1"])
     if is_changed:
         ray.end(start("new"))
     with monkeypatch.context() as patch:
         if has_arguments:
             patch.setattr(roster, "arguments", lambda _: arguments)
-        fleet.restart(seen)
+        fleet.creating.restart(seen)
     assert ray.actor is None and len(ray.store) == 2 * is_changed
     if is_changed:
-        fleet.restart(look())
+        fleet.creating.restart(look())
         assert ray.args[1] == "new"
 
 
 def test_another_keeper_finishes_a_move_and_a_late_move_changes_nothing(ray):
     old, entries = ray.actor, roster.entries("carts")
-    fleet.kill_to_restart(entries, old, {"label_selector": {"on": "second"}})
+    fleet.creating.kill_to_restart(entries, old, {"label_selector": {"on": "second"}})
     assert not look().death.is_deliberate
-    fleet.restart(look())
-    fleet.kill_to_restart(entries, old, {"label_selector": {"on": "third"}})
+    fleet.creating.restart(look())
+    fleet.creating.kill_to_restart(entries, old, {"label_selector": {"on": "third"}})
     assert ray.actor
     ray.end()
-    fleet.restart(look())
+    fleet.creating.restart(look())
     assert ray.options["label_selector"] == {"on": "second"}
     ray.end(was_killed=True)
-    assert look().death.is_deliberate and fleet.clusters() == []
+    assert look().death.is_deliberate and fleet.registry.clusters() == []
 
 
 def test_member_whose_death_ray_has_forgotten_is_restarted(ray):
@@ -139,22 +139,22 @@ def test_restarts_slow_down_only_in_a_series_of_failures(ray, how, pauses, cause
     for turn, expected in enumerate(pauses):
         ray.end(**how)
         assert pause_s(look().death) == expected and cause in look().life.cause
-        fleet.restart(look())
+        fleet.creating.restart(look())
         assert ("working_dir" in ray.environment) == (cause == "pip failed" and turn in (2, 5))
 
 
 @pytest.mark.parametrize("is_own", [True, False])
 def test_stop_ends_a_cluster_of_which_no_member_answers_but_not_another(ray, monkeypatch, is_own):
     ray.end()
-    ray.end(fleet.create(INFO, "node", "n1", {}, INFO.founding()))
+    ray.end(fleet.creating.create(INFO, "node", "n1", {}, INFO.member_spec()))
     monkeypatch.setattr(stop, "attached_to", Mock(side_effect=ClusterNotFoundError("no answer")))
     monkeypatch.setattr(stop, "remove_profile", Mock())
     monkeypatch.setattr(running, "is_connected", lambda: True)
-    monkeypatch.setattr(fleet, "members", lambda _: {})
-    monkeypatch.setattr(fleet, "_end_keeper_actor", Mock())
+    monkeypatch.setattr(fleet.registry, "members", lambda _: {})
+    monkeypatch.setattr(fleet.stopping, "_end_keeper_actor", Mock())
     profile = Profile("carts", INFO.config.cluster_id.hex() if is_own else "00" * 16, [], "")
     stop._stop("carts", profile, {}, [])
-    assert fleet.clusters() == ([] if is_own else ["carts"])
+    assert fleet.registry.clusters() == ([] if is_own else ["carts"])
 
 
 @pytest.mark.parametrize("killer", ["Ray", "the system"])
@@ -187,8 +187,8 @@ def test_member_that_dies_while_it_is_looked_up_is_left_out(monkeypatch):
         return name
 
     monkeypatch.setattr(scheduling.ray, "get_actor", get_actor)
-    monkeypatch.setattr(fleet, "member_names", lambda cluster, role: ["n1", "n2"])
-    assert fleet.members("carts", "node") == {"n1": "carts/node/n1"}
+    monkeypatch.setattr(fleet.registry, "member_names", lambda cluster, role: ["n1", "n2"])
+    assert fleet.registry.members("carts", "node") == {"n1": "carts/node/n1"}
 
 
 @pytest.mark.parametrize(
@@ -205,19 +205,19 @@ def test_member_that_dies_while_it_is_looked_up_is_left_out(monkeypatch):
     ],
 )
 def test_members_are_remains_only_if_nothing_would_make_them_serve(ray, monkeypatch, how, expected):
-    monkeypatch.setattr(fleet, "_have_stopped", lambda *_: how == "has stopped")
+    monkeypatch.setattr(fleet.lookup, "_have_stopped", lambda *_: how == "has stopped")
     monkeypatch.setattr(scheduling, "own_job", lambda: "07")
     monkeypatch.setattr(scheduling, "head_id", lambda: "head")
     monkeypatch.setattr(ray_internals, "has_job_ended", lambda job: "outlived" in how)
     if "start" in how:
         roster.note_start("carts")
     if "coordinator" in how:
-        monkeypatch.setattr(fleet, "member_names", lambda _, role: [f"{role[0]}1"])
+        monkeypatch.setattr(fleet.registry, "member_names", lambda _, role: [f"{role[0]}1"])
     if "long ago" in how:
         monkeypatch.setattr(roster, "time", SimpleNamespace(time=lambda: 1e12))
     if "keeper" in how or "ray.kill" in how:
         ray.end(was_killed="ray.kill" in how)
-    assert fleet.presence("carts") is expected
+    assert fleet.lookup.presence("carts") is expected
 
 
 def test_packages_are_pinned_once_for_each_new_head(ray, monkeypatch):
@@ -227,7 +227,7 @@ def test_packages_are_pinned_once_for_each_new_head(ray, monkeypatch):
     monkeypatch.setattr(ray_internals, "pin_package", pinned.append)
     environment = {"working_dir": "s3://code.zip", "py_modules": ["gcs://ours.zip"]}
     ray.end()
-    fleet.create(replace(INFO, environment=environment), "node", "n1", {}, {})
+    fleet.creating.create(replace(INFO, environment=environment), "node", "n1", {}, {})
     roster.note_start("carts")
     for head, expected in ("first", []), ("second", ["gcs://ours.zip"]), ("second", []):
         heads.append(head)
@@ -238,8 +238,8 @@ def test_packages_are_pinned_once_for_each_new_head(ray, monkeypatch):
 
 def test_each_try_of_a_member_that_needs_packages_has_an_environment_that_has_not_failed(ray):
     ray.end()
-    fleet.create(replace(INFO, environment={"pip": ["dynamo-ray"]}), "node", "n1", {}, {})
+    fleet.creating.create(replace(INFO, environment={"pip": ["dynamo-ray"]}), "node", "n1", {}, {})
     first = ray.environment
     ray.end(lived_s=None)
-    fleet.restart(look())
+    fleet.creating.restart(look())
     assert ray.environment != first and ray.environment["pip"] == first["pip"]

@@ -9,7 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from dynamo_ray.actors.fleet import CLASSES, NODE, row_of
+from dynamo_ray.actors.fleet import NODE
+from dynamo_ray.actors.fleet.cluster_info import row_of
+from dynamo_ray.actors.fleet.creating import CLASSES
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.settings import Settings

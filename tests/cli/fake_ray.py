@@ -92,7 +92,7 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> FakeRay:
     monkeypatch.setattr(running, "launch", ray.launch)
     monkeypatch.setattr(running, "use", lambda ray_info: None)
     monkeypatch.setattr(ray_selection, "ensure", lambda *_: False)
-    monkeypatch.setattr(launch.fleet, "member_names", lambda *_: [])
+    monkeypatch.setattr(launch.fleet.registry, "member_names", lambda *_: [])
     monkeypatch.setattr(
         launch, "with_machines", lambda one, *_: replace(one, machines=ray.machines)
     )

@@ -115,8 +115,8 @@ def test_handle_needs_the_client_token_if_one_is_set(carts, monkeypatch):
 
 @pytest.mark.extended
 def test_stop_keeps_the_profile_of_another_cluster_with_that_name(carts, monkeypatch):
-    monkeypatch.setattr(fleet, "end_all", lambda _: None)
-    monkeypatch.setattr(fleet, "clusters", lambda: ["others"])
+    monkeypatch.setattr(fleet.stopping, "end_all", lambda _: None)
+    monkeypatch.setattr(fleet.registry, "clusters", lambda: ["others"])
     other = replace(carts.cluster.config, name="carts", cluster_id=b"o" * 16)
     dynamo_ray.Cluster(other, [], WRONG).stop()
     assert load_profile("carts").token == TOKEN
@@ -147,7 +147,7 @@ def run(monkeypatch):
 
     monkeypatch.setattr(ray_selection, "ensure", lambda *_: False)
     monkeypatch.setattr(attaching, "ray_address", lambda: "127.0.0.1:1")
-    monkeypatch.setattr(fleet, "member_names", lambda *_: [])
+    monkeypatch.setattr(fleet.registry, "member_names", lambda *_: [])
     monkeypatch.setattr(launch, "with_machines", lambda arguments, *_: arguments)
     monkeypatch.setattr(launch, "find_on_disks", lambda *_: None)
     monkeypatch.setattr(launch, "default_host", lambda *_: None)
@@ -219,7 +219,7 @@ def test_tilde_means_the_home_folder_unless_data_lies_under_that_name(run, home,
 @pytest.mark.extended
 def test_running_cluster_must_have_the_given_directory_and_host(carts, run, home, monkeypatch):
     monkeypatch.setenv("RAY_ADDRESS", "127.0.0.1:1")
-    monkeypatch.setattr(fleet, "presence", lambda _: InRay.SERVING)
+    monkeypatch.setattr(fleet.lookup, "presence", lambda _: InRay.SERVING)
     monkeypatch.setattr(
         "dynamo_ray.cluster.finding.running.data_dirs_in_ray", lambda _: [home / "used"]
     )

@@ -50,7 +50,7 @@ class Hosts:
         patch.setattr("ray.get", lambda result, timeout: result)
         patch.setattr("dynamo_ray.actors.pods.risks.disk_warnings_by_ray_node", lambda _: {})
         patch.setattr(attaching, "attach_ray", lambda *_: None)
-        patch.setattr(fleet, "member_names", lambda *_: [])
+        patch.setattr(fleet.registry, "member_names", lambda *_: [])
         patch.setattr(attaching, "ray_address", lambda: RAY)
         patch.setattr(ray_selection, "ensure", lambda *_: False)
         patch.setattr(running, "is_connected", lambda: False)

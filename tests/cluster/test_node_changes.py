@@ -40,7 +40,7 @@ def unbalanced() -> Placement:
 @pytest.fixture
 def sent_views(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     views: list[Any] = []
-    monkeypatch.setattr(fleet, "publish", lambda name, view: views.append(view))
+    monkeypatch.setattr(fleet.announcing, "publish", lambda name, view: views.append(view))
     monkeypatch.setattr(pool, "reconcile", lambda name: None)
     return views
 
@@ -87,7 +87,7 @@ def test_node_change_waits_for_transfers_that_another_command_has_just_requested
 
     monkeypatch.setattr(changing, "observe", observe)
     monkeypatch.setattr(changing, "POLL_S", 0)
-    monkeypatch.setattr(fleet, "publish", lambda *given: None)
+    monkeypatch.setattr(fleet.announcing, "publish", lambda *given: None)
     changing.settle("carts", 60)
     assert not coming
 
@@ -101,14 +101,16 @@ def test_interrupted_start_of_a_new_node_leaves_it_running_only_if_it_has_joined
     record = MemberRecord(b"i" * 16, 1, MEMBERS[0].node, NODE_ROLE, "n1", "127.0.0.1", 7301)
     views = [before.with_records([record]), unbalanced().view if has_joined else before]
     monkeypatch.setattr(
-        fleet, "survey", lambda name: (fleet.ClusterInfo(CONFIG, views.pop(0), []), {})
+        fleet.lookup, "survey", lambda name: (fleet.ClusterInfo(CONFIG, views.pop(0), []), {})
     )
-    monkeypatch.setattr(fleet, "create_node", lambda info, member, *_: running.add(member.name))
-    monkeypatch.setattr(fleet, "wait_until_up", Mock(side_effect=KeyboardInterrupt))
-    monkeypatch.setattr(fleet, "end", lambda *given: running.clear())
-    monkeypatch.setattr(fleet, "remove", lambda *given: running.clear())
+    monkeypatch.setattr(
+        fleet.creating, "create_node", lambda info, member, *_: running.add(member.name)
+    )
+    monkeypatch.setattr(fleet.polling, "wait_until_up", Mock(side_effect=KeyboardInterrupt))
+    monkeypatch.setattr(fleet.stopping, "end", lambda *given: running.clear())
+    monkeypatch.setattr(fleet.stopping, "remove", lambda *given: running.clear())
     with pytest.raises(KeyboardInterrupt):
-        fleet.join("carts", Member(b"\x06" * 8, "n6"), "", View())
+        fleet.node_calls.join("carts", Member(b"\x06" * 8, "n6"), "", View())
     assert running == ({"n6"} if has_joined else set())
 
 
@@ -116,12 +118,16 @@ def test_failed_start_of_a_new_node_is_reported_even_if_the_cluster_no_longer_an
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     found = fleet.ClusterInfo(CONFIG, unbalanced().view, []), {}
-    monkeypatch.setattr(fleet, "survey", Mock(side_effect=[found, ClusterNotFoundError("gone")]))
-    monkeypatch.setattr(fleet, "create_node", Mock())
-    monkeypatch.setattr(fleet, "wait_until_up", Mock(side_effect=OSError("the disk is full")))
-    monkeypatch.setattr(fleet, "end", Mock())
+    monkeypatch.setattr(
+        fleet.lookup, "survey", Mock(side_effect=[found, ClusterNotFoundError("gone")])
+    )
+    monkeypatch.setattr(fleet.creating, "create_node", Mock())
+    monkeypatch.setattr(
+        fleet.polling, "wait_until_up", Mock(side_effect=OSError("the disk is full"))
+    )
+    monkeypatch.setattr(fleet.stopping, "end", Mock())
     with pytest.raises(OSError, match="the disk is full"):
-        fleet.join("carts", Member(b"\x07" * 8, "n7"), "", View())
+        fleet.node_calls.join("carts", Member(b"\x07" * 8, "n7"), "", View())
 
 
 @pytest.mark.parametrize("change", [NodeChanges.drain_node, NodeChanges.remove_node])
@@ -134,7 +140,9 @@ def test_drain_fails_if_concurrent_drains_leave_too_few_nodes_for_its_data(
     )
     mock_observation(monkeypatch, placed(CONFIG, View()))
     monkeypatch.setattr(
-        fleet, "set_weight", lambda *given: mock_observation(monkeypatch, placed(CONFIG, drained))
+        fleet.node_calls,
+        "set_weight",
+        lambda *given: mock_observation(monkeypatch, placed(CONFIG, drained)),
     )
     cluster = NodeChanges()
     cluster.name, cluster.config = "carts", CONFIG
@@ -151,8 +159,8 @@ def test_node_replacement_publishes_view_to_members(
     mock_observation(monkeypatch, placement)
     new = NodeSite(Member(b"\x07" * 8, "n7"), "")
     monkeypatch.setattr(changing, "site_for", lambda *given, **more: new)
-    monkeypatch.setattr(fleet, "join", lambda *given: None)
-    monkeypatch.setattr(fleet, "end", lambda *given: None)
+    monkeypatch.setattr(fleet.node_calls, "join", lambda *given: None)
+    monkeypatch.setattr(fleet.stopping, "end", lambda *given: None)
     monkeypatch.setattr(changing, "doubted", lambda *given: 0)
     cluster = NodeChanges()
     cluster.name, cluster.config = "carts", CONFIG
@@ -169,7 +177,7 @@ def test_node_removal_is_published_together_with_the_full_membership_and_ring_st
     placement = unbalanced().learn(View().with_records([other]))
     mock_observation(monkeypatch, placement)
     monkeypatch.setattr(NodeChanges, "_move_surplus", lambda *given, **more: None)
-    monkeypatch.setattr(fleet, "end", lambda *given: None)
+    monkeypatch.setattr(fleet.stopping, "end", lambda *given: None)
     cluster = NodeChanges()
     cluster.name, cluster.config = "carts", CONFIG
     cluster.remove_node("n6")
@@ -240,7 +248,7 @@ def test_drained_node_that_is_down_is_removed_if_it_was_empty_or_by_force(
     record = MemberRecord(b"i", FIRST_REVISION + phase, b"6" * 8, NODE_ROLE, "n6", "h", 1, "", 0)
     mock_observation(monkeypatch, placed(CONFIG, View().with_records([record])), ("n6",))
     for module, name in (
-        (fleet, "end"),
+        (fleet.stopping, "end"),
         (changing.autoscaling, "on_resize"),
         (changing.time, "sleep"),
     ):

@@ -41,7 +41,7 @@ class Fake(NodeChanges):
         )
         self.config, self.moved = self.known.config, 0
         self.installed = {"installed": "0.6.0", "installed_level": LATEST}
-        patch.setattr(fleet, "locate", lambda name: None)
+        patch.setattr(fleet.lookup, "locate", lambda name: None)
         patch.setattr(
             "dynamo_ray.actors.ray_cluster.presence.machines_for_node", lambda *_: machines[1:]
         )
@@ -50,10 +50,10 @@ class Fake(NodeChanges):
         patch.setattr(node_changes, "observe", self._observe)
         patch.setattr(node_changes, "doubted", lambda *_: 0)
         patch.setattr(node_changes, "POLL_S", 0)
-        patch.setattr(fleet, "end", lambda *_: None)
-        patch.setattr(fleet, "join", self._join)
+        patch.setattr(fleet.stopping, "end", lambda *_: None)
+        patch.setattr(fleet.node_calls, "join", self._join)
         patch.setattr("dynamo_ray.actors.keeper.roster.interrupted_additions", lambda _: [])
-        patch.setattr(fleet, "publish", self._publish)
+        patch.setattr(fleet.announcing, "publish", self._publish)
 
     def _do_on(self, machine, function, *_, **__):
         return self.installed if function is installed else []
@@ -177,7 +177,7 @@ def test_draining_the_last_node_of_a_machine_or_zone_warns(zones, each, words, m
     cluster = Fake(monkeypatch, zones, each=each)
     monkeypatch.setattr(node_changes, "settle", lambda *_: None)
     monkeypatch.setattr(node_changes, "_wait_until_empty", lambda *_: None)
-    monkeypatch.setattr(fleet, "set_weight", lambda *_: None)
+    monkeypatch.setattr(fleet.node_calls, "set_weight", lambda *_: None)
     monkeypatch.setattr(type(cluster.known), "owned", lambda *_: frozenset())
     members = cluster.known.ring.members
     drained = tuple(replace(one, weight=0.0) if one.name == "n6" else one for one in members)

@@ -104,7 +104,7 @@ def test_default_cluster_is_the_one_in_the_ray_instance_that_the_process_is_conn
 
     save_profile(Profile("elsewhere", "", [open_address], "drc1.x"))
     monkeypatch.setattr(running, "is_connected", lambda: True)
-    monkeypatch.setattr(fleet, "clusters", lambda: ["carts"])
+    monkeypatch.setattr(fleet.registry, "clusters", lambda: ["carts"])
     assert only_cluster() == "carts"
 
 

@@ -144,8 +144,10 @@ def test_node_does_not_open_an_empty_or_foreign_disk(tmp_path: Path, is_named: b
     disk_names.inspect(tmp_path, "other" * is_named)
     config = arguments(3, partitions=16).config("c")
     info = fleet.ClusterInfo(config, View(), [bytes(32)], spread_dir=str(tmp_path))
-    founding = info.founding() | {"first_start": False}
-    actor = NodeActor(founding, fleet.row_of(config.members[0]), str(tmp_path / "n1"), "127.0.0.1")
+    founding = info.member_spec() | {"first_start": False}
+    actor = NodeActor(
+        founding, fleet.cluster_info.row_of(config.members[0]), str(tmp_path / "n1"), "127.0.0.1"
+    )
     try:
         assert "on the disk named 'm1'" in actor.describe(30)["problem"]
     finally:
@@ -173,12 +175,12 @@ def test_brief_node_status_omits_membership_entries_that_the_requester_already_h
     records = [MemberRecord(one * 2, 1, one, NODE_ROLE, one.hex(), "h", 1) for one in ids]
     known = View(slots={i: Slot(1, ids[i % 256]) for i in range(6144)}).with_records(records)
     news = View({}, {7: Slot(2, ids[0])}, {9: TransferRequest(1, b"s", ids[1])}, {ids[2]: b""})
-    newer = fleet.merged(known, [{"view": news.to_rows()}])
+    newer = fleet.polling.merged(known, [{"view": news.to_rows()}])
     status = {"state": "up", "heard": dict.fromkeys(ids), "view": newer.to_rows()}
     actor = SimpleNamespace(describe=lambda: status)
     assert briefing.brief(actor, briefing.digests(newer.to_rows())).keys() == {"state", "time"}
     answer = briefing.brief(actor, briefing.digests(known.to_rows()))
-    assert fleet.merged(known, [answer]) == newer != known
+    assert fleet.polling.merged(known, [answer]) == newer != known
     assert len(msgpack.packb(answer)) < len(msgpack.packb(status)) / 20
 
 

@@ -164,9 +164,9 @@ def test_leaving_the_with_block_does_not_stop_a_stopped_cluster_again(
     """Leaving a `with start(…)` block does not stop a cluster again that was already stopped."""
     ended: list[Any] = []
     here = ["carts", "cups"]
-    monkeypatch.setattr(fleet, "member_names", lambda name, role: [])
-    monkeypatch.setattr(fleet, "clusters", lambda: here)
-    monkeypatch.setattr(fleet, "end_all", ended.append)
+    monkeypatch.setattr(fleet.registry, "member_names", lambda name, role: [])
+    monkeypatch.setattr(fleet.registry, "clusters", lambda: here)
+    monkeypatch.setattr(fleet.stopping, "end_all", ended.append)
     monkeypatch.setattr(attaching, "detach_ray", lambda: ended.append("Ray"))
     for name, others in (("carts", ["cups"]), ("cups", [])):
         with handle.Cluster(StartArguments({}, None, (), ()).config(name), [], "") as cluster:
@@ -191,7 +191,7 @@ def test_interrupted_start_is_recorded_as_unfinished_only_if_it_left_nodes_runni
 
     monkeypatch.setattr(ray_selection, "ensure", lambda *_: False)
     monkeypatch.setattr(attaching, "ray_address", lambda: "127.0.0.1:6379")
-    monkeypatch.setattr(fleet, "member_names", lambda name, role: running)
+    monkeypatch.setattr(fleet.registry, "member_names", lambda name, role: running)
     monkeypatch.setattr(launch_module, "_machines", lambda host, needed: [])
     monkeypatch.setattr(launch_module, "find_on_disks", lambda *_: None)
     monkeypatch.setattr(launch_module, "start_members", launch)

@@ -109,7 +109,7 @@ def free_port():
 
 def state(cluster):
     """Return the number of coordinators, the Redis port, and whether spot workers get data."""
-    count = len(fleet.member_names(NAME, fleet.COORDINATOR))
+    count = len(fleet.registry.member_names(NAME, fleet.COORDINATOR))
     return count, cluster.status().redis.port, not autoscaling.current(cluster.config).avoid_spot
 
 
@@ -153,9 +153,11 @@ class TestRunningCluster:
         assert "dashboard_port has no effect" in caplog.text
 
     def test_coordinators_are_left_to_a_start_under_way(self, cluster, monkeypatch, caplog):
-        before, names = state(cluster), fleet.member_names
+        before, names = state(cluster), fleet.registry.member_names
         with monkeypatch.context() as patch:
-            patch.setattr(fleet, "member_names", lambda *a: names(*a) if fleet.NODE in a else [])
+            patch.setattr(
+                fleet.registry, "member_names", lambda *a: names(*a) if fleet.NODE in a else []
+            )
             dynamo_ray.start(NAME, exist_ok=True, coordinators=3)
         assert "may still be starting" in caplog.text and state(cluster) == before
 

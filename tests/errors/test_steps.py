@@ -69,9 +69,11 @@ def test_error_before_the_first_step_says_that_nothing_was_applied():
 
 
 def test_weight_that_is_not_saved_is_not_denied(monkeypatch):
-    monkeypatch.setattr(fleet, "find", Mock())
-    monkeypatch.setattr(fleet.ray, "get", Mock(return_value=False))
-    assert "uses its new weight" in message_of(lambda: fleet.set_weight("carts", "n2", 0.0))
+    monkeypatch.setattr(fleet.registry, "find", Mock())
+    monkeypatch.setattr("ray.get", Mock(return_value=False))
+    assert "uses its new weight" in message_of(
+        lambda: fleet.node_calls.set_weight("carts", "n2", 0.0)
+    )
 
 
 @pytest.fixture
@@ -88,8 +90,8 @@ def cluster(monkeypatch):
     monkeypatch.setattr(node_changes.actors.additions, "roster", Mock())
     monkeypatch.setattr(node_changes.actors.additions, "scheduling", Mock())
     monkeypatch.setattr(node_changes.actors.pool, "reconcile", Mock(return_value=None))
-    for name in ("find", "end", "join", "ray"):
-        monkeypatch.setattr(fleet, name, Mock())
+    for name in "registry.find", "stopping.end", "node_calls.join", "node_calls.ray":
+        monkeypatch.setattr(f"dynamo_ray.actors.fleet.{name}", Mock())
     monkeypatch.setattr(node_changes, "observe", Mock(side_effect=outage()))
     return Cluster(CONFIG, [], "")
 

@@ -164,7 +164,7 @@ def test_starting_a_cluster_from_python_is_refused_if_the_data_disk_is_not_mount
     monkeypatch.setattr(
         ray_selection, "ensure", lambda *_: not is_chosen and pytest.fail("Ray was started")
     )
-    monkeypatch.setattr(fleet, "presence", lambda _: running[0])
+    monkeypatch.setattr(fleet.lookup, "presence", lambda _: running[0])
     monkeypatch.setattr(
         launch, "_machines", lambda *_, **__: pytest.fail("a new cluster was created")
     )

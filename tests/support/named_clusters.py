@@ -14,10 +14,12 @@ CONFIG = ClusterConfig(b"c" * 16, "carts", Settings(partitions=16), MEMBERS)
 
 def answer_as(patch, config):
     """Let the name `carts` lead to a member of the cluster `config`, which only says who it is."""
-    founding = fleet.ClusterInfo(config, View(), [b"s" * 32]).founding()
+    founding = fleet.ClusterInfo(config, View(), [b"s" * 32]).member_spec()
     actor = Mock(spec=["introduce"])
     actor.introduce.remote.return_value = founding
-    patch.setattr(fleet, "member_names", lambda _, role: ["c1"] * (role == fleet.COORDINATOR))
-    patch.setattr(fleet, "find", lambda *_: actor)
-    patch.setattr(fleet.ray, "wait", lambda calls, **_: (calls, []))
-    patch.setattr(fleet.ray, "get", lambda call, **_: call)
+    patch.setattr(
+        fleet.registry, "member_names", lambda _, role: ["c1"] * (role == fleet.COORDINATOR)
+    )
+    patch.setattr(fleet.registry, "find", lambda *_: actor)
+    patch.setattr("ray.wait", lambda calls, **_: (calls, []))
+    patch.setattr("ray.get", lambda call, **_: call)

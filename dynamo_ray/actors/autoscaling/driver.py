@@ -133,12 +133,12 @@ class NodeChanger:
         # Calls to an actor that waits for its machine would pile up.
         nodes = [*members, *autoscaler.journal.starting]
         gone = {one.name for one in nodes if one.machine not in machines and one.node not in heard}
-        actors = fleet.members(self._cluster, NODE)
+        actors = fleet.registry.members(self._cluster, NODE)
         asked = {name: actor for name, actor in actors.items() if name not in gone}
-        names = fleet.member_names(self._cluster, NODE)
+        names = fleet.registry.member_names(self._cluster, NODE)
         statuses: dict[str, dict[str, Any]] = {name: {"state": "down"} for name in names}
-        statuses |= fleet.brief(asked, placement.view, fleet.POLL_S)
-        placement = placement.learn(fleet.merged(placement.view, statuses.values()))
+        statuses |= fleet.polling.brief(asked, placement.view, fleet.timeouts.POLL_S)
+        placement = placement.learn(fleet.polling.merged(placement.view, statuses.values()))
         kinds = {one.get("ephemeral") for one in statuses.values() if one["state"] == "up"}
         presence.are_disks_ephemeral = kinds == {True}
         ended = shutdowns(placement.view, [one for one in nodes if one.name in gone])
@@ -148,15 +148,17 @@ class NodeChanger:
         cluster, statuses = self._cluster, seen.statuses
         match effect:
             case StartNode(new):
-                folder = fleet.dir_for_new_node(cluster, new.machine, seen.placement.view, statuses)
-                info = replace(fleet.locate(cluster), view=seen.placement.view)
+                folder = fleet.node_calls.dir_for_new_node(
+                    cluster, new.machine, seen.placement.view, statuses
+                )
+                info = replace(fleet.lookup.locate(cluster), view=seen.placement.view)
                 if not self._stopping.is_set():
-                    fleet.create_node(info, new, str(folder / new.name))
+                    fleet.creating.create_node(info, new, str(folder / new.name))
             case StopNode(name) if statuses[name]["state"] == "down":
-                fleet.remove(cluster, NODE, [name])
+                fleet.stopping.remove(cluster, NODE, [name])
             case StopNode(name):
-                fleet.end(cluster, name)
+                fleet.stopping.end(cluster, name)
             case SetWeight(name, weight, if_record):
-                fleet.set_weight(cluster, name, weight, if_record)
+                fleet.node_calls.set_weight(cluster, name, weight, if_record)
             case Publish(view):
-                fleet.publish_within(cluster, view, statuses, PUBLISH_S)
+                fleet.announcing.publish_within(cluster, view, statuses, PUBLISH_S)

@@ -1,6 +1,6 @@
 """Ties an operation to a cluster's id, because Ray finds actors only by the cluster's name.
 
-A name passes to another cluster once its owner has stopped. Inside `only`, the lookups of fleet.py
+A name passes to another cluster once its owner has stopped. Inside `only`, the lookups of fleet/
 refuse that other cluster, also in the middle of a long operation. This module does not load Ray.
 """
 

@@ -15,7 +15,9 @@ import ray
 
 from dynamo_ray.actors.calls import identity
 from dynamo_ray.actors.calls.replies import replies
-from dynamo_ray.actors.fleet import COORDINATOR, check_identity, find, member_names, members
+from dynamo_ray.actors.fleet import COORDINATOR
+from dynamo_ray.actors.fleet.lookup import check_identity
+from dynamo_ray.actors.fleet.registry import find, member_names, members
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.coordination.activity import ClientName
 from dynamo_ray.core.membership.membership import MemberRecord

@@ -38,11 +38,14 @@ def introduce_members(cluster: str, me: str) -> None:
 
 
 def _exchange_views(cluster: str, me: str) -> bool:
-    actors, nodes = fleet.members(cluster), set(fleet.member_names(cluster, fleet.NODE))
-    statuses = fleet.describe(actors, fleet.POLL_S)
+    actors, nodes = (
+        fleet.registry.members(cluster),
+        set(fleet.registry.member_names(cluster, fleet.NODE)),
+    )
+    statuses = fleet.polling.describe(actors, fleet.timeouts.POLL_S)
     running = [name for name, status in statuses.items() if "view" in status]
-    view = fleet.merged(View(), statuses.values())
-    fleet.send_view([actors[name] for name in running], view)
+    view = fleet.polling.merged(View(), statuses.values())
+    fleet.announcing.send_view([actors[name] for name in running], view)
     # Gossip passes through other nodes, so a single node must reach each coordinator itself.
     can_gossip = len(nodes) > 1 and nodes <= {record.name for record in view.nodes().values()}
     return me in running and (can_gossip or len(running) == len(actors))

@@ -68,7 +68,7 @@ class KeeperLoop:
     def __init__(self, cluster: str, cluster_id: bytes, me: str, stopping: threading.Event) -> None:
         self._cluster, self._cluster_id, self._me = cluster, cluster_id, me
         self._stopping = stopping
-        self._keeper = Keeper(me or fleet.keeper_name(cluster), time.monotonic())
+        self._keeper = Keeper(me or fleet.registry.keeper_name(cluster), time.monotonic())
         self._watch, self._requests = Watch(), MachineRequests()
         self._server: MemberServer | None = None
         self._info: ClusterInfo | None = None
@@ -162,7 +162,7 @@ class KeeperLoop:
         self._look(is_watching=leads or not self._me)
         if not self._entries:  # the cluster has stopped, or all members are of an earlier release
             if not self._me:
-                fleet.end_own_actor()
+                fleet.stopping.end_own_actor()
             return Observation()
         survey = autoscaling = None
 
@@ -191,7 +191,10 @@ class KeeperLoop:
         return self._keeper.autoscaler.leads
 
     def _look(self, is_watching: bool) -> None:
-        self._entries, self._names = roster.entries(self._cluster), fleet.actor_names(self._cluster)
+        self._entries, self._names = (
+            roster.entries(self._cluster),
+            fleet.registry.actor_names(self._cluster),
+        )
         self._look_at = time.monotonic() + random.uniform(
             0, 2 * POLL_S * len(self._entries) / LOOKERS
         )
@@ -213,7 +216,7 @@ class KeeperLoop:
     def _current_info(self) -> ClusterInfo:
         if self._server and self._info:
             return replace(self._info, view=self._server.view)
-        return fleet.locate(self._cluster)
+        return fleet.lookup.locate(self._cluster)
 
     def _survey(self, info: ClusterInfo) -> Survey:
         actors, server = self._watch.actors(), self._server
@@ -234,14 +237,14 @@ class KeeperLoop:
             actors,
             {one.name: one.machine for one in nodes},
             {one.name: one.machine for one in serving(info.view)},
-            fleet.member_names(self._cluster, COORDINATOR),
-            fleet.coordinator_homes(info),
+            fleet.registry.member_names(self._cluster, COORDINATOR),
+            fleet.cluster_info.coordinator_homes(info),
             silent_s={one.machine: silent_s[one.node] for one in suspected},
             suspected=[one.name for one in suspected],
             is_spread=bool(info.spread_dir),
             is_upgrading=is_upgrading(self._cluster),
         )
-        machines = fleet.known_machines(info) if survey.needs_machines else []
+        machines = fleet.cluster_info.known_machines(info) if survey.needs_machines else []
         return replace(survey, machines={one.name: frozenset(one.ray_nodes) for one in machines})
 
     # ---- acting
@@ -250,7 +253,7 @@ class KeeperLoop:
         cluster = self._cluster
         match action:
             case repairs.Restart(death):
-                fleet.restart(self._ended[death])
+                fleet.creating.restart(self._ended[death])
                 self._news_at = time.monotonic()
             case repairs.Forget(death):
                 roster.forget(self._ended[death].entry.key)
@@ -258,8 +261,8 @@ class KeeperLoop:
                 self._move(action)
             case repairs.Recreate(node):
                 _log.warning("recreating node %s, which has no actor", node)
-                info = fleet.survey(cluster)[0]
-                fleet.recreate(info, NODE, node, Path(info.spread_dir))
+                info = fleet.lookup.survey(cluster)[0]
+                fleet.creating.recreate(info, NODE, node, Path(info.spread_dir))
             case repairs.ResizePool():
                 self._begin_slow_step(pool.reconcile)
             case repairs.ShareAddresses():
@@ -267,7 +270,7 @@ class KeeperLoop:
             case repairs.StartKeeperActor(replaces):
                 if replaces:
                     ray.kill(self._watch.handle_of(KEEPER_ACTOR))
-                fleet.create_keeper_actor(cluster, self._cluster_id)
+                fleet.creating.create_keeper_actor(cluster, self._cluster_id)
             case RequestMachines(count):
                 self._requests.request(
                     count, bool(self._changer and self._changer.setting.avoid_spot)
@@ -281,9 +284,9 @@ class KeeperLoop:
             self._slow_steps[kind].start()
 
     def _share_addresses(self, cluster: str) -> None:
-        view = fleet.survey(cluster)[0].view
+        view = fleet.lookup.survey(cluster)[0].view
         if view.nodes() != self._current_info().view.nodes():
-            fleet.publish(cluster, view)
+            fleet.announcing.publish(cluster, view)
 
     def _move(self, move: repairs.Move) -> None:
         _log.warning("restarting %s on the Ray node of machine %s", move.member, move.machine)
@@ -291,18 +294,20 @@ class KeeperLoop:
         role = entries[0].role if entries else self._names[move.member].split("/")[1]
         where = placement.pinned(move.machine)
         if role == COORDINATOR:
-            machines = fleet.known_machines(self._current_info())
+            machines = fleet.cluster_info.known_machines(self._current_info())
             where = placement.preferred([m.name for m in machines].index(move.machine), machines)
         if any(one.actor == move.actor for one in self._ended):
             return roster.note_move(entries[0], move.actor, where)
         handle = self._watch.handle_of(move.member)
         if not entries:  # it runs an earlier release; what it needs is found before it is killed
-            info, nodes = fleet.survey(self._cluster)
-            folder = Path(info.spread_dir or min(fleet.data_dirs(nodes)))
-            self._unmoved[move.member] = partial(fleet.recreate, info, role, move.member, folder)
+            info, nodes = fleet.lookup.survey(self._cluster)
+            folder = Path(info.spread_dir or min(fleet.polling.data_dirs(nodes)))
+            self._unmoved[move.member] = partial(
+                fleet.creating.recreate, info, role, move.member, folder
+            )
         if move.is_serving:
             ray.wait([handle.leave.remote(pool.LEAVE_S)], timeout=pool.LEAVE_S + pool.ANSWER_S)
-        fleet.kill_to_restart(entries, handle, where)
+        fleet.creating.kill_to_restart(entries, handle, where)
         self._news_at = time.monotonic()
         if not entries:
             self._unmoved[move.member]()  # if this fails, later rounds try again

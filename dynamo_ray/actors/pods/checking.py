@@ -78,14 +78,14 @@ def _end_with(pod: Pod) -> None:
 def _check(pod: Pod) -> tuple[Readiness, list[int]]:
     """Return the worst verdict of any cluster, and the process ids of the pod's nodes."""
     verdicts, pids = [], list[int]()
-    for cluster in fleet.clusters():
-        statuses = fleet.describe(fleet.members(cluster), fleet.POLL_S)
+    for cluster in fleet.registry.clusters():
+        statuses = fleet.polling.describe(fleet.registry.members(cluster), fleet.timeouts.POLL_S)
         answering = [name for name, one in statuses.items() if "view" in one]
         if not answering:
             raise ClusterNotFoundError(f"no member of cluster {cluster!r} is up")
-        view = fleet.merged(View(), statuses.values())
-        info = replace(fleet.locate(cluster, answering), view=view)
-        homes = fleet.coordinator_homes(info)
+        view = fleet.polling.merged(View(), statuses.values())
+        info = replace(fleet.lookup.locate(cluster, answering), view=view)
+        homes = fleet.cluster_info.coordinator_homes(info)
         here = {name: one for name, one in statuses.items() if one.get("ray_node") == pod.ray_node}
         is_ready, problem = readiness(placed(info.config, view), statuses, here, homes)
         if problem:

@@ -140,7 +140,7 @@ def answer(cluster: str, ray_address: str) -> None:
         from dynamo_ray.actors.ray_cluster import attaching
 
         attaching.attach_ray(ray_address, ray_options.QUIET)
-        found, ids = fleet.presence(cluster), fleet.ids_on_roster(cluster)
+        found, ids = fleet.lookup.presence(cluster), fleet.lookup.ids_on_roster(cluster)
         reached = attaching.ray_address()
         result = as_values(locate(cluster))
     except DynamoError as error:
@@ -154,7 +154,7 @@ def answer(cluster: str, ray_address: str) -> None:
 
 
 def as_values(place: ClusterInfo) -> dict[str, Any]:
-    return place.founding() | {"addresses": place.addresses, "token": place.token}
+    return place.member_spec() | {"addresses": place.addresses, "token": place.token}
 
 
 def locate(cluster: str) -> ClusterInfo:
@@ -168,9 +168,9 @@ def locate(cluster: str) -> ClusterInfo:
     from dynamo_ray.actors.ray_cluster import attaching
 
     try:
-        place = fleet.locate(cluster)
+        place = fleet.lookup.locate(cluster)
     except ClusterNotFoundError as error:
-        known = fleet.clusters() if attaching.is_attached() else []
+        known = fleet.registry.clusters() if attaching.is_attached() else []
         hint = similar(cluster, known)
         if not hint or cluster in known:
             raise

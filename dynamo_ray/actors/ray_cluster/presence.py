@@ -103,7 +103,7 @@ class Presence:
                 found = placement.spread_machines(info.spread_dir, only=to_name)
                 found = placement.try_to_name(info.spread_dir, found)
             else:
-                found = fleet.known_machines(info)
+                found = fleet.cluster_info.known_machines(info)
             self._machines |= {one: m for m in found for one in m.ray_nodes}
         self._machines = {one: m for one, m in self._machines.items() if one in alive}
         known, names = dict(self._machines), {machine.name for machine in self._machines.values()}
@@ -112,7 +112,7 @@ class Presence:
             ids = {one for one in alive if alive[one]["Labels"].get(MACHINE) == member.machine}
             if info.spread_dir:
                 with suppress(ClusterNotFoundError):
-                    actor = fleet.find(info.config.name, NODE, member.name)
+                    actor = fleet.registry.find(info.config.name, NODE, member.name)
                     record = ray_internals.actor_record(ray_internals.actor_id(actor))
                     ids = {*placement.ray_nodes_of(record, placement.ray_labels())}
             known = dict.fromkeys(ids & {*alive}, Machine(member.machine, member.zone, "")) | known
@@ -151,7 +151,7 @@ def machines_for_node(info: ClusterInfo, staying: Sequence[Member]) -> list[Mach
     `staying` lists the existing nodes that will stay where they are. Their machines are skipped
     while the data disk is not mounted, as after a reboot, to avoid mistaking them for new machines.
     """
-    known = fleet.known_machines(info)
+    known = fleet.cluster_info.known_machines(info)
     if not info.spread_dir:
         return known
     alive, found = _alive(), {machine.name for machine in known}

@@ -118,7 +118,11 @@ def attach_to_ray_of(
 
         with _applying(options):
             attaching.attach_ray(ray_address, options)
-        if profile and profile.cluster_id and fleet.ids_on_roster(cluster) - {profile.cluster_id}:
+        if (
+            profile
+            and profile.cluster_id
+            and fleet.lookup.ids_on_roster(cluster) - {profile.cluster_id}
+        ):
             attaching.detach_ray()  # or the next call would take this Ray for the user's choice
             raise OtherClusterError(
                 f"your cluster {cluster!r} has stopped, and another has its name on Ray at"

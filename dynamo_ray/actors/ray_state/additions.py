@@ -20,7 +20,9 @@ REPEAT_S = 3600.0  # later, the same command means another node, if the first ha
 def noted(cluster: str, given: Sequence[Any], member: Member, folder: str) -> Iterator[None]:
     """Keep a note of the addition until it succeeds or fails. `given` are its arguments."""
     job = scheduling.own_job() or "unknown"
-    addition = roster.Addition([*given], fleet.row_of(member), folder, time.time(), job)
+    addition = roster.Addition(
+        [*given], fleet.cluster_info.row_of(member), folder, time.time(), job
+    )
     roster.note_addition(cluster, addition)
     try:
         yield

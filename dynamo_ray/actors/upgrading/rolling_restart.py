@@ -87,25 +87,30 @@ class ObservedCluster:
 
 def observe(cluster: str) -> ObservedCluster:
     """Query all members of a cluster in parallel for their status and the release they run."""
-    place = fleet.locate(cluster)
+    place = fleet.lookup.locate(cluster)
     place = replace(place, config=rate_limits.applied_to(place.config))
-    nodes, coordinators = fleet.members(cluster, NODE), fleet.members(cluster, COORDINATOR)
+    nodes, coordinators = (
+        fleet.registry.members(cluster, NODE),
+        fleet.registry.members(cluster, COORDINATOR),
+    )
     handles = nodes | coordinators
     calls = {name: _run_at(one, release_check.running, MACHINE) for name, one in handles.items()}
-    described = fleet.brief(handles, place.view, ANSWER_S, is_detailed=True)
+    described = fleet.polling.brief(handles, place.view, ANSWER_S, is_detailed=True)
     answering = [name for name, one in described.items() if one["state"] != "down"]
     running = replies(calls, 0)
     running |= replies({name: calls[name] for name in answering if name not in running}, BUSY_S)
     for name in answering:
         described[name]["runs"] = running.get(name, {}).get("runs", "")
-    place = replace(place, view=fleet.merged(place.view, described.values()))
+    place = replace(place, view=fleet.polling.merged(place.view, described.values()))
     slots = placed(place.config, place.view)
     roles = dict.fromkeys(nodes, NODE) | dict.fromkeys(coordinators, COORDINATOR)
     expected = {member.name: NODE for member in slots.ring.members}
     expected |= {record.name: COORDINATOR for record in serving(place.view)}
     expected |= dict.fromkeys(roster.restarting(cluster), COORDINATOR)
     for name in expected.keys() - roles.keys():
-        is_due = name in fleet.member_names(cluster, expected[name])  # a keeper restarts it
+        is_due = name in fleet.registry.member_names(
+            cluster, expected[name]
+        )  # a keeper restarts it
         described[name] = {"state": "down" if is_due else GONE}
     substitute = described.pop(TEMP_COORDINATOR, {"state": ""})["state"]
     members, configs, rates = [], {}, rate_limits_of(place.config.settings)
@@ -157,7 +162,7 @@ def encryption_problems(observed: ObservedCluster, encrypt: str) -> dict[str, st
 def old_clients(observed: ObservedCluster) -> list[str]:
     calls = {
         name: _run_at(handle, release_check.old_clients)
-        for name, handle in fleet.members(observed.place.config.name).items()
+        for name, handle in fleet.registry.members(observed.place.config.name).items()
         if observed.described.get(name, {}).get("state") == "up"
     }
     return sorted({host for one in replies(calls, ANSWER_S).values() for host in one["hosts"]})
@@ -179,7 +184,7 @@ def _run_at_each(
         calls = {}
         for place, one in first.items():
             with suppress(ClusterNotFoundError):  # it is just restarting
-                handle = fleet.find(observed.place.config.name, one.role, one.name)
+                handle = fleet.registry.find(observed.place.config.name, one.role, one.name)
                 calls[place] = _run_at(handle, *what(place[1]))
         results |= replies(calls, release_check.LOAD_S + ANSWER_S)
         waiting = [o for o in waiting if o not in first.values() and places[o.name] not in results]
@@ -188,10 +193,10 @@ def _run_at_each(
 
 def describe(cluster: str, member: MemberState) -> dict[str, Any]:
     try:
-        handle = fleet.find(cluster, member.role, member.name)
+        handle = fleet.registry.find(cluster, member.role, member.name)
     except ClusterNotFoundError:
         return {"state": GONE}
-    described = fleet.describe({member.name: handle}, ANSWER_S)[member.name]
+    described = fleet.polling.describe({member.name: handle}, ANSWER_S)[member.name]
     if described["state"] == "up":
         call = _run_at(handle, release_check.running, MACHINE)
         described |= replies({member.name: call}, ANSWER_S).get(member.name, {})
@@ -207,7 +212,7 @@ def upgrade_lock(cluster: str) -> Iterator[None]:
         if time.monotonic() > deadline:
             why = "no member may be stopped now: another upgrade or restart is under way"
             raise StepFailedError(f"{why}; try again when it has ended")
-        time.sleep(fleet.GONE_POLL_S)
+        time.sleep(fleet.timeouts.GONE_POLL_S)
     try:
         yield
     finally:
@@ -242,7 +247,7 @@ def restart(observed: ObservedCluster, member: MemberState, encrypt: str) -> Non
     place = replace(observed.place, encrypt=encrypt)
     is_coordinator = member.role == COORDINATOR
     if member.state != GONE:
-        handle = fleet.find(cluster, member.role, member.name)
+        handle = fleet.registry.find(cluster, member.role, member.name)
         own = replies({0: _run_at(handle, release_check.environment)}, BUSY_S)
         place = replace(place, environment=own.get(0))
         closing = handle.leave.remote(pool.LEAVE_S) if is_coordinator else handle.stop.remote()
@@ -252,13 +257,13 @@ def restart(observed: ObservedCluster, member: MemberState, encrypt: str) -> Non
         is_same = member.name in observed.lasting - observed.outdated and member.encrypt == encrypt
         if is_same and not observed.described[member.name].get("has_new_secret"):
             entries = (one for one in roster.entries(cluster) if one.member == member.name)
-            return fleet.kill_to_restart(entries, handle, None)
+            return fleet.creating.kill_to_restart(entries, handle, None)
     if is_coordinator:  # it has left the view, so an interruption would leave no trace of it
         roster.note_restart(cluster, member.name)
-    fleet.remove(cluster, member.role, [member.name])
+    fleet.stopping.remove(cluster, member.role, [member.name])
     host = "" if place.has_machines else place.host
     with _recreating:
-        fleet.recreate(place, member.role, member.name, folder_of(observed), host)
+        fleet.creating.recreate(place, member.role, member.name, folder_of(observed), host)
     if is_coordinator:
         roster.forget_restart(cluster, member.name)
 
@@ -273,7 +278,7 @@ def frozen(observed: ObservedCluster, names: Collection[str]) -> list[str]:
 def _process_of(observed: ObservedCluster, name: str) -> tuple[Any, str, int] | None:
     """Return a member's actor, Ray node and pid, or None if it has no process."""
     with suppress(ClusterNotFoundError):  # a keeper is about to restart it
-        handle = fleet.find(observed.place.config.name, observed.member(name).role, name)
+        handle = fleet.registry.find(observed.place.config.name, observed.member(name).role, name)
         process = scheduling.in_ray(ray_internals.actor_process, ray_internals.actor_id(handle))
         return (handle, *process) if process and process[1] else None
     return None
@@ -286,18 +291,18 @@ def kill_frozen(observed: ObservedCluster, name: str) -> None:
         placement.kill_process(ray_node, pid)  # first, or it could keep its directory locked
         entries = (one for one in roster.entries(observed.place.config.name) if one.member == name)
         if scheduling.in_ray(ray_internals.actor_process, ray_internals.actor_id(handle)):
-            fleet.kill_to_restart(entries, handle, None)
+            fleet.creating.kill_to_restart(entries, handle, None)
 
 
 def restart_keeper_actor(cluster: str) -> None:
     """Have Ray restart the keeper actor, with the installed code."""
     with suppress(ValueError):  # a member is about to create it
-        ray.kill(scheduling.named_actor(fleet.keeper_name(cluster)), no_restart=False)
+        ray.kill(scheduling.named_actor(fleet.registry.keeper_name(cluster)), no_restart=False)
 
 
 def folder_of(observed: ObservedCluster) -> Path:
     """Return the cluster's data directory. Raises UnavailableError if no node has reported it."""
-    if not (folders := fleet.data_dirs(observed.described)):
+    if not (folders := fleet.polling.data_dirs(observed.described)):
         raise StepFailedError(
             "the upgrade cannot find the data directory of cluster"
             f" {observed.place.config.name!r}, because no storage node answers; check the nodes"

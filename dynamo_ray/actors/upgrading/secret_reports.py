@@ -20,6 +20,9 @@ def collect(cluster: str) -> dict[str, dict[str, Any]]:
             return member._secret_report()
         return {} if member is None else {"is_too_old": True}
 
-    calls = {name: one.__ray_call__.remote(report) for name, one in fleet.members(cluster).items()}
+    calls = {
+        name: one.__ray_call__.remote(report)
+        for name, one in fleet.registry.members(cluster).items()
+    }
     answers = replies(calls, ANSWER_S)
     return {name: answers.get(name, {}) for name in calls}

@@ -67,14 +67,14 @@ def change(
     dry_run: bool = False,
 ) -> AutoscalingSetting:
     """Apply these options of `start` to a running cluster, and return its new setting."""
-    info, nodes = actors.fleet.survey(cluster)
+    info, nodes = actors.fleet.lookup.survey(cluster)
     setting = current(info.config).with_options(replace_after_s, most, spot)
     if setting.replace_after_s:  # nothing may prevent switching off
         if not info.has_machines:
             raise SettingsError(start_arguments.CANNOT_FOLLOW)
         start_arguments.check_max_machines(most, info.config.settings.n)
-        coordinators = actors.fleet.members(cluster, actors.fleet.COORDINATOR)
-        pool = actors.fleet.describe(coordinators, actors.fleet.POLL_S).values()
+        coordinators = actors.fleet.registry.members(cluster, actors.fleet.COORDINATOR)
+        pool = actors.fleet.polling.describe(coordinators, actors.fleet.timeouts.POLL_S).values()
         able = [one for one in pool if "following" in one]
         is_new_option = most is not None or spot is not None
         if not able or (is_new_option and not all("shutdowns" in one for one in able)):
@@ -91,7 +91,7 @@ def on_resize(cluster: str, before: Collection[Member], after: Collection[Member
     """Make a cluster that keeps its size keep the one that a command is giving it."""
     counts = [len({one.machine for one in nodes}) for nodes in (before, after)]
     if counts[0] != counts[1]:
-        info, nodes = actors.fleet.survey(cluster)
+        info, nodes = actors.fleet.lookup.survey(cluster)
         setting = current(info.config)
         if setting.resized(*counts) != setting:
             _save(info.config, nodes, setting.resized(*counts))

@@ -138,7 +138,7 @@ def _change_in_place(observed: ObservedCluster, config: ClusterConfig) -> None:
     _save(observed, keep_config, config)
     live = live_settings.read(config.cluster_id)
     live_settings.write(config.cluster_id, live._replace(config=config))
-    actors.fleet.announce_settings(config.name)
+    actors.fleet.announcing.announce_settings(config.name)
     up = [one for one in observed.members if one.state == "up"]
     deadline = time.monotonic() + ADOPT_S
     while up and time.monotonic() < deadline:  # one that fails meanwhile gets it on its return
@@ -163,7 +163,7 @@ def _change_memory(cluster: str, memory: str, dry_run: bool) -> dict[str, tuple[
             _save(observed, keep_node_memory, cluster_id, memory)
             live = live_settings.read(cluster_id)
             live_settings.write(cluster_id, live._replace(node_memory=memory))
-        actors.fleet.announce_settings(cluster)
+        actors.fleet.announcing.announce_settings(cluster)
     return {} if memory == before else {NODE_MEMORY: (before or "default", memory)}
 
 
@@ -181,14 +181,14 @@ def _change_rate_limits(
     cluster: str, rates: Mapping[str, int], dry_run: bool
 ) -> dict[str, tuple[Any, Any]]:
     """Change rate limits whatever the cluster's state, and return their old and new values."""
-    config = rate_limits.applied_to(actors.fleet.locate(cluster).config)
+    config = rate_limits.applied_to(actors.fleet.lookup.locate(cluster).config)
     changes = differences(config.settings, changed(config.settings, rates))
     if dry_run:
         return changes
     rate_limits.write(config.cluster_id, rates)
     note("changed", *rates)
-    actors.fleet.announce_settings(cluster)
-    folders = folders_of(cluster, actors.fleet.survey(cluster)[1])
+    actors.fleet.announcing.announce_settings(cluster)
+    folders = folders_of(cluster, actors.fleet.lookup.survey(cluster)[1])
     if why := save_anywhere(folders, keep_rate_limits, config.cluster_id, rates):
         raise DataDirectoryError(
             f"the new limits apply only until the cluster stops, because {CONFIG_FILE} could not be"
@@ -240,7 +240,11 @@ def _without_machine(observed: ObservedCluster) -> list[str]:
     gone = {one.name for one in observed.members if one.state == GONE}
     nodes = observed.ring.members
     homes = {one.name: one.machine for one in nodes if one.name in gone and one.machine}
-    there = {one.name for one in actors.fleet.known_machines(observed.place)} if homes else ()
+    there = (
+        {one.name for one in actors.fleet.cluster_info.known_machines(observed.place)}
+        if homes
+        else ()
+    )
     return [name for name, machine in homes.items() if machine not in there]
 
 

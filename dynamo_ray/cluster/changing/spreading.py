@@ -132,7 +132,7 @@ class _Rollout(upgrading.Rollout):
         observed = super()._observe()[0]
         place = replace(observed.place, spread_dir=str(self._folder))
         records = [*place.view.nodes().values(), *serving(place.view)]
-        named = {one.name for one in fleet.known_machines(place)} | {self._first.name}
+        named = {one.name for one in fleet.cluster_info.known_machines(place)} | {self._first.name}
         untied = {one.name for one in records if one.machine not in named}
         # They need new entries on the roster, or they would restart with the old arguments.
         return replace(observed, place=place, lasting=observed.lasting - untied), untied
@@ -158,7 +158,7 @@ def _move(
         homes, used = default_pool(staying, each), {one.machine for one in staying}
         _start_coordinators(name, homes)
     for node in remove:  # all at once, so that no copy moves twice
-        fleet.set_weight(name, node.name, 0.0)
+        fleet.node_calls.set_weight(name, node.name, 0.0)
     node_changes.settle(name, inf, _Progress())
     for node in remove:
         cluster.remove_node(node.name, timeout_s=STALL_S)
@@ -188,15 +188,15 @@ def _wait_for_nodes(name: str) -> None:
     present, _, described = node_changes.observe(name)
     outside = described.keys() - {one.name for one in present.ring.members}
     ended = [one for one in outside if described[one]["state"] in ("removed", "ending", "failed")]
-    fleet.remove(name, fleet.NODE, ended)
-    fleet.wait_until_up(fleet.members(name, fleet.NODE))
+    fleet.stopping.remove(name, fleet.NODE, ended)
+    fleet.polling.wait_until_up(fleet.registry.members(name, fleet.NODE))
 
 
 def _add_node(name: str, folder: Path, machine: Machine) -> Member:
     taken = placement.do_on(machine.name, node_changes.names_in, folder, is_slow=True)
     node = node_plans.name_for(None, node_changes.observe(name)[0], taken)
     member = node_plans.new_member(node, machine.zone, machine=machine.name)
-    fleet.join(name, member, str(folder / node), View())
+    fleet.node_calls.join(name, member, str(folder / node), View())
     steps.note("added node", node)
     _log.info("%s has joined on %s", node, machine.address)
     return member
@@ -204,11 +204,14 @@ def _add_node(name: str, folder: Path, machine: Machine) -> Member:
 
 def _start_coordinators(name: str, homes: Mapping[str, str]) -> None:
     """Start the missing coordinators, and let clients learn of them before any other stops."""
-    info, running = fleet.survey(name)[0], fleet.member_names(name, fleet.COORDINATOR)
+    info, running = (
+        fleet.lookup.survey(name)[0],
+        fleet.registry.member_names(name, fleet.COORDINATOR),
+    )
     if missing := {one: home for one, home in homes.items() if one not in running}:
         info = replace(info, view=pool.begin(info, missing, "")[1])
         steps.note("started coordinator", *missing)
-        fleet.publish(name, info.view)
+        fleet.announcing.publish(name, info.view)
         time.sleep(upgrading.DETECT_S)
     if (profile := files.load_profile(name)) and profile.token:
         files.save_addresses(name, info.config.cluster_id, info.addresses)

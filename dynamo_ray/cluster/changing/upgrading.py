@@ -246,7 +246,7 @@ class Rollout:
         save_addresses(config.name, config.cluster_id, observed.place.addresses)
         if observed.place.has_machines:  # nodes of earlier releases kept no copy of CLUSTER.json
             save_anywhere(
-                {*actors.fleet.data_dirs(observed.described)}, keep_all, config.cluster_id
+                {*actors.fleet.polling.data_dirs(observed.described)}, keep_all, config.cluster_id
             )
 
     def restart_if_frozen(self, name: str) -> None:

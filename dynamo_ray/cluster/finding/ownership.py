@@ -35,7 +35,7 @@ def acting_on(config: ClusterConfig) -> Iterator[None]:
         if ray_selection.is_chosen(None) or next(load_all(config.name), None):
             ray_selection.attach_to_ray_of(config.name, None)
         if is_connected():
-            actors.fleet.check_identity(config.name)
+            actors.fleet.lookup.check_identity(config.name)
         yield
 
 

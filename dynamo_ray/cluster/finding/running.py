@@ -116,8 +116,8 @@ def neighbours(name: str) -> list[str]:
 
 def data_dirs_in_ray(name: str) -> list[Path]:
     """Return the data directories that a cluster's nodes report, or [] if Ray is not joined."""
-    statuses = actors.fleet.survey(name)[1] if is_connected() else {}
-    return sorted({*actors.fleet.data_dirs(statuses)}) if statuses else []
+    statuses = actors.fleet.lookup.survey(name)[1] if is_connected() else {}
+    return sorted({*actors.fleet.polling.data_dirs(statuses)}) if statuses else []
 
 
 def has_exited(profile: Profile) -> bool:
@@ -126,12 +126,12 @@ def has_exited(profile: Profile) -> bool:
 
 
 def _clusters_in_ray() -> list[str]:
-    return actors.fleet.clusters() if is_connected() else []
+    return actors.fleet.registry.clusters() if is_connected() else []
 
 
 def roster_ids(name: str) -> set[str]:
     """Return the id of the cluster that has this name in this process's Ray, if any has."""
-    return actors.fleet.ids_on_roster(name) if is_connected() else set()
+    return actors.fleet.lookup.ids_on_roster(name) if is_connected() else set()
 
 
 def is_on_roster(name: str, profile: Profile | None) -> bool:
@@ -142,8 +142,8 @@ def is_on_roster(name: str, profile: Profile | None) -> bool:
 
 def end_silent(name: str) -> None:
     """Stop a cluster of which no member answers, so that none comes back later."""
-    actors.fleet.check_identity(name)
-    actors.fleet.end_all(name)
+    actors.fleet.lookup.check_identity(name)
+    actors.fleet.stopping.end_all(name)
 
 
 def clear_abandoned() -> None:

@@ -60,10 +60,10 @@ class Seen:
         if is_connected():
             from dynamo_ray.actors.ray_cluster import attaching
 
-            ids, joined = actors.fleet.ids_on_roster(self.name), attaching.ray_address()
+            ids, joined = actors.fleet.lookup.ids_on_roster(self.name), attaching.ray_address()
             if self.record.cluster_id in ids or joined == self.record.ray_address:
                 is_other = bool(ids - {self.record.cluster_id})
-                found = InRay.NOTHING if is_other else actors.fleet.presence(self.name)
+                found = InRay.NOTHING if is_other else actors.fleet.lookup.presence(self.name)
                 return replace(self, signs=replace(self.signs, in_ray=found), ray_address=joined)
         search = address_lookup.search(self.record, ray_address)
         signs = replace(self.signs, in_ray=search.in_ray)

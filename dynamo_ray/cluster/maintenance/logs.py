@@ -30,7 +30,7 @@ def logs_through_ray(cluster: str, member: str, ray_address: str, cluster_id: st
     from dynamo_ray.actors.ray_cluster.attaching import attach_ray
 
     attach_ray(ray_address)
-    if cluster_id and actors.fleet.ids_on_roster(cluster) - {cluster_id}:
+    if cluster_id and actors.fleet.lookup.ids_on_roster(cluster) - {cluster_id}:
         raise other_cluster(cluster)
     asked = len(actors.placement.alive_ids())
     return _merged(actors.placement.do_on_each(read, cluster, member), asked)

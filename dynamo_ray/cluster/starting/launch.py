@@ -135,8 +135,8 @@ def default_host(arguments: StartArguments, folder: Path) -> str | None:
 
 def save_profile(name: str) -> None:
     """Save the profile of a running cluster, from what Ray and its nodes report."""
-    (info, nodes), address = fleet.survey(name), attaching.ray_address()
-    folder = str(min(fleet.data_dirs(nodes), default=""))
+    (info, nodes), address = fleet.lookup.survey(name), attaching.ray_address()
+    folder = str(min(fleet.polling.data_dirs(nodes), default=""))
     access = info.config.cluster_id.hex(), info.addresses, info.token
     files.save_profile(
         files.Profile(name, *access, folder, address, files.access_to(address, name))
@@ -147,7 +147,9 @@ def undo(stored: StoredCluster) -> None:
     name = stored.config.name
     with suppress(DynamoError):
         directory.undo(stored, placement.do_on)
-        if not fleet.member_names(name, fleet.NODE):  # `stop` needs the record if nodes remain
+        if not fleet.registry.member_names(
+            name, fleet.NODE
+        ):  # `stop` needs the record if nodes remain
             files.note_undone(name)
 
 
@@ -168,7 +170,7 @@ def start_members(
         spread_dir,
         stored.ports,
     )
-    homes = dict.fromkeys(names, "") or fleet.default_homes(place)
+    homes = dict.fromkeys(names, "") or fleet.cluster_info.default_homes(place)
     nodes: dict[str, Any] = {}
     coordinators: list[Any] = []
     rate_limits.clear(config.cluster_id)  # the config has the latest ones
@@ -177,25 +179,27 @@ def start_members(
     try:
         roster.note_start(config.name)
         for m in present.ring.members:
-            nodes[m.name] = fleet.create_node(place, m, str(folder / m.name), host, stored.is_new)
+            nodes[m.name] = fleet.creating.create_node(
+                place, m, str(folder / m.name), host, stored.is_new
+            )
             if m.name in absent:
                 _log.warning("%s will start when its machine %s joins Ray", m.name, m.machine)
         pool_setting.set_automatic(config.cluster_id, False)  # until the pool is complete
         up = {name: handle for name, handle in nodes.items() if name not in absent}
-        described = fleet.wait_until_up(up)
+        described = fleet.polling.wait_until_up(up)
         stored = directory.note_founded(stored)
         _log.info("the nodes are up; starting %d coordinator%s", len(homes), "s" * (len(homes) > 1))
         # The nodes' views may still list extra coordinators from an earlier start.
-        view = fleet.merged(View(), described.values())
+        view = fleet.polling.merged(View(), described.values())
         view = with_leave_records(view, homes, time.time_ns() // 1_000_000)
-        fleet.send_view(list(up.values()), view)
+        fleet.announcing.send_view(list(up.values()), view)
         for add_on in PORTS:
             add_on.publish(stored)
         autoscaling.publish(stored)
         coordinators, view = pool.begin(replace(place, view=view), homes, host)
         if not names and stored.machines:
             pool_setting.set_automatic(config.cluster_id, True)
-        fleet.send_view([*up.values(), *coordinators], view)
+        fleet.announcing.send_view([*up.values(), *coordinators], view)
         directory.save_defaults(stored)
         if stored.machines:
             saved = directory.saved_in(folder)
@@ -208,7 +212,7 @@ def start_members(
             _wait_until_healthy(config.name, NEW_HEALTHY_S if stored.is_new else HEALTHY_S)
     except BaseException:
         # Otherwise the keeper would restart the members of a cluster that is only half started.
-        uninterrupted(fleet.end, config.name, *nodes, *(homes if coordinators else ()))
+        uninterrupted(fleet.stopping.end, config.name, *nodes, *(homes if coordinators else ()))
         roster.note_end_of_start(config.name, only_own=True)  # another may have been quicker
         raise
     place = replace(place, view=view)
@@ -219,9 +223,9 @@ def start_members(
 
 def _wait_until_healthy(cluster: str, limit_s: float) -> None:
     """Wait up to `limit_s` while the cluster has problems that all end by themselves."""
-    members, deadline = fleet.members(cluster), time.monotonic() + limit_s
+    members, deadline = fleet.registry.members(cluster), time.monotonic() + limit_s
     while (left_s := deadline - time.monotonic()) > 0:
-        kinds = {one.kind for one in problems(fleet.describe(members, left_s))}
+        kinds = {one.kind for one in problems(fleet.polling.describe(members, left_s))}
         if not kinds or not kinds <= {*WORK, "link", "check", "skipped"}:
             return
         time.sleep(HEALTH_POLL_S)

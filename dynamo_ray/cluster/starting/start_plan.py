@@ -163,7 +163,7 @@ def plan_start(request: Request, attach: Callable[[], Cluster]) -> Plan:
 def _plan_clearing(request: Request, stored: StoredCluster | None) -> Plan:
     """Plan to end the remains of a cluster, unless they are of another than the one to start."""
     name, folder = request.choice.name, request.choice.data_dir()
-    ids = actors.fleet.ids_on_roster(name) if request.ray_address else set()
+    ids = actors.fleet.lookup.ids_on_roster(name) if request.ray_address else set()
     if ids - {stored.config.cluster_id.hex() if stored else ""}:
         raise ClusterExistsError(refusal(name, State.ABANDONED, f"their data is not in {folder}"))
     preparing.check_token(request.choice, folder)
@@ -177,7 +177,7 @@ def is_repeated(request: Request) -> bool:
     left = None if request.profile or not request.ray_address else load_stopped(request.choice.name)
     if left is None or not left.is_unfinished or load_profile(left.name):
         return False
-    return actors.fleet.ids_on_roster(left.name) == {left.cluster_id}
+    return actors.fleet.lookup.ids_on_roster(left.name) == {left.cluster_id}
 
 
 def _state_to_start(request: Request) -> State:
@@ -187,10 +187,10 @@ def _state_to_start(request: Request) -> State:
         seen = look(name)
         is_left = seen.state is State.ABANDONED and seen.signs.record is Record.STARTING
         return seen.state if is_left else State.STOPPED
-    found = actors.fleet.presence(name)
+    found = actors.fleet.lookup.presence(name)
     if found is InRay.WAITING and not request.exist_ok:  # with it, a later step waits for a member
         with suppress(ClusterNotFoundError):
-            actors.fleet.locate(name)
+            actors.fleet.lookup.locate(name)
             found = InRay.SERVING
     return state_of(Signs(Record.STOPPED, in_ray=found))
 
@@ -346,7 +346,7 @@ def plan_running(request: Request, attach: Callable[[], Cluster]) -> Plan:
     cluster = attach()
     if arguments.is_empty:
         return plan
-    info = actors.fleet.survey(name)[0]
+    info = actors.fleet.lookup.survey(name)[0]
     if stored and stored.config.cluster_id != cluster.config.cluster_id:
         raise ClusterExistsError(
             f"another cluster named {name!r} runs in this Ray cluster; stop it, or use another Ray"
@@ -359,7 +359,7 @@ def plan_running(request: Request, attach: Callable[[], Cluster]) -> Plan:
     warnings = arguments.check(cluster.config, placed(info.config, info.view).ring.members)
     arguments.check_running(name, info.node_memory, info.encrypt, info.ports)
     arguments.check_redis_port(None, info.ports)
-    pool = {*actors.fleet.member_names(name, actors.fleet.COORDINATOR)}
+    pool = {*actors.fleet.registry.member_names(name, actors.fleet.COORDINATOR)}
     if arguments.coordinators and not pool:
         warnings.append(
             f"cluster {name!r} may still be starting, so its number of coordinators is not set;"

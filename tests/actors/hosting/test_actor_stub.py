@@ -14,7 +14,8 @@ import pytest
 from ray import cloudpickle
 
 from dynamo_ray.actors import members
-from dynamo_ray.actors.fleet import CLASSES, NODE
+from dynamo_ray.actors.fleet import NODE
+from dynamo_ray.actors.fleet.creating import CLASSES
 from dynamo_ray.actors.hosting.actor_stub import Stub, restartable
 from dynamo_ray.actors.members import CoordinatorActor, NodeActor
 from tests.system.upgrade.releases import FIRST_RELEASE

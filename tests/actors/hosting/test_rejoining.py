@@ -90,11 +90,13 @@ def test_restarted_node_asks_the_others_for_its_weight_only_if_its_disk_is_empty
     monkeypatch.setattr(members, "_was_restarted", lambda: True)
     monkeypatch.setattr(members, "replies", replies)
     monkeypatch.setattr(
-        fleet, "member_names", lambda _, role: [n for n in names if n[0] == role[0]]
+        fleet.registry, "member_names", lambda _, role: [n for n in names if n[0] == role[0]]
     )
-    monkeypatch.setattr(fleet, "find", find)
-    founding = {**fleet.ClusterInfo(config, View(), [bytes(32)]).founding(), "first_start": True}
-    actor = members.NodeActor(founding, fleet.row_of(nodes[0]), str(tmp_path), "127.0.0.1")
+    monkeypatch.setattr(fleet.registry, "find", find)
+    founding = {**fleet.ClusterInfo(config, View(), [bytes(32)]).member_spec(), "first_start": True}
+    actor = members.NodeActor(
+        founding, fleet.cluster_info.row_of(nodes[0]), str(tmp_path), "127.0.0.1"
+    )
     problem = actor.describe(30)["problem"]
     actor.hosted.close()
     assert outcome in problem and {*asked} == (set() if has_disk else {*names} - {"n1"})
@@ -106,7 +108,7 @@ def test_restarted_coordinator_does_not_offer_its_first_view_as_current(monkeypa
     config = ClusterConfig(bytes(16), "c", Settings(n=1, r=1, w=1), (Member(b"1" * 8, "n1"),))
     monkeypatch.setattr(members, "_was_restarted", lambda: True)
     monkeypatch.setattr(members, "current_view", lambda cluster: known)
-    founding = fleet.ClusterInfo(config, View(), [bytes(32)]).founding()
+    founding = fleet.ClusterInfo(config, View(), [bytes(32)]).member_spec()
     actor = members.CoordinatorActor(founding, "c1", "127.0.0.1")
     try:
         assert actor.describe(30)["state"] == "up"
@@ -121,7 +123,7 @@ def test_drained_node_with_a_lost_disk_stays_drained(ray_here: str, tmp_path: Pa
         "drained", nodes=2, n=1, partitions=8, coordinators=1, data_dir=tmp_path / "data"
     ) as cluster:
         cluster.drain_node("n1")
-        before = fleet.survey("drained")[1]["n1"]["pid"]
+        before = fleet.lookup.survey("drained")[1]["n1"]["pid"]
         os.kill(before, signal.SIGSTOP)
         shutil.rmtree(tmp_path / "data" / "n1")
         os.kill(before, signal.SIGKILL)
@@ -131,7 +133,7 @@ def test_drained_node_with_a_lost_disk_stays_drained(ray_here: str, tmp_path: Pa
         while node["state"] != "up":
             assert time.monotonic() < deadline, node
             time.sleep(0.2)
-            node = fleet.describe(fleet.members("drained"), 5).get("n1", DOWN)
+            node = fleet.polling.describe(fleet.registry.members("drained"), 5).get("n1", DOWN)
         assert (node["weight"], node["owned"]) == (0, 0)
 
 
@@ -167,10 +169,14 @@ def test_restarted_node_sends_the_merged_membership_view_to_all_live_members(
     describe = Mock(side_effect=[ConnectionError("the head node is down"), *rounds])
     sleep = Mock(side_effect=[None] * (len(rounds) + 1))  # raises if there is one more round
     nodes = [name for name in names if name.startswith("n")]
-    monkeypatch.setattr(rejoining.fleet, "members", lambda cluster: {one: one for one in names})
-    monkeypatch.setattr(rejoining.fleet, "member_names", lambda cluster, role: nodes)
-    monkeypatch.setattr(rejoining.fleet, "describe", describe)
-    monkeypatch.setattr(rejoining.fleet, "send_view", lambda to, view: sent.append((to, view)))
+    monkeypatch.setattr(
+        rejoining.fleet.registry, "members", lambda cluster: {one: one for one in names}
+    )
+    monkeypatch.setattr(rejoining.fleet.registry, "member_names", lambda cluster, role: nodes)
+    monkeypatch.setattr(rejoining.fleet.polling, "describe", describe)
+    monkeypatch.setattr(
+        rejoining.fleet.announcing, "send_view", lambda to, view: sent.append((to, view))
+    )
     monkeypatch.setattr(rejoining, "sleep", sleep)
     rejoining.introduce_members("carts", "n1")
     assert [to for to, _ in sent] == [[n for n in one if one[n] != DOWN] for one in rounds]

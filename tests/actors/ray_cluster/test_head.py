@@ -29,10 +29,12 @@ def nodes(monkeypatch):
 
 
 def test_all_members_are_tied_to_the_head(monkeypatch):
-    monkeypatch.setattr(fleet, "create", lambda info, role, name, where, *args: where)
+    monkeypatch.setattr(fleet.creating, "create", lambda info, role, name, where, *args: where)
     info = fleet.ClusterInfo(ARGUMENTS.config("c"), View(), [])
-    node = fleet.create_node(info, info.config.members[0], "data")
-    coordinator = fleet.create_coordinator(info, "c1", fleet.known_machines(info))
+    node = fleet.creating.create_node(info, info.config.members[0], "data")
+    coordinator = fleet.creating.create_coordinator(
+        info, "c1", fleet.cluster_info.known_machines(info)
+    )
     assert node == coordinator == placement.scheduling.ON_HEAD
 
 

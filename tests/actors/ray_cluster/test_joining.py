@@ -26,7 +26,7 @@ def launched(tmp_path, monkeypatch):
     monkeypatch.setattr(ray, "is_initialized", lambda: bool(joined))
     monkeypatch.setattr(ray, "shutdown", joined.clear)
     monkeypatch.setattr(attaching, "attach_ray", lambda address, _: joined.append(address))
-    monkeypatch.setattr(fleet, "ids_on_roster", lambda _: {"aa"})
+    monkeypatch.setattr(fleet.lookup, "ids_on_roster", lambda _: {"aa"})
     monkeypatch.setattr(local_ray, "apply_settings", lambda: None)
     instance = {"temp_dir": str(folder), "token_path": "/token", "address": "127.0.0.1:1"}
     save_profile(Profile("shop", "aa", [], "", "", instance["address"], instance))

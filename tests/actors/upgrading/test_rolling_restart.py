@@ -47,13 +47,13 @@ def test_coordinator_that_a_killed_restart_has_removed_returns_unless_the_pool_s
         seen = replace(rolling_restart.observe(cluster.name), lasting=frozenset())
         with monkeypatch.context() as patch, pytest.raises(SystemExit):
             patch.setattr(rolling_restart, "FORGET_S", 0)
-            patch.setattr(fleet, "recreate", lambda *_: sys.exit())
+            patch.setattr(fleet.creating, "recreate", lambda *_: sys.exit())
             rolling_restart.restart(seen, seen.member("c2"), "")
-        assert fleet.member_names(cluster.name, fleet.COORDINATOR) == ["c1"]
+        assert fleet.registry.member_names(cluster.name, fleet.COORDINATOR) == ["c1"]
 
     interrupt_restart_of_c2()
     assert cluster.upgrade().turns == ("c2",)
-    assert fleet.member_names(cluster.name, fleet.COORDINATOR) == ["c1", "c2"]
+    assert fleet.registry.member_names(cluster.name, fleet.COORDINATOR) == ["c1", "c2"]
     interrupt_restart_of_c2()
     cluster.scale_coordinators(1)
     assert cluster.upgrade(dry_run=True).turns == ()
@@ -68,11 +68,11 @@ def test_only_coordinator_returns_and_its_substitute_ends_after_a_killed_restart
     rolling_restart.start_substitute(rolling_restart.observe(cluster.name), "")
     seen = replace(rolling_restart.observe(cluster.name), lasting=frozenset())
     with monkeypatch.context() as patch, pytest.raises(SystemExit):
-        patch.setattr(fleet, "recreate", lambda *_: sys.exit())
+        patch.setattr(fleet.creating, "recreate", lambda *_: sys.exit())
         rolling_restart.restart(seen, seen.member("c1"), "")
-    assert fleet.member_names(cluster.name, fleet.COORDINATOR) == ["c0"]
+    assert fleet.registry.member_names(cluster.name, fleet.COORDINATOR) == ["c0"]
     assert cluster.upgrade().turns == ("c1",)
-    assert fleet.member_names(cluster.name, fleet.COORDINATOR) == ["c1"]
+    assert fleet.registry.member_names(cluster.name, fleet.COORDINATOR) == ["c1"]
     cluster.scale_coordinators(2)
 
 
@@ -101,7 +101,7 @@ def test_poll_has_the_whole_status_except_what_grows_with_the_cluster(
 ) -> None:
     def omitted() -> set[str]:
         seen = rolling_restart.observe(cluster.name)
-        whole = fleet.describe(fleet.members(cluster.name), 30)["n1"]
+        whole = fleet.polling.describe(fleet.registry.members(cluster.name), 30)["n1"]
         return whole.keys() - seen.described["n1"].keys()
 
     until(lambda: omitted() == {"view", "heard", "connected"})

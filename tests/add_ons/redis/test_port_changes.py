@@ -99,9 +99,13 @@ class FakeCluster:
 @pytest.fixture
 def fake(monkeypatch, tmp_path) -> FakeCluster:
     cluster = FakeCluster(tmp_path / "x")
-    for name in ("locate", "members", "describe"):
-        monkeypatch.setattr(fleet, name, getattr(cluster, name))
-    monkeypatch.setattr(fleet, "announce_settings", lambda _: None)
+    for module, name in (
+        (fleet.lookup, "locate"),
+        (fleet.registry, "members"),
+        (fleet.polling, "describe"),
+    ):
+        monkeypatch.setattr(module, name, getattr(cluster, name))
+    monkeypatch.setattr(fleet.announcing, "announce_settings", lambda _: None)
     monkeypatch.setattr(attaching, "ray_address", lambda: f"{HOST}:1")
     monkeypatch.setattr(replies, "replies", lambda calls, timeout_s: calls)
     monkeypatch.setattr(placement, "do_on_each", lambda *_: [False])

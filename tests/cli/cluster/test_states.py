@@ -67,8 +67,8 @@ def arrange(at_home, fake, far, monkeypatch, request):
                 in_ray.update(has_actors=True)
             case "abandoned":
                 in_ray.update(has_actors=True, has_remains=True)
-                monkeypatch.setattr(fleet, "presence", lambda _: InRay.REMAINS)
-                monkeypatch.setattr(fleet, "ids_on_roster", lambda _: {fake.cluster_id})
+                monkeypatch.setattr(fleet.lookup, "presence", lambda _: InRay.REMAINS)
+                monkeypatch.setattr(fleet.lookup, "ids_on_roster", lambda _: {fake.cluster_id})
             case "elsewhere":
                 identity_of(folder, "n1")
                 far.hold(folder / "n1")

@@ -201,7 +201,7 @@ def test_token_lets_another_machine_stop_a_cluster(dr, shared_ray, monkeypatch):
 
 
 def test_start_does_not_advise_to_stop_another_users_cluster(dr, shared_ray, at_home, monkeypatch):
-    monkeypatch.setattr(fleet, "presence", lambda _: InRay.SERVING)
+    monkeypatch.setattr(fleet.lookup, "presence", lambda _: InRay.SERVING)
     monkeypatch.setattr(running, "roster_ids", lambda _: {shared_ray.cluster_id})
     for options in ((), ("--coordinators", "1")):
         done = dr("start", "carts", *options)

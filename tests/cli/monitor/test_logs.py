@@ -79,7 +79,7 @@ def test_logs_refuses_another_cluster_that_has_the_name(dr, at_home, monkeypatch
     monkeypatch.setattr("dynamo_ray.actors.ray_cluster.placement.alive_ids", set)
     monkeypatch.setattr("dynamo_ray.actors.ray_cluster.placement.do_on_each", lambda *_: [])
     for ids, code in (({"aa"}, 3), (set(), 3), ({"bb"}, 8)):
-        monkeypatch.setattr("dynamo_ray.actors.fleet.ids_on_roster", lambda _, ids=ids: ids)
+        monkeypatch.setattr("dynamo_ray.actors.fleet.lookup.ids_on_roster", lambda _, ids=ids: ids)
         assert dr("logs", "n1", "-c", "carts").code == code
 
 
@@ -92,7 +92,7 @@ def test_logs_shows_the_warning_of_a_running_member_with_its_timestamp(
     from dynamo_ray.actors import fleet
     from dynamo_ray.actors.ray_cluster import attaching
 
-    call = fleet.find("real", "node", "n2").__ray_call__
+    call = fleet.registry.find("real", "node", "n2").__ray_call__
     ray.get(call.remote(lambda _: logging.getLogger("dynamo_ray").warning("a drill")), timeout=60)
     monkeypatch.setenv("RAY_ADDRESS", attaching.ray_address())
     assert re.search(rb"\d:\d\d\S* WARNING a drill", dr("logs", "n2", "-c", "real").out)

@@ -50,7 +50,7 @@ class Disks(Hosts):
 
     def run_node(self, host, machine=""):
         info = ClusterInfo(self.first.config, View(), self.first.secrets)
-        copy_updates.save(self.copy(host).parent, info.founding, machine or host, self.latest)
+        copy_updates.save(self.copy(host).parent, info.member_spec, machine or host, self.latest)
 
     def save(self, keep, *args):
         assert not directory.save_anywhere([self.folder], keep, self.first.config.cluster_id, *args)

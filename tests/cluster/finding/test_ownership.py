@@ -97,7 +97,7 @@ def old(served, profile, monkeypatch):
     monkeypatch.setattr(address_lookup, "locate", lambda _: info)
     monkeypatch.setattr(ray_selection, "attach_to_ray_of", lambda *_: None)
     monkeypatch.setattr(ownership, "is_connected", lambda: True)
-    monkeypatch.setattr(fleet, "ids_on_roster", lambda _: {profile.cluster_id})
+    monkeypatch.setattr(fleet.lookup, "ids_on_roster", lambda _: {profile.cluster_id})
     monkeypatch.setattr(attaching, "attach_ray", lambda *_: pytest.fail("it has gone on to Ray"))
     return Cluster(CONFIG, served.address, OLD_TOKEN)
 
@@ -134,9 +134,9 @@ def test_channel_through_ray_takes_no_coordinator_of_that_cluster(monkeypatch):
     monkeypatch.setattr(ray_channels, "find", lambda *_: "actor")
     monkeypatch.setattr(ray_channels.RayChannel, "start", lambda _: None)
     channel = ray_channels.ray_channel("carts", SimpleNamespace(name="c1"), cluster_id="aa")
-    monkeypatch.setattr(fleet, "ids_on_roster", lambda _: {"aa"})
+    monkeypatch.setattr(fleet.lookup, "ids_on_roster", lambda _: {"aa"})
     assert channel._find() == "actor"
-    monkeypatch.setattr(fleet, "ids_on_roster", lambda _: {"bb"})
+    monkeypatch.setattr(fleet.lookup, "ids_on_roster", lambda _: {"bb"})
     with pytest.raises(ClusterNotFoundError, match=REFUSAL):
         channel._find()
 
@@ -144,7 +144,7 @@ def test_channel_through_ray_takes_no_coordinator_of_that_cluster(monkeypatch):
 def test_stop_refuses_if_the_cluster_runs_in_another_ray(served, profile, monkeypatch):
     monkeypatch.setattr(ray_selection, "attach_to_ray_of", lambda *_: None)
     monkeypatch.setattr(attaching, "ray_address", lambda: "127.0.0.1:2")
-    monkeypatch.setattr(fleet, "clusters", list)
+    monkeypatch.setattr(fleet.registry, "clusters", list)
     config = replace(served.cluster.config, name="carts")
     with pytest.raises(ClusterNotFoundError, match=f"runs on Ray at {RAY}"):
         Cluster(config, served.address, profile.token).stop()
@@ -157,7 +157,7 @@ def test_profile_does_not_lead_to_its_clusters_successor(profile, monkeypatch):
     monkeypatch.setattr(ray_selection, "is_connected", lambda: False)
     monkeypatch.setattr(attaching, "attach_ray", lambda *_: calls.append("join"))
     monkeypatch.setattr(attaching, "detach_ray", lambda: calls.append("leave"))
-    monkeypatch.setattr(fleet, "ids_on_roster", lambda _: {"bb"})
+    monkeypatch.setattr(fleet.lookup, "ids_on_roster", lambda _: {"bb"})
     with pytest.raises(ClusterNotFoundError, match="another has its name"):
         dynamo_ray.attach("carts")
     assert calls == ["join", "leave"]
@@ -176,7 +176,7 @@ def test_start_does_not_take_the_profile_of_a_running_cluster(
 ):
     monkeypatch.setattr(ray_selection, "ensure", lambda *_: False)
     monkeypatch.setattr(attaching, "ray_address", lambda: ray_address)
-    monkeypatch.setattr(fleet, "member_names", lambda *_: [])
+    monkeypatch.setattr(fleet.registry, "member_names", lambda *_: [])
     monkeypatch.setattr(launch, "find_on_disks", lambda *_: pytest.fail("the start goes on"))
     with pytest.raises(ClusterExistsError, match=r"another name.*DYNAMO_RAY_HOME"):
         dynamo_ray.start("carts", data_dir="scratch", ray_address=ray_address, exist_ok=exist_ok)

@@ -28,7 +28,7 @@ END = """
 import sys
 from dynamo_ray.actors import attaching, fleet
 attaching.attach_ray()
-fleet.end(*sys.argv[1:])
+fleet.stopping.end(*sys.argv[1:])
 """
 
 

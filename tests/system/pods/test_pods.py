@@ -18,7 +18,7 @@ HALF_A_MOVE = """
 import ray
 from dynamo_ray.actors import fleet
 ray.init("auto")
-ray.get(fleet.find("carts", fleet.COORDINATOR, "c1").leave.remote(1))
+ray.get(fleet.registry.find("carts", fleet.COORDINATOR, "c1").leave.remote(1))
 """
 JOB = """
 import ray, time

@@ -123,18 +123,20 @@ def wait_until_open(stored: StoredCluster) -> None:
 
 def change(cluster: str, port: int | None, dry_run: bool = False) -> RedisStatus:
     """Set the Redis port of a running cluster (None for off), and return the resulting status."""
-    place = actors.fleet.locate(cluster)
+    place = actors.fleet.lookup.locate(cluster)
     cluster_id = place.config.cluster_id
-    described = actors.fleet.describe(actors.fleet.members(cluster), actors.fleet.POLL_S)
+    described = actors.fleet.polling.describe(
+        actors.fleet.registry.members(cluster), actors.fleet.timeouts.POLL_S
+    )
     if port is not None:  # nothing may prevent switching off
-        _check_members(actors.fleet.merged(place.view, described.values()), described)
+        _check_members(actors.fleet.polling.merged(place.view, described.values()), described)
         if port != port_setting.read(cluster_id):
             _check_coordinators(cluster, port, described)
     if dry_run:
         return redis_status([one for one in described.values() if "redis" in one])
     port_setting.write(cluster_id, port)
     steps.note(f"set the Redis port to {port or OFF}")
-    actors.fleet.announce_settings(cluster)
+    actors.fleet.announcing.announce_settings(cluster)
     unsaved = [*_save(cluster, cluster_id, port, described)]
     status = _applied(cluster, port)
     status = replace(status, problems=status.problems + unsaved)
@@ -162,10 +164,10 @@ def _check_coordinators(cluster: str, port: int, described: Described) -> None:
 
     calls = {
         host: handle.__ray_call__.remote(lambda _, *address: bind_error(*address), host, port)
-        for name, handle in actors.fleet.members(cluster, actors.fleet.COORDINATOR).items()
+        for name, handle in actors.fleet.registry.members(cluster, actors.fleet.COORDINATOR).items()
         if (host := host_of(described.get(name, {})))
     }
-    errors = replies(calls, actors.fleet.POLL_S)
+    errors = replies(calls, actors.fleet.timeouts.POLL_S)
     if errors and all(errors.values()):
         host = min(errors)
         raise BadRequestError(_unusable(host, port, errors[host], attaching.ray_address()))
@@ -198,8 +200,9 @@ def _applied(cluster: str, port: int | None) -> RedisStatus:
     """Wait for the coordinators to apply the Redis `port` setting, and return the Redis status."""
     deadline = time.monotonic() + APPLY_S
     while True:
-        described = actors.fleet.describe(
-            actors.fleet.members(cluster, actors.fleet.COORDINATOR), actors.fleet.POLL_S
+        described = actors.fleet.polling.describe(
+            actors.fleet.registry.members(cluster, actors.fleet.COORDINATOR),
+            actors.fleet.timeouts.POLL_S,
         )
         late = [name for name, one in described.items() if not _has_tried(one, port)]
         status = redis_status([{**one, "name": name} for name, one in described.items()])
