@@ -9,6 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from dynamo_ray.actors import fleet, members
+from dynamo_ray.actors.hosting import own_actor
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.drained import record_id
 from dynamo_ray.core.membership.membership import View
@@ -27,11 +28,11 @@ NODE = Member(b"1" * 8, "n1")
 def actor(monkeypatch, tmp_path):
     """A running node that `fleet` finds, and that does not save its view periodically."""
     config = ClusterConfig(bytes(16), "c", Settings(n=1, r=1, w=1, partitions=8), (NODE,))
-    founding = {**fleet.ClusterInfo(config, View(), [bytes(32)]).member_spec(), "first_start": True}
-    monkeypatch.setattr(members, "_was_restarted", lambda: False)  # it would start Ray
+    spec = {**fleet.ClusterInfo(config, View(), [bytes(32)]).member_spec(), "first_start": True}
+    monkeypatch.setattr(own_actor, "was_restarted_by_ray", lambda: False)  # it would start Ray
     monkeypatch.setattr("gc.freeze", lambda: None)
     monkeypatch.setattr("gc.set_threshold", lambda *given: None)
-    node = members.NodeActor(founding, fleet.cluster_info.row_of(NODE), str(tmp_path), "127.0.0.1")
+    node = members.NodeActor(spec, fleet.cluster_info.row_of(NODE), str(tmp_path), "127.0.0.1")
     assert node.describe(30)["state"] == "up"
     node.hosted.call(setattr, node.hosted.server._views, "_next_save_s", math.inf)
     monkeypatch.setattr(fleet.registry, "find", lambda *name: Mock(weigh=Mock(remote=node.weigh)))
@@ -68,7 +69,7 @@ def test_cluster_on_one_machine_ends_once_another_has_taken_over_its_directory(
 ):
     member = Member(b"1" * 8, "n1", machine=machine)
     config = ClusterConfig(bytes(16), "c", Settings(n=1, r=1, w=1, partitions=8), (member,))
-    founding = fleet.ClusterInfo(config, View(), []).member_spec() | {
+    spec = fleet.ClusterInfo(config, View(), []).member_spec() | {
         "life": {"is_restart": is_restart}
     }
     monkeypatch.setattr(members.NodeActor, "_open", Mock(side_effect=InUseElsewhereError("there")))
@@ -76,9 +77,7 @@ def test_cluster_on_one_machine_ends_once_another_has_taken_over_its_directory(
     monkeypatch.setattr(fleet.polling, "describe", lambda *_: {"n2": {"state": sibling}})
     monkeypatch.setattr(fleet.stopping, "end_all", Mock())
     monkeypatch.setattr(fleet.stopping, "end_own_actor", Mock())
-    node = members.NodeActor(
-        founding, fleet.cluster_info.row_of(member), str(tmp_path), "127.0.0.1"
-    )
+    node = members.NodeActor(spec, fleet.cluster_info.row_of(member), str(tmp_path), "127.0.0.1")
     assert node.describe(30)["state"] == "failed"
     node.hosted.call(
         lambda: [one.cancel() for one in asyncio.all_tasks() - {asyncio.current_task()}]

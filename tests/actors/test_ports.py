@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 
-from dynamo_ray.actors.members import old_port
+from dynamo_ray.actors.coordinator import old_port
 from dynamo_ray.core.membership.membership import COORDINATOR_ROLE, MemberRecord, View
 from dynamo_ray.core.membership.pool import leave_record
 

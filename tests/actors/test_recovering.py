@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 from ray import exceptions
 
-from dynamo_ray.actors import fleet, members
+from dynamo_ray.actors import fleet
+from dynamo_ray.actors.hosting import own_actor
 from dynamo_ray.actors.members import NodeActor
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.ring import Member
@@ -124,16 +125,16 @@ def test_recovering_actor_reports_its_progress(
         raise OSError("enough")
 
     monkeypatch.setattr(server, "open_node", open_slowly)
-    monkeypatch.setattr(members, "_was_restarted", lambda: False)
+    monkeypatch.setattr(own_actor, "was_restarted_by_ray", lambda: False)
     config = ClusterConfig(bytes(16), "c", Settings(n=1, r=1, w=1), (Member(bytes(8), "n1", ""),))
-    founding = {
+    spec = {
         "charter": config.to_dict(),
         "secrets": [bytes(32)],
         "view": [],
         "first_start": True,
     }
     actor = NodeActor(
-        founding, fleet.cluster_info.row_of(config.members[0]), str(tmp_path), "127.0.0.1"
+        spec, fleet.cluster_info.row_of(config.members[0]), str(tmp_path), "127.0.0.1"
     )
     assert started.wait(5)
     reported = actor.describe()

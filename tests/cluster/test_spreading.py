@@ -144,9 +144,9 @@ def test_node_does_not_open_an_empty_or_foreign_disk(tmp_path: Path, is_named: b
     disk_names.inspect(tmp_path, "other" * is_named)
     config = arguments(3, partitions=16).config("c")
     info = fleet.ClusterInfo(config, View(), [bytes(32)], spread_dir=str(tmp_path))
-    founding = info.member_spec() | {"first_start": False}
+    spec = info.member_spec() | {"first_start": False}
     actor = NodeActor(
-        founding, fleet.cluster_info.row_of(config.members[0]), str(tmp_path / "n1"), "127.0.0.1"
+        spec, fleet.cluster_info.row_of(config.members[0]), str(tmp_path / "n1"), "127.0.0.1"
     )
     try:
         assert "on the disk named 'm1'" in actor.describe(30)["problem"]

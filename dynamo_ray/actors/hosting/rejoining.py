@@ -1,4 +1,4 @@
-"""Reconnects a restarted node that has lost the other members' addresses, or has a new one.
+"""Reconnects a restarted member that has lost the other members' addresses, or has a new one.
 
 A node keeps these addresses, and its own port, in its data directory. If it restarts with an empty
 disk, it cannot find the other members, and they do not know its new port, so gossip cannot begin.
@@ -8,21 +8,56 @@ Ray can still reach every member by name, so the node exchanges views with them 
 from __future__ import annotations
 
 import logging
+import random
+from contextlib import suppress
 from time import sleep
+from typing import Any
 
 import ray
 
 from dynamo_ray.actors import fleet
+from dynamo_ray.actors.calls.replies import replies
 from dynamo_ray.actors.ray_cluster import scheduling
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.pool import addresses_in
+from dynamo_ray.errors import ClusterNotFoundError
 from dynamo_ray.profiles.files import save_addresses
 
+ANSWER_S = 5.0
+VIEWS = 16  # how many members of a role a restarted member asks; gossip supplies the rest
 FIRST_PAUSE_S, MAX_PAUSE_S = 0.2, 30.0
 HEAD_S = 120.0  # how long a new address waits for Ray's head
 _log = logging.getLogger("dynamo_ray.pool")
+
+
+def current_view(cluster: str, me: str = "") -> View | None:
+    """Query a cluster's members through Ray, and return the merged view of those that answer.
+
+    A member that restarts without a saved view needs this, because the view in its constructor
+    arguments may be stale. A node passes its name as `me`, and then asks the coordinators too.
+    Returns None if no answer has a current view and some node is silent. If every node answers
+    without one, they would otherwise wait for each other for ever.
+    """
+
+    def ask(role: str) -> dict[tuple[str, str], Any]:
+        names = [name for name in fleet.registry.member_names(cluster, role) if name != me]
+        calls = dict.fromkeys((role, one) for one in random.sample(names, min(len(names), VIEWS)))
+        for member in calls:
+            # A member without an actor is about to be restarted, and counts as silent.
+            with suppress(ClusterNotFoundError):
+                calls[member] = fleet.registry.find(cluster, *member).introduce.remote()
+        return calls
+
+    with suppress(ray.exceptions.RayError, ClusterNotFoundError, ValueError, KeyError):
+        nodes = ask(fleet.NODE)
+        calls = nodes | (ask(fleet.COORDINATOR) if me else {})
+        answers = replies({one: call for one, call in calls.items() if call is not None}, ANSWER_S)
+        is_current = any(one.get("is_current", True) for one in answers.values())
+        if is_current or nodes.keys() <= answers.keys():
+            return fleet.polling.merged(View(), answers.values())
+    return None
 
 
 def introduce_members(cluster: str, me: str) -> None:

@@ -18,7 +18,7 @@ from dynamo_ray.profiles.copies import Content, editing, without_secrets
 
 NAMESPACE = b"dynamo_ray/cluster_file"
 POLL_S = 10.0
-Founding = Callable[[], Mapping[str, Any]]  # returns a node's arguments, with its current secrets
+GetSpec = Callable[[], Mapping[str, Any]]  # returns a node's member spec, with its current secrets
 _log = logging.getLogger("dynamo_ray.server")
 
 
@@ -26,21 +26,21 @@ def publish(content: Content, version: int) -> None:
     ray_internals.kv_put(content["cluster_id"], json.dumps([content, version]), NAMESPACE)
 
 
-def save(folder: Path, current: Founding, machine: str, latest: bytes | None) -> None:
+def save(folder: Path, current: GetSpec, machine: str, latest: bytes | None) -> None:
     """Save a node's shares, and the published content `latest`. Raises OSError.
 
     Until something is published, a new copy has the settings that the node was created with.
     """
-    founding = current()
-    known = {key: founding.get(key, "") for key in ("node_memory", "encrypt", "ports")}
-    known |= {**founding["charter"], "spread": bool(founding.get("spread_dir"))}
-    with editing(folder, without_secrets(known, founding["secrets"])) as copy:
+    spec = current()
+    known = {key: spec.get(key, "") for key in ("node_memory", "encrypt", "ports")}
+    known |= {**spec["charter"], "spread": bool(spec.get("spread_dir"))}
+    with editing(folder, without_secrets(known, spec["secrets"])) as copy:
         if latest:
             copy.learn(*json.loads(latest))
-        copy.add_shares(founding["secrets"], machine)
+        copy.add_shares(spec["secrets"], machine)
 
 
-def follow(folder: Path, current: Founding, machine: str, stopping: threading.Event) -> None:
+def follow(folder: Path, current: GetSpec, machine: str, stopping: threading.Event) -> None:
     """Save what is published, until `stopping`. This also mends a lost or damaged copy."""
     has_failed = False
     while not stopping.is_set():

@@ -14,7 +14,7 @@ import pytest
 
 import dynamo_ray
 from dynamo_ray.actors import fleet, members
-from dynamo_ray.actors.hosting import rejoining
+from dynamo_ray.actors.hosting import own_actor, rejoining
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, View
 from dynamo_ray.core.membership.ring import Member
@@ -87,16 +87,14 @@ def test_restarted_node_asks_the_others_for_its_weight_only_if_its_disk_is_empty
     if has_disk:
         save_view(RealDisk(tmp_path), drained)
     monkeypatch.setattr("dynamo_ray.server.node.server.open_node", open_node)
-    monkeypatch.setattr(members, "_was_restarted", lambda: True)
-    monkeypatch.setattr(members, "replies", replies)
+    monkeypatch.setattr(own_actor, "was_restarted_by_ray", lambda: True)
+    monkeypatch.setattr(rejoining, "replies", replies)
     monkeypatch.setattr(
         fleet.registry, "member_names", lambda _, role: [n for n in names if n[0] == role[0]]
     )
     monkeypatch.setattr(fleet.registry, "find", find)
-    founding = {**fleet.ClusterInfo(config, View(), [bytes(32)]).member_spec(), "first_start": True}
-    actor = members.NodeActor(
-        founding, fleet.cluster_info.row_of(nodes[0]), str(tmp_path), "127.0.0.1"
-    )
+    spec = {**fleet.ClusterInfo(config, View(), [bytes(32)]).member_spec(), "first_start": True}
+    actor = members.NodeActor(spec, fleet.cluster_info.row_of(nodes[0]), str(tmp_path), "127.0.0.1")
     problem = actor.describe(30)["problem"]
     actor.hosted.close()
     assert outcome in problem and {*asked} == (set() if has_disk else {*names} - {"n1"})
@@ -106,10 +104,10 @@ def test_restarted_node_asks_the_others_for_its_weight_only_if_its_disk_is_empty
 @pytest.mark.parametrize("known", [None, View()])
 def test_restarted_coordinator_does_not_offer_its_first_view_as_current(monkeypatch, known) -> None:
     config = ClusterConfig(bytes(16), "c", Settings(n=1, r=1, w=1), (Member(b"1" * 8, "n1"),))
-    monkeypatch.setattr(members, "_was_restarted", lambda: True)
-    monkeypatch.setattr(members, "current_view", lambda cluster: known)
-    founding = fleet.ClusterInfo(config, View(), [bytes(32)]).member_spec()
-    actor = members.CoordinatorActor(founding, "c1", "127.0.0.1")
+    monkeypatch.setattr(own_actor, "was_restarted_by_ray", lambda: True)
+    monkeypatch.setattr(rejoining, "current_view", lambda cluster: known)
+    spec = fleet.ClusterInfo(config, View(), [bytes(32)]).member_spec()
+    actor = members.CoordinatorActor(spec, "c1", "127.0.0.1")
     try:
         assert actor.describe(30)["state"] == "up"
         assert actor.introduce()["is_current"] == (known is not None)

@@ -163,8 +163,8 @@ def test_server_status_says_that_the_server_is_ending_during_and_after_close(
 
 WARMED_UP = """
 import sys
-from dynamo_ray.actors.members import _warm_up_without_pandas
-_warm_up_without_pandas()
+from dynamo_ray.actors.hosting.arrow_warm_up import warm_up_without_pandas
+warm_up_without_pandas()
 import pyarrow
 assert pyarrow.array([b"", None], pyarrow.binary()).to_pylist() == [b"", None]
 assert "pandas" not in sys.modules
