@@ -170,7 +170,8 @@ from dynamo_ray.actors import fleet
 
 cluster = dynamo_ray.attach("shop")
 old, deadline = cluster.kill_node("n2"), time.monotonic() + 60
-while fleet.polling.describe(fleet.registry.members("shop"), 5).get("n2", {}).get("pid", old) == old:
+describe, members = fleet.polling.describe, fleet.registry.members
+while describe(members("shop"), 5).get("n2", {}).get("pid", old) == old:
     assert time.monotonic() < deadline
     time.sleep(0.1)
 print(ray.get(fleet.registry.find("shop", "node", "n2").__ray_call__.remote(lambda _: os.getcwd())))

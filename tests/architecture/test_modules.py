@@ -292,7 +292,11 @@ BREAKS = [
         CORE,
         "import dynamo_ray.add_ons.first_seen.logic.keys",
     ),
-    (add_ons_are_known_only_where_registered, CLI, "def f():\n    from dynamo_ray import redis"),
+    (
+        add_ons_are_known_only_where_registered,
+        CLI,
+        "def f():\n    from dynamo_ray.add_ons import redis",
+    ),
     (
         add_ons_are_known_only_where_registered,
         LOGIC,

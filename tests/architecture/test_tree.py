@@ -80,6 +80,11 @@ def test_c_code_uses_no_private_names_of_cpython() -> None:
     ]
 
 
+def test_package_has_few_entries() -> None:
+    """A new feature goes into add_ons/, so that the store's parts stay easy to find."""
+    assert len({file.parts[1] for file in files_in("dynamo_ray")}) <= 23
+
+
 def test_top_level_has_only_listed_files() -> None:
     if not (ROOT / ".git").exists() or shutil.which("git") is None:
         pytest.skip("not a git checkout, so the tracked files are unknown")

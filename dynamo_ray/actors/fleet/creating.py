@@ -93,7 +93,8 @@ def recreate(info: ClusterInfo, role: str, name: str, folder: Path, host: str = 
         placement.named_disks(info.spread_dir)  # finds the Ray node to pin the actor to
     for member in placed(info.config, info.view).ring.members:
         if member.name == name:
-            # While a cluster moves from Ray's head to several machines, its old nodes name no machine.
+            # While a cluster moves from Ray's head to several machines, its old nodes name no
+            # machine.
             if info.spread_dir and not member.machine:
                 heads = (one for one in placement.inspected(info.spread_dir) if one.is_head)
                 member = replace(member, machine=next((one.disk.name for one in heads), ""))

@@ -22,8 +22,8 @@ from dynamo_ray.core.cluster_state import InRay, State, refusal
 from dynamo_ray.errors import ClusterNotFoundError
 from dynamo_ray.profiles.lookup import SilentClusterError
 
-# For this long, the members of an interrupted `start` count as remains, which the next `start` ends.
-# After that, clients may have come to depend on them.
+# For this long, the members of an interrupted `start` count as remains, which the next `start`
+# ends. After that, clients may have come to depend on them.
 RETRY_S = 300.0
 
 
@@ -58,7 +58,8 @@ def locate(cluster: str, first: Collection[str] = ()) -> ClusterInfo:
                 info = cluster_info.info_from(result_of(call))
                 identity.check(cluster, [info.config.cluster_id.hex()])
                 # While a cluster moves from one machine to several, only the members that have
-                # restarted know `spread_dir`. So an answer without it is used only as a last resort.
+                # restarted know `spread_dir`. So an answer without it is used only as a last
+                # resort.
                 if info.has_machines or not any(
                     node.machine for node in info.view.nodes().values()
                 ):

@@ -2,8 +2,9 @@
 
 A member restarts with its original arguments, which include the settings. So to change
 settings, each member gets new ones. The allowed changes are in core/setting_changes.py. The rate
-limits change in place (actors/ray_state/rate_limits.py). So does the memory limit, and in an outage, when no
-member may stop, so do the settings that errors advise to change (actors/ray_state/live_settings.py).
+limits change in place (actors/ray_state/rate_limits.py). So does the memory limit, and in an
+outage, when no member may stop, so do the settings that errors advise to change
+(actors/ray_state/live_settings.py).
 """
 
 from __future__ import annotations

@@ -1,12 +1,12 @@
 """The base class of a comparison, which makes two nodes' copies of a partition equal.
 
 A comparison is a generator. It yields a request and gets its reply, or yields a `Wait`.
-repair/initiator.py runs it.
+initiator.py runs it.
 """
 
 # An old state that arrives after the key's tombstone was removed would resurrect the key. So a
-# comparison never waits while it holds a state, and tombstones/collector.py waits for messages in flight to
-# expire before it removes a tombstone (rule whole-blocks).
+# comparison never waits while it holds a state, and tombstones/collector.py waits for messages in
+# flight to expire before it removes a tombstone (rule whole-blocks).
 
 from __future__ import annotations
 

@@ -3,7 +3,7 @@
 The nodes first compare the roots and leaves of their hash trees. For the leaves that differ, the
 receiver lists its fingerprints, and gets blocks of the states whose fingerprints it lacks.
 
-    this node                                the peer (repair/responder.py)
+    this node                                the peer (responder.py)
     CompareLeaves: my root               ──► its leaves, unless its root is the same
     pull  FetchBlock: my fingerprints    ──► a block of its other states; repeated until the last
     push  ListFingerprints               ──► its fingerprints

@@ -1,7 +1,7 @@
 """Anti-entropy: two nodes compare their copies of a partition and exchange what differs.
 
 Receivers merge, so either copy may be the newer one. Comparisons run one at a time, rate-limited
-and in the order that a schedule chooses. Those of repair/schedule.py move data both ways. A rebuild
+and in the order that a schedule chooses. Those of schedule.py move data both ways. A rebuild
 only pulls, and a transfer only pushes.
 """
 
@@ -44,7 +44,7 @@ class Schedule(Protocol):
 class AntiEntropy:
     """The state machine that runs a node's comparisons, as chosen by `schedule`.
 
-    A comparison is a generator (repair/base.py), which this class resumes:
+    A comparison is a generator (base.py), which this class resumes:
 
         idle ──next task──► paused ──`advance`, if the limiter allows──► running ──ends──► idle
                               ▲                                          │  │  ▲
@@ -133,7 +133,7 @@ class AntiEntropy:
             self._moved_before = self.traffic.bytes_moved
             is_doubted = current.task.partition in self._replica.doubted
             if is_doubted and self._direction is not Direction.PULL:
-                self._finish(current, is_done=False)  # repair/rebuild.py must restore it first
+                self._finish(current, is_done=False)  # rebuild.py must restore it first
             elif (effects := self._resume(current, None)) is not None:
                 return effects
         return []

@@ -1,11 +1,11 @@
 """The comparison of a partition by Merkle trees (replica/merkle.py; Dynamo §4.7).
 
 It descends from the root through branches and buckets to the keys that differ. It is used beside
-the usual comparison by fingerprints (repair/block_comparison.py) in two cases:
+the usual comparison by fingerprints (block_comparison.py) in two cases:
 
 - One of the nodes is full, and takes only tombstones and keys that it already holds. Fingerprints
   do not show which those are, but this comparison lists the keys and their sizes.
-- The peer has no fingerprints (repair/earlier_releases.py).
+- The peer has no fingerprints (earlier_releases.py).
 """
 
 from __future__ import annotations

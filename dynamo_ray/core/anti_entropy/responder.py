@@ -1,7 +1,7 @@
-"""The responding side of an anti-entropy comparison. repair/initiator.py is the initiating side.
+"""The responding side of an anti-entropy comparison. initiator.py is the initiating side.
 
-`answer_fingerprints` serves repair/block_comparison.py. `answer_comparison` serves `verify` and
-repair/merkle_comparison.py, which walk down a partition's Merkle tree with three read-only
+`answer_fingerprints` serves block_comparison.py. `answer_comparison` serves `verify` and
+merkle_comparison.py, which walk down a partition's Merkle tree with three read-only
 requests. `Compare` returns the branches' digests if the roots differ. `CompareSubtrees` returns the
 digests of the buckets in given branches. `Enumerate` returns the keys in given buckets, with their
 digests.

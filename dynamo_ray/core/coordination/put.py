@@ -7,10 +7,10 @@ owners, and is then *degraded*. If too few nodes are healthy at the start, the p
 is sent.
 
 **A healthy put does not run this file** if the C extension is loaded: native/coordinator/replies.c
-counts its quorum. When a node is late, refuses or becomes suspected, `take_over` in base_coordinator.py
-replays the put here. tests/native/test_coordinator_fast_path.py keeps C and Python equal.
-An answered put goes on in a batch (late_copies.py).
-Some puts begin here, such as those that are retried, traced or queued.
+counts its quorum. When a node is late, refuses or becomes suspected, `take_over` in
+base_coordinator.py replays the put here. tests/native/test_coordinator_fast_path.py keeps C and
+Python equal. An answered put goes on in a batch (late_copies.py). Some puts begin here, such as
+those that are retried, traced or queued.
 
 **An owner that hangs** is first *late*, after 10 ms or more (hedging.py), and then *suspected*,
 by default after 0.6 to 2.4 s (core/membership/detector.py), so perhaps only after the deadline.

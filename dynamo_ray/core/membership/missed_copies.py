@@ -1,9 +1,9 @@
 """A member's record of the copies that nodes have missed, until those nodes know of it.
 
 Only a coordinator knows that it skipped an owner, or that a copy never arrived. It reports the
-partitions to that owner, which then compares them (repair/schedule.py). While it cannot reach the
-owner, it also has another node pass the report on, because a coordinator inside a client is in no
-status, and may exit at any time.
+partitions to that owner, which then compares them (anti_entropy/schedule.py). While it cannot reach
+the owner, it also has another node pass the report on, because a coordinator inside a client is in
+no status, and may exit at any time.
 """
 
 from __future__ import annotations

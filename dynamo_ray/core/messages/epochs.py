@@ -76,7 +76,7 @@ def check_epoch(
     else:
         partitions = (message.partition,)
         if not (type(message.partition) is int and 0 <= message.partition < ring.partitions):
-            return None  # an invalid partition number, which repair/responder.py refuses
+            return None  # an invalid partition number, which anti_entropy/responder.py refuses
     if epoch == ANY_EPOCH and isinstance(message, Merge):
         if not owned.issuperset(partitions):
             return OTHER_EPOCH

@@ -197,7 +197,7 @@ class CutoffSet:
 
 @value
 class CompareRegisters:
-    """A request for the digests of some partitions' exact keys (core/exact_repair/fingerprints.py)."""
+    """A request for the digests of some partitions' exact keys (exact_repair/fingerprints.py)."""
 
     KIND: ClassVar[int] = 100
     partitions: Sequence[int]

@@ -1,13 +1,13 @@
 """Runs the work that a node does unasked on its ordinary keys, at the pace that clients leave.
 
-    work                                 part            file in core/anti_entropy/
-    hinted handoff (Dynamo §4.6)         contact         contact.py, handoff.py
-    anti-entropy (§4.7)                  rounds, sync    rounds.py, sync.py
-    the rebuild of doubted partitions    rebuild         rebuild.py
-    the search for dead keys             sweeper         sweep.py
-    the removal of tombstones            reaper          reap.py
-    a drained node's phase               emptying        emptying.py
-    transfers of slots (§4.9)            source, target  transfer_source.py, transfer_target.py
+    work                                 part            file in core/
+    hinted handoff (Dynamo §4.6)         contact         handoff/
+    anti-entropy (§4.7)                  rounds, sync    anti_entropy/schedule.py, initiator.py
+    the rebuild of doubted partitions    rebuild         anti_entropy/rebuild.py
+    the search for dead keys             sweeper         tombstones/scanner.py
+    the removal of tombstones            reaper          tombstones/collector.py
+    a drained node's phase               emptying        tombstones/emptying.py
+    transfers of slots (§4.9)            source, target  transfer/source.py, target.py
 
 Each part goes on at a tick, at a timer, and at the reply to its last request. While the log cannot
 be written, a tick only delivers hints.

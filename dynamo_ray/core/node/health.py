@@ -1,7 +1,8 @@
 """Decides when a node may have missed writes, and how fast it catches up; reports the work left.
 
-A node cannot know which writes it has missed. So its partitions fall behind (core/anti_entropy/schedule.py)
-after a restart, a stall or a failed append, when a coordinator leaves, and when one reports copies.
+A node cannot know which writes it has missed. So its partitions fall behind
+(core/anti_entropy/schedule.py) after a restart, a stall or a failed append, when a coordinator
+leaves, and when one reports copies.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
     request ─► checks ─► Mint, Merge, Fetch ─► core/replica/replica.py   a put or a get
                   │      an exact key ───────► exact_keys.py
                refused   a scan or a repair ─► ranges.py, repair_requests.py
-    tick ─► background.py: hints, anti-entropy, transfers, and tombstones (core/tombstones/collector.py)
+    tick ─► background.py: hints, anti-entropy, transfers, and tombstones (core/tombstones/)
 
 Each part returns effects. `finish` gives them to the server, except replies that must wait for the
 log (held_replies.py), and requests of the node to itself.

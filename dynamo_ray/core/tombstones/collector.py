@@ -3,19 +3,19 @@
 A key is *dead* if all its values are deleted or expired. What is left of it, the tombstone, keeps
 an older copy from reviving it in a merge. So age alone never removes a tombstone.
 
-The partition's first owner leads the removal. Its scan (tombstones/scanner.py) reports a dead key once
+The partition's first owner leads the removal. Its scan (scanner.py) reports a dead key once
 the key is *due* (`fate_of` in versions/garbage.py). That is `times.grace_s` (by default ten days)
 after it died, or as soon as both of these hold:
 
     Retries   Its last write can no longer be retried when the removal ends (`times.remember_s`
               after that write, by default 100 s).
-    Backups   No backup of the last `times.grace_s` may hold a value of it (tombstones/backed_up.py).
+    Backups   No backup of the last `times.grace_s` may hold a value of it (backed_up.py).
               A node that is unsure assumes such a backup.
 
 Ages are measured by a time that has certainly passed on most machines, never by one node's clock
 (membership/cluster_time.py). While no such time is known, no key becomes due.
 
-A due key goes in four steps. tombstones/local_steps.py answers the requests.
+A due key goes in four steps. local_steps.py answers the requests.
 
     1. First round: every storage node, owner or not, must confirm the key after an fsync
        (`Confirm`). An owner does so if it has the leader's state of the key, keeps no hint for it,
@@ -37,13 +37,13 @@ Two things stop the rounds for all keys, however old:
 
     A node is down. The others wait until it is back, removed or replaced. A node that has left is
         not asked, so it must not deliver its hints (handoff/contact.py). Nor do they wait for a
-        drained node that has published that it is empty (tombstones/emptying.py).
+        drained node that has published that it is empty (emptying.py).
     A node runs a release before Level.EARLY_REMOVAL. Only such nodes then lead removals, and this
         one confirms their keys only after `times.grace_s`.
 
 The same four steps prune a writer's entry from a live key's vector clock, once none of that
 writer's versions is left. An expired key needs no tombstone and no rounds if all that it replaced
-has expired too (versions/self_contained.py): each node drops it alone (tombstones/scanner.py).
+has expired too (versions/self_contained.py): each node drops it alone (scanner.py).
 
 See the rules joint-removal, backup-grace and bounded-clocks in docs/internals/invariants.md, and
 the model specs/tombstones.pml.

@@ -3,10 +3,10 @@
     OPEN ──it has no weight and no slot──► CLOSED ──it holds nothing, and all nodes confirm──► EMPTY
          ◄──W owners confirm its record───        ◄──it gets a weight or a slot, or restarts──
 
-Tombstones are removed without an EMPTY node that is down (reap.py). So it first gives all nodes
-what its answers would have told them: its record of the backups, and a bookmark that exposes any
-older copy of its disk. And it takes no copy until W owners have saved that it is no longer EMPTY,
-because each of those then refuses a round that leaves it out.
+Tombstones are removed without an EMPTY node that is down (collector.py). So it first gives all
+nodes what its answers would have told them: its record of the backups, and a bookmark that exposes
+any older copy of its disk. And it takes no copy until W owners have saved that it is no longer
+EMPTY, because each of those then refuses a round that leaves it out.
 
 Both steps send a `Confirm` without keys. See the rule empty-when-drained in
 docs/internals/invariants.md, and the model specs/tombstones.pml.

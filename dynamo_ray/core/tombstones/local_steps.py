@@ -1,7 +1,7 @@
 """The local steps of garbage collection, which change or check one node's own data.
 
 A node frees expired values on its own, but removes a tombstone or an unused clock entry only after
-all nodes have agreed. This module answers the requests of that agreement protocol (tombstones/collector.py).
+all nodes have agreed. This module answers the requests of that agreement protocol (collector.py).
 """
 
 from __future__ import annotations

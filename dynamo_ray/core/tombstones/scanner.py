@@ -1,4 +1,4 @@
-"""Scans a node's keys for garbage, drops the expired ones, and passes the rest to tombstones/collector.py.
+"""Scans a node's keys for garbage, drops the expired ones, and passes the rest to collector.py.
 
 Two scans run side by side. One looks for dead keys every few seconds, and works as fast as it finds
 any, so that it keeps up with any rate of writes. The other looks for clocks to prune, at a fixed

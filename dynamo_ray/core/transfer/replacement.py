@@ -10,7 +10,7 @@ steps:
        assume an earlier owner.
 
 During both steps, the replacement refuses writes to the partition. Afterwards it copies the
-partition's data from the other owners (repair/rebuild.py).
+partition's data from the other owners (anti_entropy/rebuild.py).
 """
 
 # The steps are not recorded on disk: after a restart, the node repeats them if the partition is

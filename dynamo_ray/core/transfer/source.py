@@ -327,7 +327,7 @@ class TransferSource:
     Of the transfers that are not yet READY, only the oldest copies ordinary keys.
 
     One `Publish` is open at a time. It also carries the entries that cancel impossible requests,
-    and those of slots that this node inherits from a departed one (transfer/replacement.py). `closed`
+    and those of slots that this node inherits from a departed one (replacement.py). `closed`
     holds the partitions of the closed transfers, and those that are being inherited.
     """
 

@@ -48,8 +48,9 @@ from dynamo_ray.core.versions.version import (
 # the clock would already cover the new version.
 MARK = bytes(NODE_BYTES)  # no node has this id
 TIME_BYTES = 6
-# The limit per clock on marks whose put has no version left. It is needed because tombstones/collector.py
-# removes no marks while a node is down, and none from a shared value in use.
+# The limit per clock on marks whose put has no version left. It is needed because
+# tombstones/collector.py removes no marks while a node is down, and none from a shared value in
+# use.
 MAX_IDLE_MARKS = 64
 # Of those, this many places are reserved for a reader's marks of resent puts. Such a put's first
 # attempt may still be on its way, and without the mark it would replace the reader's write.

@@ -2,7 +2,8 @@
 
 A clock entry is unused if none of its writer's versions is left. All this garbage must be kept as
 long as an older copy of the key could reappear, or a merge would bring that copy's values back.
-tombstones/collector.py sets the times at which it is due. native/table/garbage.c has the same rules.
+tombstones/collector.py sets the times at which it is due. native/table/garbage.c has the same
+rules.
 """
 
 from __future__ import annotations

@@ -5,9 +5,10 @@ from contextlib import suppress
 
 import pytest
 
+from dynamo_ray.add_ons.langgraph import layout
 from dynamo_ray.add_ons.langgraph.threads import paging, thread
 from dynamo_ray.errors import ConditionFailedError, OperationTimeoutError
-from dynamo_ray.langgraph import DynamoRaySaver, ThreadConflictError, layout
+from dynamo_ray.langgraph import DynamoRaySaver, ThreadConflictError
 from tests.add_ons.langgraph.harness import (
     CLUSTER,
     checkpoint_of,

@@ -9,7 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 from dynamo_ray import BadRequestError
-from dynamo_ray.langgraph import DynamoRaySaver, runs
+from dynamo_ray.add_ons.langgraph import runs
+from dynamo_ray.langgraph import DynamoRaySaver
 from tests.add_ons.langgraph.harness import on
 
 pytestmark = pytest.mark.extended

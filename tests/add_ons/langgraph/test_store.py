@@ -16,9 +16,10 @@ from langgraph.store.base import GetOp, InvalidNamespaceError, PutOp, SearchOp
 from langgraph.store.memory import InMemoryStore
 
 from dynamo_ray import BadRequestError
+from dynamo_ray.add_ons.langgraph import layout
 from dynamo_ray.add_ons.langgraph.matching import matches_filter
 from dynamo_ray.core.settings import Limits
-from dynamo_ray.langgraph import DynamoRayStore, UnreadableDataError, layout
+from dynamo_ray.langgraph import DynamoRayStore, UnreadableDataError
 from tests.add_ons.langgraph.harness import ONE_NODE, intercept, record_requests, serving
 from tests.support.loopback import run
 

@@ -211,7 +211,7 @@ def test_script_memory_is_limited_even_without_the_kernels_limit():
     """As on macOS, which does not enforce RLIMIT_AS. The timer is off too."""
     program = """if True:
         import os, sys
-        from dynamo_ray.redis.lua.interpreter import Interpreter
+        from dynamo_ray.add_ons.redis.lua.interpreter import Interpreter
         interpreter = Interpreter()
         for source in sys.argv[1:]:
             if not (worker := os.fork()):
