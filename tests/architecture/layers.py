@@ -27,8 +27,9 @@ LAYERS["core.node"] |= LAYERS["core.exact_repair"]
 LAYERS["core.coordination"] = {"core.messages"} | LAYERS["core.messages"]
 LAYERS["core.client"] = LAYERS["core.scan"] = LAYERS["core.coordination"]
 LAYERS["core.metrics"] = {"core"}
-LAYERS["add_ons"] = LAYERS["add_ons.keys"] = set()
+LAYERS["add_ons.keys"] = set()
 PURE = set(LAYERS)
+LAYERS["add_ons"] = set()
 BASE = PURE | {"errors", "errors.steps", "process.leftovers", "uris"}
 
 GREEN, WORKER_THREAD, MEMORY = "process.green", "process.worker_thread", "process.memory"

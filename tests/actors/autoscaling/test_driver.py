@@ -289,7 +289,8 @@ def test_node_ignores_a_stale_membership_update_from_a_leader_that_was_paused(
     node.__ray_call__ = SimpleNamespace(remote=lambda act, *args: act(node, *args))
     monkeypatch.setattr(briefing, "time", SimpleNamespace(time=lambda: model.now))
     monkeypatch.setattr(fleet.registry, "find", lambda *_: node)
-    monkeypatch.setattr(fleet.announcing, "replies", lambda calls, _: calls)
+    for module in fleet.announcing, fleet.polling:
+        monkeypatch.setattr(module, "replies", lambda calls, _: calls)
     seen = Observation(model.placement, {}, (), fleet.polling.brief({"n1": node}, View(), 1), 300)
     model.now += pause_s
     NodeChanger._perform(pool_of(model, 1, [])[0]._changer, Publish(View()), seen)
