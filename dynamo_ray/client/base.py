@@ -7,7 +7,7 @@ import contextlib
 import json
 from collections.abc import Callable, Coroutine, Hashable, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from dynamo_ray.client.arguments import Key, Row, put_row, value_bytes
 from dynamo_ray.client.results import Found, Written, as_degraded, as_written, left_ms
@@ -22,6 +22,9 @@ from dynamo_ray.core.versions.expiry import TTL_MAX_MS, absolute_ttl
 from dynamo_ray.errors import BadRequestError, ClosedError
 from dynamo_ray.process import runtime
 from dynamo_ray.resolvers import Resolver
+
+if TYPE_CHECKING:
+    from dynamo_ray.native._compiled import Sender
 
 T = TypeVar("T")
 
@@ -101,7 +104,8 @@ class BaseClient:
         return [json.loads(one) if isinstance(one, str) else one for one in answer]
 
     async def _write(self, row: Row, options: BatchOptions) -> Written:
-        sender = self._shared.single_requests.sender
+        """Send a put or delete: at once from C if the client is idle, and else in a batch."""
+        sender: Sender | None = self._shared.single_requests.sender
         future = None if sender is None else sender.submit(row, options)
         # Batch puts that keep their expiry separately, because older releases reject any request
         # that contains such a put.

@@ -52,7 +52,7 @@ def test_only_a_ray_worker_keeps_its_connections_after_close(
 
     def is_kept() -> bool:
         with dynamo_ray.connect("real", transport=transport) as client:
-            shared = client._inner_client().client._shared
+            shared = client._process_client().client._shared
         return bool(shared._holds)
 
     assert ray.get(ray.remote(is_kept).remote(), timeout=100) == (transport == "wire")

@@ -150,7 +150,7 @@ def test_client_leaves_the_forwarded_port_once_it_can_connect_directly(fragile, 
         forwarded(monkeypatch, fragile.address[:1]) as address,
         dynamo_ray.connect(address=address, token=fragile.cluster.token) as client,
     ):
-        channels = client._inner_client().client.session.channels
+        channels = client._process_client().client.session.channels
         assert channels.forwarded == [address]
         runtime.connect = connect  # `forwarded` restores it anyway
         assert soon(lambda: channels.forwarded, lambda found: not found) == []

@@ -87,7 +87,7 @@ def as_worker():
     def task():
         with connect() as client:
             use(client)
-            return client._inner_client().client.session
+            return client._process_client().client.session
 
     def check_at_exit():  # runs after dynamo_ray's own handler
         assert not first.is_connected

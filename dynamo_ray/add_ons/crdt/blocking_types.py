@@ -73,7 +73,7 @@ class _Shared(BlockingMethods):
 
     @wraps_async(AsyncSharedFlag.delete_key)
     def delete_key(self) -> Any:
-        return self._call("delete_key")
+        return self._call(lambda shared: shared.delete_key())
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self._key!r})"
@@ -128,7 +128,7 @@ class SharedSet(_Shared, MutableSet[Any]):
 
     def read(self) -> frozenset[Any]:
         """Return all items, from one read."""
-        items: frozenset[Any] = self._call("read")
+        items: frozenset[Any] = self._call(AsyncSharedSet.read)
         return items
 
     def __contains__(self, item: object) -> bool:
@@ -160,35 +160,35 @@ class SharedSet(_Shared, MutableSet[Any]):
 
     def add(self, value: Any) -> None:
         """Add an item. This needs no read quorum, unless the set was opened with `ttl_s`."""
-        self._call("add", value)
+        self._call(AsyncSharedSet.add, value)
 
     def discard(self, value: Any) -> None:
         """Remove an item if it is present."""
-        self._call("discard", value)
+        self._call(AsyncSharedSet.discard, value)
 
     def remove(self, value: Any) -> None:
         """Remove an item, or raise KeyError if absent. Concurrent removals may all succeed."""
-        self._call("remove", value)
+        self._call(AsyncSharedSet.remove, value)
 
     @wraps_async(AsyncSharedSet.update)
     def update(self, *iterables: Iterable[Any]) -> Any:
-        return self._call("update", checked_items(*iterables))
+        return self._call(AsyncSharedSet.update, checked_items(*iterables))
 
     @wraps_async(AsyncSharedSet.difference_update)
     def difference_update(self, *iterables: Iterable[Any]) -> Any:
-        return self._call("difference_update", *map(items_to_match, iterables))
+        return self._call(AsyncSharedSet.difference_update, *map(items_to_match, iterables))
 
     @wraps_async(AsyncSharedSet.intersection_update)
     def intersection_update(self, *iterables: Iterable[Any]) -> Any:
-        return self._call("intersection_update", *map(items_to_match, iterables))
+        return self._call(AsyncSharedSet.intersection_update, *map(items_to_match, iterables))
 
     @wraps_async(AsyncSharedSet.symmetric_difference_update)
     def symmetric_difference_update(self, iterable: Iterable[Any]) -> Any:
-        return self._call("symmetric_difference_update", checked_items(iterable))
+        return self._call(AsyncSharedSet.symmetric_difference_update, checked_items(iterable))
 
     def clear(self) -> None:
         """Remove all items. Items that are added concurrently stay."""
-        self._call("clear")
+        self._call(AsyncSharedSet.clear)
 
     def pop(self) -> NoReturn:
         """Raise TypeError. Not supported, because concurrent callers could pop the same item."""
@@ -228,11 +228,11 @@ class SharedDict(_Shared, MutableMapping[str, Any]):
 
     def read(self) -> dict[str, Any]:
         """Return all fields, from one read. A field that holds a set is a frozenset."""
-        fields: dict[str, Any] = self._call("read")
+        fields: dict[str, Any] = self._call(AsyncSharedDict.read)
         return fields
 
     def __getitem__(self, field: str) -> Any:
-        value = self._call("get", field, _MISSING)
+        value = self._call(AsyncSharedDict.get, field, _MISSING)
         if value is _MISSING:
             raise KeyError(field)
         return value
@@ -272,15 +272,17 @@ class SharedDict(_Shared, MutableMapping[str, Any]):
     def update(self, other: Any = (), /, **fields: Any) -> None:
         """Assign fields, given as for `dict.update`, in one atomic write."""
         given = read_fields(other.read() if isinstance(other, SharedDict) else other) | fields
-        self._call("update", {field: _detached(value) for field, value in given.items()})
+        self._call(
+            AsyncSharedDict.update, {field: _detached(value) for field, value in given.items()}
+        )
 
     @wraps_async(AsyncSharedDict.discard)
     def discard(self, *fields: str) -> Any:
-        return self._call("discard", *fields)
+        return self._call(AsyncSharedDict.discard, *fields)
 
     def pop(self, key: str, default: Any = NO_DEFAULT) -> Any:
         """Remove a field and return its value. Concurrent calls may all get the value."""
-        return self._call("pop", key, default)
+        return self._call(AsyncSharedDict.pop, key, default)
 
     def popitem(self) -> NoReturn:
         """Raise TypeError. Not supported, because concurrent callers could pop the same field."""
@@ -288,7 +290,7 @@ class SharedDict(_Shared, MutableMapping[str, Any]):
 
     def clear(self) -> None:
         """Remove all fields. Fields that are written concurrently are kept."""
-        self._call("clear")
+        self._call(AsyncSharedDict.clear)
 
     def set(self, field: str) -> SharedSet:
         """Return a handle for the shared set stored in `field`, without sending a request."""
@@ -310,15 +312,15 @@ class SharedFlag(_Shared):
 
     @wraps_async(AsyncSharedFlag.is_set)
     def is_set(self) -> Any:
-        return self._call("is_set")
+        return self._call(AsyncSharedFlag.is_set)
 
     @wraps_async(AsyncSharedFlag.set)
     def set(self) -> Any:
-        return self._call("set")
+        return self._call(AsyncSharedFlag.set)
 
     @wraps_async(AsyncSharedFlag.clear)
     def clear(self) -> Any:
-        return self._call("clear")
+        return self._call(AsyncSharedFlag.clear)
 
     def __bool__(self) -> bool:
         return self.is_set()

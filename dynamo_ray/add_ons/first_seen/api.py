@@ -89,4 +89,4 @@ class FirstSeen(BlockingMethods):
 
     @wraps_async(AsyncFirstSeen.forget_seen)
     def forget_seen(self, name: Key = "default", **options: Any) -> Any:
-        return self._call("forget_seen", name, **options)
+        return self._call(AsyncFirstSeen.forget_seen, name, **options)

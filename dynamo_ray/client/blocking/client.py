@@ -1,10 +1,15 @@
-"""Client, the synchronous counterpart of AsyncClient."""
+"""Client, the blocking counterpart of AsyncClient.
+
+A get, put or delete takes one of two ways:
+
+1. Normally, the calling thread sends the request and reads the reply itself (direct.py).
+2. If that is not possible, `_call` runs the same method of an AsyncClient in a background thread
+   (process_client.py), and waits for its result. Calls with many keys always take this way.
+"""
 
 from __future__ import annotations
 
-import asyncio
 import os
-import weakref
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Generic, Literal, Unpack, overload
@@ -22,20 +27,18 @@ from dynamo_ray.client.arguments import (
 from dynamo_ray.client.async_client import AsyncClient, described
 from dynamo_ray.client.blocking.background import (
     CLOSED,
-    OWN_THREAD,
-    SHUTDOWN_S,
     closed_error,
-    enter,
     is_exiting,
     run_in_new_loop,
 )
 from dynamo_ray.client.blocking.caller_thread import CallerThreadClient
 from dynamo_ray.client.blocking.direct import DirectCalls
 from dynamo_ray.client.blocking.methods import documented_like, wraps_async
+from dynamo_ray.client.blocking.process_client import Operation, ProcessClient, ProcessClients
 from dynamo_ray.client.coding import BYTES, coding_of
 from dynamo_ray.client.exact.api import ExactKeys
 from dynamo_ray.client.lazy_connections import MIN_CONNECT_S as MIN_CONNECT_S
-from dynamo_ray.client.lazy_connections import Opener, not_connected_error
+from dynamo_ray.client.lazy_connections import Opener
 from dynamo_ray.client.options import (
     Buffer,
     CopyOptions,
@@ -57,89 +60,7 @@ from dynamo_ray.errors import (
     InvalidContextError,
     WrongTypeError,
 )
-from dynamo_ray.process import forks, runtime
 from dynamo_ray.resolvers import Resolver, V
-
-Operation = Callable[[AsyncClient], Coroutine[Any, Any, Any]]
-
-
-class _InnerClient:
-    def __init__(self, opener: Opener, coordinates: bool) -> None:
-        self.client: AsyncClient | None = None  # None until connected
-        self.direct: DirectCalls | None = None
-        self.is_closed = False
-        self._opener = opener
-        self._opening: asyncio.Task[AsyncClient] | None = None
-        self.background = enter(self, coordinates)
-
-    def run(self, work: Coroutine[Any, Any, Any]) -> Any:
-        if self.background.in_own_thread:
-            work.close()
-            raise RuntimeError(OWN_THREAD)
-        return self.background.run(work, self)
-
-    async def connected(self, operation: Operation, limit_s: float | None) -> Any:
-        """Connect if necessary, waiting at most `limit_s` seconds, and then run `operation`."""
-        if self.client is not None:  # another call has connected it since the caller looked
-            return await operation(self.client)
-        if self._opening is None:
-            self._opening = asyncio.get_running_loop().create_task(self._open())
-        try:
-            async with asyncio.timeout(limit_s):
-                client = await runtime.shielded(self._opening)
-        except TimeoutError:
-            raise not_connected_error(limit_s) from None
-        return await operation(client)
-
-    async def _open(self) -> AsyncClient:
-        try:
-            self.client = (await self._opener())._share()
-            self.direct = self.client._direct_calls(self.background, self)
-            return self.client
-        finally:
-            self._opening = None
-
-    def close(self, wait_s: float) -> None:
-        self.background.finish(self._close(wait_s), wait_s + SHUTDOWN_S)
-
-    def close_soon(self) -> None:
-        """Start closing the client without waiting. Safe to call from any thread at any time."""
-        self.background.soon(self.close, 0.0)
-
-    def disconnect(self) -> None:
-        self._refuse_calls()
-        if self.client is not None:
-            self.client.session.close()
-
-    def on_idle(self) -> None:
-        if self.direct is not None and self.background.may_lend:
-            self.direct.requests.lend()
-
-    def _refuse_calls(self) -> None:
-        direct, self.direct = self.direct, None
-        if direct is not None:
-            direct.requests.reclaim()  # an operation in another thread becomes a running call
-        self.is_closed = True
-
-    async def _close(self, wait_s: float) -> None:
-        self._refuse_calls()
-        running = self.background.tasks_of(self)
-        if running and wait_s > 0:
-            await asyncio.wait(running, timeout=wait_s)
-        for task in (*running, self._opening):
-            if task is not None:
-                task.cancel()
-        if self.client is not None:
-            await self.client.close(0)
-        self.background.leave(self)
-
-
-class _Shared:
-    # Shared by a Client and its `with_options` copies; closed once all are garbage collected.
-    def __init__(self) -> None:
-        self.held: forks.PerProcess[_InnerClient] = forks.PerProcess()
-        self.is_closed = False
-        weakref.finalize(self, _abandon, self.held).atexit = False
 
 
 @with_old_names("ask")
@@ -166,12 +87,12 @@ class Client(ClientAddOns, Generic[V]):
         lazily: bool = False,
         coordinates: bool = False,
     ) -> None:
-        self._opener = opener
-        self._coordinates = coordinates  # the coordinator runs in this process
-        self._restore = restore
-        self._options: dict[str, Any] = {}
+        self._opener = opener  # connects, and returns an AsyncClient
+        self._coordinates = coordinates  # whether the coordinator runs in this process
+        self._restore = restore  # the function and arguments with which a pickled copy connects
+        self._options: dict[str, Any] = {}  # the defaults that `with_options` has set
         self._coding = BYTES
-        self._shared = _Shared()
+        self._clients = ProcessClients()
         if not lazily and not is_exiting():
             self._connect()
 
@@ -180,7 +101,7 @@ class Client(ClientAddOns, Generic[V]):
         direct = self._direct()
         found = None if direct is None else direct.get(key, options, self._options)
         if found is None:
-            found = self._call("get", key, **options)
+            found = self._call(AsyncClient.get, key, **options)
         return found if self._coding is BYTES else self._coding.result(key, found)
 
     @documented_like(AsyncClient.put)
@@ -194,8 +115,9 @@ class Client(ClientAddOns, Generic[V]):
         direct = self._direct()
         try:
             data = value if self._coding is BYTES else self._coding.encode(value)
+            # The fast path returns None if it has not sent the put.
             written = direct and direct.put(key, data, context, options, self._options)
-            return written or self._call("put", key, data, context, **options)
+            return written or self._call(AsyncClient.put, key, data, context, **options)
         except (InvalidContextError, WrongTypeError) as error:
             explain_swap(error, value, context)
             raise
@@ -204,7 +126,7 @@ class Client(ClientAddOns, Generic[V]):
     def delete(self, key: Key, context: bytes | None = None, **options: Any) -> Any:
         direct = self._direct()
         written = direct and direct.delete(key, context, options, self._options)
-        return written or self._call("delete", key, context, **options)
+        return written or self._call(AsyncClient.delete, key, context, **options)
 
     @documented_like(AsyncClient.update)
     def update(
@@ -230,17 +152,19 @@ class Client(ClientAddOns, Generic[V]):
 
     @documented_like(AsyncClient.get_many)
     def get_many(self, keys: Iterable[Key], **options: Unpack[ReadOptions]) -> dict[Key, Found[V]]:
-        return self._coding.results(self._call_many("get_many", read_keys(keys), **options))
+        return self._coding.results(
+            self._call_many(AsyncClient.get_many, read_keys(keys), **options)
+        )
 
     @documented_like(AsyncClient.put_many)
     def put_many(
         self, items: Mapping[K, V | Buffer], **options: Unpack[PutManyOptions]
     ) -> dict[Key, Written]:
-        return self._call_many("put_many", self._coding.encode_all(items), **options)
+        return self._call_many(AsyncClient.put_many, self._coding.encode_all(items), **options)
 
     @wraps_async(AsyncClient.delete_many)
     def delete_many(self, keys: Iterable[Key], **options: Any) -> Any:
-        return self._call_many("delete_many", read_keys(keys), **options)
+        return self._call_many(AsyncClient.delete_many, read_keys(keys), **options)
 
     @documented_like(AsyncClient.keys)
     def keys(self, prefix: Key = b"", **terms: Unpack[ScanOptions]) -> Range[bytes]:
@@ -264,19 +188,19 @@ class Client(ClientAddOns, Generic[V]):
 
     @wraps_async(AsyncClient.staleness)
     def staleness(self, for_s: float = 5.0) -> Any:
-        return self._call("staleness", for_s)
+        return self._call(AsyncClient.staleness, for_s)
 
     @wraps_async(AsyncClient.usage)
     def usage(self, prefix: Key = b"", **options: Any) -> Any:
-        return self._call("usage", prefix, **options)
+        return self._call(AsyncClient.usage, prefix, **options)
 
     @wraps_async(AsyncClient.activity)
     def activity(self, for_s: float = 3.0) -> Any:
-        return self._call("activity", for_s)
+        return self._call(AsyncClient.activity, for_s)
 
     @wraps_async(AsyncClient._ask)
     def _ask(self, kind: int, fields: Sequence[Any]) -> Any:
-        return self._call("_ask", kind, fields)
+        return self._call(AsyncClient._ask, kind, fields)
 
     @property
     def exact(self) -> ExactKeys[V]:
@@ -320,10 +244,10 @@ class Client(ClientAddOns, Generic[V]):
     @documented_like(AsyncClient.close)
     def close(self, wait_s: float = 1.0) -> None:
         wait_s = closing_s_of(wait_s)
-        self._shared.is_closed = True
-        inner = self._shared.held.pop(os.getpid(), None)
-        if inner is not None and not is_exiting():
-            inner.close(wait_s)
+        self._clients.is_closed = True
+        here = self._clients.by_pid.pop(os.getpid(), None)
+        if here is not None and not is_exiting():
+            here.close(wait_s)
 
     def __enter__(self) -> Client[V]:
         return self
@@ -342,27 +266,29 @@ class Client(ClientAddOns, Generic[V]):
         return _restored, (function, args, self._options | codec)
 
     def __repr__(self) -> str:
-        inner = self._shared.held.get(os.getpid())
-        client = None if inner is None else inner.client
-        return described("Client", client, self._coding, self._shared.is_closed)
+        here = self._clients.by_pid.get(os.getpid())
+        client = None if here is None else here.client
+        return described("Client", client, self._coding, self._clients.is_closed)
 
     def _direct(self) -> DirectCalls | None:
-        inner = self._shared.held.get(os.getpid())
-        return None if inner is None else inner.direct
+        """Return the fast path, or None if the client has none in this process yet."""
+        here = self._clients.by_pid.get(os.getpid())
+        return None if here is None else here.direct
 
     def _run(self, operation: Operation, timeout_s: float | None = None) -> Any:
-        if is_exiting():
+        """Run an operation of the AsyncClient in the background loop, and return its result."""
+        if is_exiting():  # the background loop has already stopped
             return run_in_new_loop(self._once(operation))
-        inner = self._inner_client()
-        if inner.client is not None:
-            return inner.run(self._with_options(inner.client, operation))
+        here = self._process_client()
+        if here.client is not None:
+            return here.run(self._begin(here.client, operation))
         limit_s = self._limit_s(timeout_s)
-        return inner.run(inner.connected(partial(self._with_options, operation=operation), limit_s))
+        return here.run(here.connected(partial(self._begin, operation=operation), limit_s))
 
     def _run_here(self, operation: Operation, timeout_s: float | None = None) -> Any:
         """Run an async operation in the calling thread if possible, else in the background loop."""
-        inner = self._shared.held.get(os.getpid())
-        client, direct = (None, None) if inner is None else (inner.client, inner.direct)
+        here = self._clients.by_pid.get(os.getpid())
+        client, direct = (None, None) if here is None else (here.client, here.direct)
         if client is None or direct is None or "trace" in self._options or is_exiting():
             return self._run(operation, timeout_s)
         if self._options:
@@ -370,23 +296,31 @@ class Client(ClientAddOns, Generic[V]):
         return CallerThreadClient(client, self._raw, direct).run(operation)
 
     def _limit_s(self, timeout_s: float | None) -> float | None:
+        """Return how long a call with this time-out may wait for the client to connect."""
         if timeout_s is None:
             timeout_s = self._options.get("timeout_s")
-        if timeout_s is None:  # after a fork, take it from the parent's client
-            known = [one.client.timeout_s for one in self._shared.held.values() if one.client]
+        # In a forked process, the parent's client already knows the cluster's default time-out.
+        if timeout_s is None:
+            known = [
+                other.client.timeout_s for other in self._clients.by_pid.values() if other.client
+            ]
             timeout_s = known[0] if known else None
         return None if timeout_s is None else max(MIN_CONNECT_S, timeout_of(timeout_s))
 
-    def _with_options(self, client: AsyncClient, operation: Operation) -> Coroutine[Any, Any, Any]:
+    def _begin(self, client: AsyncClient, operation: Operation) -> Coroutine[Any, Any, Any]:
+        """Return the coroutine of `operation` on `client`, with this client's default options."""
         return operation(client.with_options(**self._options) if self._options else client)
 
     async def _once(self, operation: Operation) -> Any:
-        if self._shared.is_closed:
+        """Connect, run one operation, and disconnect again."""
+        if self._clients.is_closed:
             raise ClosedError(CLOSED)
         async with await self._opener() as client:
-            return await self._with_options(client, operation)
+            return await self._begin(client, operation)
 
     def _connect(self) -> None:
+        """Connect now instead of at the first call, so that an error shows at once."""
+
         async def nothing(client: AsyncClient) -> None:
             pass
 
@@ -396,29 +330,25 @@ class Client(ClientAddOns, Generic[V]):
             self.close(0)
             raise
 
-    def _inner_client(self) -> _InnerClient:
-        shared, pid = self._shared, os.getpid()
-        inner = shared.held.get(pid)
-        if inner is not None:
-            return inner
-        if shared.is_closed:
+    def _process_client(self) -> ProcessClient:
+        """Return this process's connection, and create it at the first call or after a fork."""
+        clients, pid = self._clients, os.getpid()
+        here = clients.by_pid.get(pid)
+        if here is not None:
+            return here
+        if clients.is_closed:
             raise closed_error(CLOSED)
-        created = _InnerClient(self._opener, self._coordinates)
-        inner = shared.held.setdefault(pid, created)
-        if inner is not created:  # another thread or a signal handler was faster
+        created = ProcessClient(self._opener, self._coordinates)
+        here = clients.by_pid.setdefault(pid, created)
+        if here is not created:  # another thread or a signal handler was faster
             created.close(0)
-        elif shared.is_closed:  # closed since the check above
+        elif clients.is_closed:  # another thread has closed the client since the check above
             self.close(0)
-        return inner
+        return here
 
 
 def _restored(
     function: Callable[..., Client], args: tuple[Any, ...], options: dict[str, Any]
 ) -> Client:
-    return restored(function, args, options)  # earlier releases unpickle it only by this name
-
-
-def _abandon(held: dict[int, _InnerClient]) -> None:
-    inner = held.pop(os.getpid(), None)
-    if inner is not None:
-        inner.close_soon()
+    """Unpickle a Client. Pickles name this function, so that earlier releases can read them too."""
+    return restored(function, args, options)

@@ -27,6 +27,7 @@ from dynamo_ray.resolvers import Resolver, resolver_of
 
 if TYPE_CHECKING:
     from dynamo_ray.client.blocking.background import BackgroundLoop, Call, User
+    from dynamo_ray.native._compiled import Sender
     from dynamo_ray.wire.connections import Connection
 
 Arguments = Mapping[str, Any]
@@ -143,9 +144,8 @@ class DirectCalls:
 
     def _send_if_lent(self, row: Row, options: BatchOptions, is_exact: bool) -> Any:
         """Return the result, None if the operation needs the loop, or False without a socket."""
-        sender = self.requests.sender
-        if type(sender) is KeyedSenders:
-            sender = sender.lent_for(row[0])
+        chosen = self.requests.sender
+        sender: Sender | None = chosen.lent_for(row[0]) if type(chosen) is KeyedSenders else chosen
         if sender is None:
             return False
         try:

@@ -17,6 +17,7 @@ Async = TypeVar("Async")
 Sync = TypeVar("Sync")
 Method = TypeVar("Method", bound=Callable[..., Any])
 Operation = Callable[[Any], Coroutine[Any, Any, Any]]  # takes the asynchronous counterpart
+AsyncMethod = Callable[..., Coroutine[Any, Any, Any]]
 P = ParamSpec("P")
 T = TypeVar("T")
 
@@ -59,10 +60,12 @@ class BlockingMethods:
     def _run(self, operation: Operation, timeout_s: float | None = None) -> Any:
         raise NotImplementedError
 
-    def _call(self, name: str, *args: Any, **options: Any) -> Any:
+    def _call(self, method: AsyncMethod, /, *args: Any, **options: Any) -> Any:
+        """Run `method` on this object's asynchronous counterpart, and return its result."""
+
         def begin(client: Any) -> Any:
             try:
-                return getattr(client, name)(*args, **options)
+                return method(client, *args, **options)
             except TypeError as error:  # a signature mismatch, since the coroutine has not started
                 raise TypeError(str(error).removeprefix("Async")) from None
 
@@ -72,10 +75,10 @@ class BlockingMethods:
             self._coding.decode_error(error)
             raise
 
-    def _call_many(self, name: str, rows: Any, **options: Any) -> dict[Any, Any]:
+    def _call_many(self, method: AsyncMethod, rows: Any, **options: Any) -> dict[Any, Any]:
         # Copy mappings in the caller's thread, so that slow ones cannot block the event loop.
         copied = {option: read_mapping(value) for option, value in options.items()}
-        results: dict[Any, Any] = self._call(name, rows, **copied)
+        results: dict[Any, Any] = self._call(method, rows, **copied)
         return results
 
     def _range(

@@ -480,7 +480,7 @@ class ExactKeys(ExactAddOns, Generic[V]):
         direct = self._client._direct()
         found = None if direct is None else direct.get_exact(key, options, self._client._options)
         if found is None:
-            found = self._call("get", key, **options)
+            found = self._call(AsyncExactKeys.get, key, **options)
         return found if self._coding is BYTES else self._coding.result(key, found)
 
     @documented_like(AsyncExactKeys.wait)
@@ -497,26 +497,26 @@ class ExactKeys(ExactAddOns, Generic[V]):
         encoded = self._coding.encode(value)
         if result := self._write_here(put_of, key, encoded, **options):
             return written_of(result)
-        written: ExactWritten = self._call("put", key, encoded, **options)
+        written: ExactWritten = self._call(AsyncExactKeys.put, key, encoded, **options)
         return written
 
     @wraps_async(AsyncExactKeys.delete)
     def delete(self, key: Key, **options: Any) -> Any:
         if self._write_here(delete_of, key, **options):
             return ExactWritten(0)
-        return self._call("delete", key, **options)
+        return self._call(AsyncExactKeys.delete, key, **options)
 
     @wraps_async(AsyncExactKeys.add)
     def add(self, key: Key, amount: int = 1, **options: Any) -> Any:
         if result := self._write_here(add_of, key, amount, **options):
             return sum_of(result)
-        return self._call("add", key, amount, **options)
+        return self._call(AsyncExactKeys.add, key, amount, **options)
 
     @wraps_async(AsyncExactKeys.renew)
     def renew(self, key: Key, ttl_s: float, **options: Any) -> Any:
         if result := self._write_here(renew_of, key, ttl_s, **options):
             return written_of(result)
-        return self._call("renew", key, ttl_s, **options)
+        return self._call(AsyncExactKeys.renew, key, ttl_s, **options)
 
     @documented_like(AsyncExactKeys.update)
     def update(
@@ -536,7 +536,9 @@ class ExactKeys(ExactAddOns, Generic[V]):
             tries = 0
             while True:
                 changed = self._coding.changed(key, found, change)
-                outcome = self._call("_write_back", key, changed, found, tries, ttl_s, budget)
+                outcome = self._call(
+                    AsyncExactKeys._write_back, key, changed, found, tries, ttl_s, budget
+                )
                 if isinstance(outcome, ExactWritten):
                     return outcome
                 found, tries = outcome, tries + 1
@@ -545,25 +547,27 @@ class ExactKeys(ExactAddOns, Generic[V]):
     def get_many(
         self, keys: Iterable[Key], **options: Unpack[TimeoutOption]
     ) -> dict[Key, ExactFound[V]]:
-        return self._coding.results(self._call_many("get_many", read_keys(keys), **options))
+        return self._coding.results(
+            self._call_many(AsyncExactKeys.get_many, read_keys(keys), **options)
+        )
 
     @documented_like(AsyncExactKeys.put_many)
     def put_many(
         self, items: Mapping[K, V | Buffer], **options: Unpack[ExactPutManyOptions]
     ) -> dict[Key, ExactWritten]:
-        return self._call_many("put_many", self._coding.encode_all(items), **options)
+        return self._call_many(AsyncExactKeys.put_many, self._coding.encode_all(items), **options)
 
     @wraps_async(AsyncExactKeys.delete_many)
     def delete_many(self, keys: Iterable[Key], **options: Any) -> Any:
-        return self._call_many("delete_many", read_keys(keys), **options)
+        return self._call_many(AsyncExactKeys.delete_many, read_keys(keys), **options)
 
     @wraps_async(AsyncExactKeys.renew_many)
     def renew_many(self, keys: Iterable[Key], ttl_s: float, **options: Any) -> Any:
-        return self._call_many("renew_many", read_keys(keys), ttl_s=ttl_s, **options)
+        return self._call_many(AsyncExactKeys.renew_many, read_keys(keys), ttl_s=ttl_s, **options)
 
     @wraps_async(AsyncExactKeys.add_many)
     def add_many(self, amounts: Mapping[Any, int], **options: Any) -> Any:
-        return self._call_many("add_many", items_of(amounts, "add_many"), **options)
+        return self._call_many(AsyncExactKeys.add_many, items_of(amounts, "add_many"), **options)
 
     @documented_like(AsyncExactKeys.lock)
     def lock(self, key: Key, *, ttl_s: float = 30.0, wait_s: float | None = None) -> Lock:

@@ -21,8 +21,9 @@ from dynamo_ray import codecs
 from dynamo_ray.actors.ray_cluster.process_state import is_worker
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.base import _InFlight
-from dynamo_ray.client.blocking.client import Client, _Shared
+from dynamo_ray.client.blocking.client import Client
 from dynamo_ray.client.blocking.kept_sessions import kept_sessions
+from dynamo_ray.client.blocking.process_client import ProcessClients
 from dynamo_ray.client.lazy_client import LazyAsyncClient
 from dynamo_ray.client.moving import Mover
 from dynamo_ray.client.options import ConnectOptions, TypedCodec
@@ -55,7 +56,7 @@ Way = ConnectArguments  # its name in the clients that earlier releases have pic
 
 
 # Unlike a WeakSet, this can be listed while other threads connect.
-_blocking_clients: WeakKeyDictionary[_Shared, None] = WeakKeyDictionary()
+_blocking_clients: WeakKeyDictionary[ProcessClients, None] = WeakKeyDictionary()
 _async_clients: WeakKeyDictionary[_InFlight, ConnectArguments] = WeakKeyDictionary()
 
 
@@ -247,7 +248,7 @@ def client_of(arguments: ConnectArguments, lazily: bool = False) -> Client:
     client: Client = Client(
         connected, (client_of, pickled), lazily, arguments.coordination == "client"
     )
-    _blocking_clients[client._shared] = None
+    _blocking_clients[client._clients] = None
     return client
 
 
@@ -257,7 +258,7 @@ def redirect_open_clients() -> None:
         if in_flight and (arguments := _async_clients.pop(in_flight, None)):
             in_flight.move = _mover(arguments, None)
     for shared in [one() for one in _blocking_clients.keyrefs()]:
-        if shared and (inner := shared.held.pop(os.getpid(), None)):
+        if shared and (inner := shared.by_pid.pop(os.getpid(), None)):
             inner.close(0)
 
 

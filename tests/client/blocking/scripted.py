@@ -42,7 +42,7 @@ class Setup:
         self.listener = self.run(serve("127.0.0.1", 0, handle, config=door, options=options))
         self._options = Options(interval_s=ping_s, missed_pings=1000)
         self.client = Client(self._open)
-        self.inner = self.client._inner_client()
+        self.inner = self.client._process_client()
         self.requests = self.inner.direct.requests
 
     async def _open(self):

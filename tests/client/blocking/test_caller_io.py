@@ -36,7 +36,7 @@ class Setup:
     def __init__(self, threaded):
         self.threaded, self.cluster = threaded, threaded.cluster
         self.client = Client(self._open, coordinates=True)
-        self.inner = self.client._inner_client()
+        self.inner = self.client._process_client()
         self.requests = self.inner.direct.requests
         wait(lambda: self.client.put("warm-up", b"") and self.adopted(self.client.get, "key") == 0)
 

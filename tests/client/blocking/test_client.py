@@ -194,7 +194,7 @@ def test_call_that_began_before_the_client_was_connected_opens_no_second_session
     client: dynamo_ray.Client,
 ) -> None:
     """A thread saw the client unconnected, but another thread's call has since connected it."""
-    inner = client._inner_client()
+    inner = client._process_client()
     first = inner.client
 
     async def used(one: dynamo_ray.AsyncClient) -> dynamo_ray.AsyncClient:
@@ -226,7 +226,7 @@ def test_threads_using_client_end_soon_after_close(cluster: Threaded) -> None:
         thread.start()
     begun.wait()
     time.sleep(0.1)
-    inner = client._inner_client()
+    inner = client._process_client()
     client.close()
     assert inner not in inner.background.users, "close returned before it had finished"
     for thread in threads:
@@ -311,7 +311,7 @@ def test_clients_of_one_process_share_thread_and_connections(cluster: Threaded) 
     where = {"address": cluster.address, "token": cluster.cluster.token}
     many = [connect(**where) for _ in range(10)]
     assert loops() == before + 1
-    assert len({id(one._inner_client().client.session) for one in many}) == 1
+    assert len({id(one._process_client().client.session) for one in many}) == 1
     key = fresh()
     many[0].put(key, b"x")
     many[0].close()
@@ -319,7 +319,7 @@ def test_clients_of_one_process_share_thread_and_connections(cluster: Threaded) 
         many[0].get(key)
     assert many[1].with_options(r=3).get(key).value == b"x"
     assert {one.get(key).value for one in many[1:]} == {b"x"}
-    session = many[1]._inner_client().client.session
+    session = many[1]._process_client().client.session
     for one in many[1:]:
         assert session.is_connected
         one.close()
@@ -358,7 +358,7 @@ def test_threads_that_update_one_key_take_turns(client: dynamo_ray.Client) -> No
 
 
 def has_update_lock(client: Any) -> bool:
-    shared = client._inner_client().client._shared
+    shared = client._process_client().client._shared
     return bool(shared.turns._holders or shared.exact_locks._holders)
 
 
@@ -525,7 +525,7 @@ async def delay_the_end():
     finally:
         is_ending.set()
         await asyncio.sleep(0.5)
-client._inner_client().background.begin(delay_the_end())
+client._process_client().background.begin(delay_the_end())
 threading.Thread(target=lambda: is_ending.wait() and client.put("late", b"x"), daemon=True).start()
 client.get_many(["late"])
 """,

@@ -95,7 +95,7 @@ def worker(tmp_path, monkeypatch):
 
 
 def session_of(client):
-    return client._inner_client().client.session
+    return client._process_client().client.session
 
 
 def task(name=None, **options):
@@ -118,7 +118,7 @@ def test_later_clients_need_no_lookup_and_no_connection(worker, coordination):
 def test_client_of_a_kept_session_has_its_own_options_and_is_closed_by_close(worker):
     first = task("carts", timeout_s=7, resolver=max)
     with dynamo_ray.connect("carts") as client:
-        assert session_of(client) is first and client._inner_client().client.timeout_s != 7
+        assert session_of(client) is first and client._process_client().client.timeout_s != 7
         client.put("key", b"sibling", dynamo_ray.CONCURRENT)
         with pytest.raises(dynamo_ray.ConflictError):
             _ = client.get("key").value
@@ -149,7 +149,7 @@ def test_only_the_most_recently_used_sessions_are_kept(worker):
 def test_session_stays_open_for_its_client_when_it_is_no_longer_kept(worker):
     task("carts")
     with dynamo_ray.connect("carts") as client:
-        inner = client._inner_client()
+        inner = client._process_client()
         [kept] = [one for one in inner.background.users if isinstance(one, KeptSessions)]
         inner.background.soon(kept.disconnect)
         assert client.get_many(["key"])["key"].value == b"value"

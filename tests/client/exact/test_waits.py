@@ -448,6 +448,6 @@ def test_blocking_wait_is_ended_by_ctrl_c_or_by_closing_the_client(blocking):
     eventually(lambda: not watched(cluster))
     waited = threads.submit(client.exact.wait, "k", after=0)
     eventually(lambda: watched(cluster))
-    eventually(lambda: not client._inner_client().background.has_calls)  # or close would wait
+    eventually(lambda: not client._process_client().background.has_calls)  # or close would wait
     client.close(wait_s=120)
     assert isinstance(waited.exception(30), ClosedError)
