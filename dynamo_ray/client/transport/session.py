@@ -1,4 +1,12 @@
-"""A client's session: coordinator discovery, connections and failover within one event loop."""
+"""A client's session: its connections to the coordinators, within one event loop.
+
+A session first connects to one of its *seeds*, the addresses that it was given, and asks that
+member for the membership view. It then connects to coordinators from that view. For each request,
+`ordered` says which coordinator to try first; failover.py sends the request.
+
+A background task fetches the view again every few seconds, and soon after a connection is lost. If
+no coordinator answers, the task asks the storage nodes, and looks up the cluster's addresses again.
+"""
 
 from __future__ import annotations
 
@@ -49,12 +57,13 @@ from dynamo_ray.wire.options import Options, ignore
 from dynamo_ray.wire.peers import Hooks, Peer
 from dynamo_ray.wire.send_queue import CLOSED_HERE
 
-REFRESH_S = 5.0
-MIN_REFRESH_S = 0.5
-LOST_S = 0.05
-FIND_S = 3.0
+REFRESH_S = 5.0  # between two requests for the view, while all coordinators are connected
+MIN_REFRESH_S = 0.5  # between two such requests at first, and while a coordinator is missing
+LOST_S = 0.05  # the least time between two such requests
+FIND_S = 3.0  # between two lookups of the cluster's addresses or token
 VIEW_TIMEOUT_S, MAX_VIEW_TIMEOUT_S = 0.5, 8.0
-ANSWER_S, ASKED_MEMBERS = 0.05, 3  # the patience of `is_answered`, beyond the network's delay
+# `is_answered` asks this many members, and gives each this long beyond the network's delay.
+ANSWER_S, ASKED_MEMBERS = 0.05, 3
 CONNECT_WAIT_S = 0.05
 SHOWN_ADDRESSES = 8
 NO_ANSWER = "no coordinator answers; check with `dynamo-ray status` that the cluster is running"
@@ -70,6 +79,18 @@ _log = logging.getLogger("dynamo_ray.client")
 
 
 class Session:
+    """The connections of one event loop's clients to one cluster.
+
+    channels     a channel to each coordinator in use: a TCP connection, an actor handle, or a
+                 coordinator in this process
+    view         the cluster's members, as last reported
+    settings     the cluster's settings, or LOOSE_SETTINGS until they have arrived
+    redialling   reconnects to a load balancer whose coordinator has gone
+    renew        looks up a new token after the cluster's secret has changed
+    name         the name under which coordinators report this client in `activity`
+    opening      the task of `open_soon`, while it runs
+    """
+
     def __init__(
         self,
         seeds: Sequence[tuple[str, int]],
@@ -85,15 +106,17 @@ class Session:
         - `find`: a function that looks up the cluster's current addresses. It is called when no
           known member answers.
         """
-        forks.notice()  # a forked process sends nothing before it has a session of its own
+        # Some servers fork without Python's hooks. A child sends nothing before it has made a
+        # session of its own, so this is early enough to run them.
+        forks.notice()
         self.view = View()
         self._config: ClusterConfig | ValueError = ClusterConfigError(
             "the client has not yet received the cluster's id and settings; try "
             "again once the client is connected"
         )
         self.settings = LOOSE_SETTINGS
-        self._config_json = ""  # as it was received
-        self._digest = b""  # of the last view that a member sent
+        self._config_json = ""  # the text of the config, which is parsed only when it changes
+        self._digest = b""  # identifies the last view, so that a member can send only the changes
         self._cluster_id: str | None = None
         self.on_lost: Callable[[], None] = ignore  # called when a connection is lost
         self._seeds = list(seeds)
@@ -101,26 +124,26 @@ class Session:
         self._deployment = ClientsDeployment(self._connections)
         self.renew: Renew | None = None  # None if the user supplied the token
         self._renewing: asyncio.Task[None] | None = None
-        self._wanted_id = b""  # of the token to use while the secret changes
+        self._wanted_id = b""  # while the secret changes, the id of the token to switch to
         self._is_refused = False
         self._refusal = TokenRefusal()
         self.options = options or Options(interval_s=1.0)
-        self._is_remote = not channels
-        self._follows = self._is_remote or opens is not None
-        opens = self._peer_of if self._is_remote else opens
-        turn, ring = runtime.rng().randrange(1 << 16), self._ring if self._is_remote else None
+        self._uses_tcp = not channels
+        self._refreshes_view = self._uses_tcp or opens is not None
+        opens = self._peer_of if self._uses_tcp else opens
+        turn, ring = runtime.rng().randrange(1 << 16), self._ring if self._uses_tcp else None
         self.channels = Channels(channels or {}, opens, turn, ring)
         self._seed_peers = Seeds(lambda address: self._peer(address, _text(address)))
         self.redialling = Redialling(self.channels, lambda at: self._open_peer(at, _text(at)))
-        self.name: ClientName | None = None  # for the coordinators' records of activity
+        self.name: ClientName | None = None
         self._last_reached: set[Address] = set()
         self._second_peer: Peer | None = None
-        self._pending = 0
+        self._calls_in_flight = 0
         self._idle = asyncio.Event()
-        self._lost = asyncio.Event()
+        self._lost = asyncio.Event()  # set to make the background task fetch the view soon
         self._connected = asyncio.Event()
         self._refreshing: LastingTask | None = None
-        self.opening: asyncio.Task[None] | None = None  # set while `open_soon` is at work
+        self.opening: asyncio.Task[None] | None = None
         self._find = find
         self._finding: asyncio.Task[None] | None = None
 
@@ -143,22 +166,25 @@ class Session:
 
     @property
     def has_new_token(self) -> bool:
-        """Whether the session has followed a change of the secret since it was opened."""
+        """Whether the session has switched to a new token since it was opened."""
         return self._credentials != self._first_credentials
 
     @property
     def wanted_token_id(self) -> bytes:
         """The id of the client token that replaces this session's, or b"" if there is none."""
         is_old = self._credentials and self._wanted_id != key_id(self._credentials.key)
-        return self._wanted_id if is_old and self._is_remote else b""
+        return self._wanted_id if is_old and self._uses_tcp else b""
 
     def current(self, credentials: Credentials) -> Credentials:
-        """Return `credentials`, or the new ones if the session has followed a change of secret."""
+        """Return `credentials`, or the session's new ones if it has switched to a new token."""
         new = self._credentials if self.has_new_token else None
         return self.restricted(new) if new else credentials
 
     def own_fault(self) -> DynamoError | None:
-        """Return the error to report if this client, not the cluster, keeps requests from it."""
+        """Return an error if requests fail because of this client, and not because of the cluster.
+
+        That is so if the client has run out of file descriptors, or if its token is refused.
+        """
         here: Any = self.channels.here
         if here is not None:
             outcomes, is_final = _outcomes(here.node_peers()), here.has_given_up
@@ -170,18 +196,19 @@ class Session:
         return lack_of_descriptors(outcomes) or (refused_token(outcomes) if is_final else None)
 
     def explained(self, error: DynamoError) -> DynamoError:
-        """Return the true cause of a failed request, which is `error` unless it is `own_fault`."""
+        """Return the error to raise for a failed request: that of `own_fault`, or else `error`."""
         if not error.retryable or not isinstance(error, UnavailableError | OperationTimeoutError):
             return error
         if isinstance(error, OperationTimeoutError) and error.maybe_applied:
-            return error  # rule known-outcomes
+            return error  # the caller must learn that it may have applied (rule known-outcomes)
         return self.own_fault() or error
 
     def restricted(self, credentials: Credentials) -> Credentials:
-        """Return `credentials` for this session's cluster only, not for a running copy of it."""
+        """Return `credentials` that accept only this cluster, not a running copy of its files."""
         return replace(credentials, accepts=self._deployment.accepts)
 
     def adopt(self, other: Session) -> None:
+        """Take over the seeds and lookups of another session, whose clients will use this one."""
         self._seeds = list(dict.fromkeys([*self._seeds, *other._seeds]))
         self._find = self._find or other._find
         self.renew = self.renew or other.renew
@@ -193,23 +220,25 @@ class Session:
     ) -> None:
         """Learn the membership, then connect to a coordinator unless `members_only`.
 
-        With `least_s`, a cluster that shows signs of life gets more than `timeout_s` (patience.py).
-        Raises ClusterNotFoundError if no member answers, or AuthenticationError for a wrong token.
+        Gives up after `timeout_s`. But if `least_s` is given, a cluster that accepts connections
+        gets at least that long (core/client/patience.py). Raises ClusterNotFoundError if no member
+        answers, or AuthenticationError for a wrong token.
         """
         try:
-            if self._is_remote:
+            if self._uses_tcp:
                 await self._connect(timeout_s, members_only, least_s)
             else:
                 await self._fetch_config(timeout_s)
-        except BaseException:  # also a cancellation, or the peers would reconnect forever
+        # After a cancellation too, because the connections would otherwise be retried for ever.
+        except BaseException:
             self.close()
             raise
-        if self._follows:
+        if self._refreshes_view:
             start = asyncio.get_running_loop().create_task
             self._refreshing = LastingTask(lambda: start(self._refresh_loop()), self._pause_peers)
 
     def open_soon(self, timeout_s: float, on_failure: Callable[[], None]) -> None:
-        """Open the session in the background. Requests wait for that."""
+        """Start to open the session in the background. Requests wait until it is open."""
 
         def on_done(task: asyncio.Task[None]) -> None:
             self.opening = None
@@ -220,6 +249,7 @@ class Session:
         self.opening.add_done_callback(on_done)
 
     async def _connect(self, timeout_s: float, members_only: bool, least_s: float | None) -> None:
+        """Ask more and more seeds for the view until one answers, then wait for a coordinator."""
         assert self._credentials is not None
         seeds, loop, view_s = self._seed_peers, asyncio.get_running_loop(), VIEW_TIMEOUT_S
         seeds.add(self._seeds)
@@ -233,13 +263,15 @@ class Session:
                 seeds.raise_if_refused()
             if is_late:
                 raise self._not_let_in(patience.sign, seeds.peers)
-            if any(peer.connected for peer in seeds.peers):  # asking as often would feed a crowd
+            # A member that is connected but silent may be overloaded, so ask it less often.
+            if any(peer.connected for peer in seeds.peers):
                 view_s = min(2 * view_s, MAX_VIEW_TIMEOUT_S, max(VIEW_TIMEOUT_S, timeout_s))
             seeds.try_more()
         if not members_only:
             await self._first_coordinator(patience)
 
     def _not_let_in(self, sign: Sign, peers: Sequence[Peer]) -> ClusterNotFoundError:
+        """Return the error for a failure to connect: either nothing answers, or it is too busy."""
         problems = [str(peer.problem) for peer in peers if peer.problem]
         why = "; ".join(problems[:SHOWN_ADDRESSES]) or "no answer"
         if sign is Sign.NONE:
@@ -263,19 +295,20 @@ class Session:
         self.redialling.stop()
 
     async def is_answered(self) -> bool:
-        """Return whether a member answers on an open connection, and so still accepts its token."""
-        here: Any = self.channels.here  # a coordinator in this process would answer by itself
+        """Return whether a member answers on an open connection, which proves the token valid."""
+        # A coordinator in this process always answers, so the nodes behind it are asked instead.
+        here: Any = self.channels.here
         members = self.channels.ordered() if here is None else here.node_channels()
-        for one in [one for one in members if one.connected][:ASKED_MEMBERS]:
-            timeout_s = ANSWER_S + 2 * (getattr(one, "round_trip_s", None) or 0.0)
-            answer = await call_channel(one, VIEW, self.view_request, timeout_s)
+        for channel in [channel for channel in members if channel.connected][:ASKED_MEMBERS]:
+            timeout_s = ANSWER_S + 2 * (getattr(channel, "round_trip_s", None) or 0.0)
+            answer = await call_channel(channel, VIEW, self.view_request, timeout_s)
             if answer is not None:
-                if answer:  # it is empty if the view is unchanged
+                if answer:  # the answer is empty if the view is unchanged
                     self.learn(answer)
                 return True
-            one.listen()
-            self.channels.coordinators.on_silent(one, self.channels.now() - timeout_s)
-            self.refresh_if_unhealthy(one)
+            channel.listen()
+            self.channels.coordinators.on_silent(channel, self.channels.now() - timeout_s)
+            self.refresh_if_unhealthy(channel)
         return False
 
     async def connect_again(self, coordinator: Peer, timeout_s: float) -> Peer | None:
@@ -292,11 +325,13 @@ class Session:
         return None
 
     async def drain(self, timeout_s: float) -> None:
-        if self._pending:
+        """Wait up to `timeout_s` for the calls in flight to end."""
+        if self._calls_in_flight:
             self._idle.clear()
             await _wait_for(self._idle, timeout_s)
 
     async def request(self, kind: int, fields: Sequence[Any], timeout_s: float) -> list[Any]:
+        """Send an administrative request to each coordinator in turn, until one replies."""
         if self.opening is not None:
             await asyncio.wait([self.opening], timeout=timeout_s)
         left_s, ends_at = timeout_s, self.channels.now() + timeout_s
@@ -311,6 +346,7 @@ class Session:
             await runtime.sleep(CONNECT_WAIT_S)
 
     def ordered(self, keys: Sequence[bytes] = ()) -> list[Channel]:
+        """Return the coordinators in the order in which a request for `keys` should try them."""
         ordered = self.channels.ordered(keys)
         if not ordered or not ordered[0].connected:
             self._lost.set()
@@ -318,25 +354,29 @@ class Session:
         return ordered
 
     def hurry_if_unconnected(self) -> None:
+        """Retry the connections sooner than planned, if no coordinator is connected."""
         if not self.is_connected:
             _hurry(self.channels.values())
 
     async def _first_coordinator(self, patience: Patience) -> None:
+        """Wait until a coordinator is connected. Raises ClusterNotFoundError if none can be."""
         loop = asyncio.get_running_loop()
         patience.on_answered()
         while not self.is_connected:
-            peers = [one for one in self.channels.values() if isinstance(one, Peer)]
+            peers = [peer for peer in self.channels.values() if isinstance(peer, Peer)]
             if patience.is_over(sign_of(peers), loop.time()):
                 if patience.sign is not Sign.NONE:
                     raise self.own_fault() or self._not_let_in(patience.sign, peers)
-                at = _listed([(one.host, one.port) for one in serving(self.view)]) or "any address"
+                addresses = [(record.host, record.port) for record in serving(self.view)]
+                at = _listed(addresses) or "any address"
                 raise self.own_fault() or ClusterNotFoundError(
                     f"the cluster at {_listed(self._seeds)} answers, but no coordinator can be"
                     f" reached from here at {at}; connect to a coordinator's address or forwarded"
                     " port, and check with `dynamo-ray status` that the coordinators are up"
                 )
             self._connected.clear()
-            if not (patience.is_crowded and self._use_forwarded(True)):  # saves a second wait
+            # If connecting has been slow, reuse the seed's connection instead of opening another.
+            if not (patience.is_crowded and self._use_forwarded(True)):
                 await _wait_for(self._connected, patience.pause_s)
                 self._use_forwarded()
             if not len(self.channels):
@@ -344,6 +384,7 @@ class Session:
             self.channels.update()
 
     async def _fetch_config(self, timeout_s: float) -> None:
+        """Get the view and the config from a channel that was given to the constructor."""
         for channel in self.channels.values():
             answer = await call_channel(channel, VIEW, (), timeout_s)
             if answer is not None:
@@ -354,6 +395,7 @@ class Session:
         raise ClusterNotFoundError(NO_ANSWER)
 
     async def _refresh_loop(self) -> None:
+        """Keep the view, the choice of coordinators and the token up to date."""
         # Start with a short interval, because the first member to answer may not yet know all
         # members of a new cluster.
         backoff = Backoff(MIN_REFRESH_S, REFRESH_S)
@@ -363,8 +405,9 @@ class Session:
             await _wait_for(self._lost, backoff.next_s())
             await runtime.sleep(LOST_S)
             self._lost.clear()
-            self.channels.update()  # the refresh may wait long for silent coordinators
-            if not await self._refresh() and self._is_remote:
+            # Choose the coordinators before the refresh too, which may wait long for silent ones.
+            self.channels.update()
+            if not await self._refresh() and self._uses_tcp:
                 self._try_nodes()
                 await self._ask_for_view(self._seed_peers.peers)
             self._use_forwarded()
@@ -372,7 +415,10 @@ class Session:
             self._check_token()
 
     def _use_forwarded(self, also_advertised: bool = False) -> bool:
-        """Send requests through the seeds that lead to a coordinator, if nothing else does."""
+        """If no coordinator is connected, use the seeds that lead to one, such as tunnels.
+
+        Returns whether a coordinator is connected afterwards.
+        """
         if not self.is_connected:
             for peer in self._seed_peers.take_coordinators(serving(self.view), also_advertised):
                 self.channels.forward_through(_text(peer.address), peer)
@@ -380,25 +426,27 @@ class Session:
 
     @property
     def is_forwarded(self) -> bool:
-        """Whether all that this session reaches, or last reached, is at no member's address."""
-        known = {(one.host, one.port) for one in self.view.records.values()}
+        """Whether the session reaches the cluster only through a tunnel or a load balancer."""
+        known = {(record.host, record.port) for record in self.view.records.values()}
         reached = {peer.address for peer in self._peers() if peer.connected}
         return (reached or self._last_reached).isdisjoint(known) and bool(self._last_reached)
 
     def rename(self, name: ClientName) -> None:
-        """Tell the coordinators who this client is, unless they know."""
+        """Tell the coordinators this client's name, if it has changed."""
         if name != self.name:
             self.name = name
             for connection in self._connections():
                 connection.send(NAME, name)
 
     def connected_members(self) -> list[Channel]:
-        """Return the connected coordinators in the order of their use, and then such seeds."""
-        return [one for one in (*self.ordered(), *self._seed_peers.peers) if one.connected]
+        """Return the connected coordinators, the best one first, and then the connected seeds."""
+        return [
+            channel for channel in (*self.ordered(), *self._seed_peers.peers) if channel.connected
+        ]
 
     def _peers(self) -> list[Peer]:
         channels = *self.channels.values(), *self._seed_peers.peers, self._second_peer
-        return [one for one in channels if isinstance(one, Peer)]
+        return [channel for channel in channels if isinstance(channel, Peer)]
 
     def _pause_peers(self) -> None:
         for peer in self._peers():
@@ -435,6 +483,7 @@ class Session:
         await runtime.sleep(FIND_S)
 
     def _try_nodes(self) -> None:
+        """Connect to the seeds and nodes, and look the cluster up, if no coordinator answers."""
         nodes = [(record.host, record.port) for record in self.view.nodes().values()]
         self._try([*self._seeds, *nodes])
         if self._find is not None and _has_ended(self._finding):
@@ -446,7 +495,8 @@ class Session:
             self._try(await find())
         except Exception as error:
             _log.debug("failed to look up the cluster's addresses: %s", error)
-        self._refusal.on_looked_up("addresses", began_s)  # Ray's answer has the token too
+        # A lookup through Ray also returns the token, so it counts as an attempt to renew that.
+        self._refusal.on_looked_up("addresses", began_s)
         await runtime.sleep(FIND_S)
 
     def _try(self, addresses: Sequence[Address]) -> None:
@@ -495,19 +545,19 @@ class Session:
         self._connected.clear()
         if source := await self._ask_connected(channels, timeout_s):
             return source
-        unconnected = [one for one in channels if not one.connected]
+        unconnected = [channel for channel in channels if not channel.connected]
         await _wait_for(self._connected, wait_s)
         return await self._ask_connected(unconnected, timeout_s)
 
     async def _ask_connected(self, channels: Sequence[Channel], timeout_s: float) -> Channel | None:
-        for one in channels:
-            if one.connected:
-                limit_s = timeout_s + 2 * (getattr(one, "round_trip_s", None) or 0.0)
-                answer = await call_channel(one, VIEW, self.view_request, limit_s)
-                if answer:  # it is empty if the view is unchanged
+        for channel in channels:
+            if channel.connected:
+                limit_s = timeout_s + 2 * (getattr(channel, "round_trip_s", None) or 0.0)
+                answer = await call_channel(channel, VIEW, self.view_request, limit_s)
+                if answer:  # the answer is empty if the view is unchanged
                     self.learn(answer)
                 if answer is not None:
-                    return one
+                    return channel
         return None
 
     @property
@@ -516,6 +566,7 @@ class Session:
         return self._digest, True
 
     def learn(self, fields: list[Any]) -> None:
+        """Take in a member's reply to `view_request`. A malformed reply is ignored."""
         try:
             self.view = merge_views(self.view, view_from(fields[0]))
             if fields[1] not in (None, self._config_json):
@@ -553,7 +604,7 @@ class Session:
     def _on_up(self, name: str, connection: Connection) -> None:
         self._connected.set()
         self._last_reached = {peer.address for peer in self._peers() if peer.connected}
-        if self.name is not None:  # nodes and earlier releases ignore it
+        if self.name is not None:  # nodes and earlier releases ignore this message
             connection.send(NAME, self.name)
         self.channels.on_connected(name, connection.own_host)
 
@@ -568,15 +619,17 @@ class Session:
         """Look for other coordinators soon if this one is unhealthy, since it may have left."""
         if self.channels.is_unhealthy(channel) or not channel.connected:
             self._lost.set()
-            if self.channels.has_one_to_exchange:  # the refresh may wait long for silent ones
+            # Switch to another coordinator now, since the refresh may wait long for silent ones.
+            if self.channels.has_one_to_exchange:
                 asyncio.get_running_loop().call_soon(self.channels.update)
 
     def begun(self) -> None:
-        self._pending += 1
+        """Count a call as in flight, for `drain`."""
+        self._calls_in_flight += 1
 
     def ended(self) -> None:
-        self._pending -= 1
-        if not self._pending:
+        self._calls_in_flight -= 1
+        if not self._calls_in_flight:
             self._idle.set()
 
 
@@ -605,12 +658,12 @@ def _has_ended(task: asyncio.Task[None] | None) -> bool:
 
 def _outcomes(peers: Sequence[Peer]) -> Outcomes:
     """Return the outcome of the last attempt to connect to each address that has been tried."""
-    failed = {one.address: one.problem for one in peers if one.problem and not one.closed}
-    return [*failed.values(), *(None for one in peers if one.connected)]
+    failed = {peer.address: peer.problem for peer in peers if peer.problem and not peer.closed}
+    return [*failed.values(), *(None for peer in peers if peer.connected)]
 
 
 def _hurry(channels: Iterable[Channel]) -> None:
-    """Shorten the channels' backoffs, or calls would fail for a whole one after a restart."""
+    """Shorten the pauses between attempts to connect, so that calls work soon after a restart."""
     for channel in channels:
         if isinstance(channel, Peer):
             channel.hurry()
