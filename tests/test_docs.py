@@ -276,6 +276,17 @@ def test_tests_and_files_named_in_docs_exist(page: str) -> None:
         assert (ROOT / "dynamo_ray" / path).exists(), f"{page} names {path}"
 
 
+def test_functions_on_the_way_of_a_put_exist() -> None:
+    section = PAGES["docs/internals/architecture.md"].split("## How a put travels")[1]
+    named = re.findall(r"`([\w/]+\.(?:py|c))`: ((?:`[\w.]+`(?:, )?)+)", section.split("\n## ")[0])
+    assert len(named) > 30
+    for path, names in named:
+        source = (ROOT / "dynamo_ray" / path).read_text("utf-8")
+        for name in re.findall(r"\w+", names):
+            defined = rf"^\S.*[ *]{name}\(" if path.endswith(".c") else rf"(def|class) {name}\b"
+            assert re.search(defined, source, re.MULTILINE), f"{path} has no {name}"
+
+
 def test_each_documented_guarantee_and_invariant_names_its_test() -> None:
     text, table = PAGES["docs/internals/invariants.md"].split("## Promises")
     rules = re.split(r"\n(?:- \*\*|### )", text)[1:]
