@@ -7,6 +7,7 @@ Markdown. So Zensical gets adapted copies, and a page for each file or folder th
 from __future__ import annotations
 
 import os
+import posixpath
 import re
 import shutil
 import subprocess
@@ -23,7 +24,8 @@ from markdown_it.tree import SyntaxTreeNode
 
 ROOT = Path(__file__).resolve().parents[1]
 SETTINGS = Path(__file__).with_name("site.yaml")
-PATTERNS = "*.md", "docs/**/*.md", "benchmarks/*.md", "dynamo_ray/**/*.md", "specs/*.md"
+CONTENTS = "docs/README.md"
+PATTERNS = "*.md", "docs/**/*.md", "benchmarks/*.md", "dynamo_ray/**/*.md", "examples/*.md", "specs/*.md"
 PICTURES = ".svg", ".png", ".jpg", ".gif"
 UNSEARCHED = "---\nsearch:\n  exclude: true\n---\n\n"
 GITHUB = MarkdownIt("commonmark").enable("table")
@@ -138,12 +140,16 @@ def _fenced(file: Path) -> str:
 
 
 def navigation(root: Path) -> list[dict[str, Any]]:
-    """Return a section for each row of the README's table of pages, and one for all others."""
+    """Return a section for each row of the table of contents, and one for all other pages."""
     left = {page.relative_to(root).as_posix(): page for page in pages_of(root)}
-    table = left.pop("README.md").read_text("utf-8").partition("## The manual")[2]
-    sections: list[dict[str, Any]] = [{"Home": "README.md"}]
+    del left["README.md"]
+    table = left.pop(CONTENTS).read_text("utf-8")
+    sections: list[dict[str, Any]] = [{"Home": "README.md"}, {"Contents": CONTENTS}]
     for title, cell in re.findall(r"^\| (.+?) \| (.+) \|$", table, re.MULTILINE):
-        links = re.findall(r"\[(.+?)\]\(([^)#]+)", cell)
+        links = [
+            (text, posixpath.normpath(f"docs/{target}"))
+            for text, target in re.findall(r"\[([^]]+)\]\(([^)#]+)", cell)
+        ]
         if listed := [{_capital(text): path} for text, path in links if left.pop(path, None)]:
             sections.append({_capital(title): listed})
     return [*sections, {"More": list(left)}] if left else sections

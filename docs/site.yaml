@@ -1,4 +1,4 @@
-# The settings of Zensical. generate_site.py adds the navigation, from the README's table of pages.
+# The settings of Zensical. generate_site.py adds the navigation, from the table in docs/README.md.
 site_name: dynamo_ray
 docs_dir: pages
 site_dir: site

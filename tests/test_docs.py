@@ -245,9 +245,24 @@ def test_links_have_existing_targets(page: str) -> None:
             assert anchor in anchors(file.read_text("utf-8")), f"{page} links to {target}"
 
 
-def test_readme_has_a_table_of_all_pages() -> None:
-    listed = set(re.findall(r"\]\((.+?)\)", README.split("## The manual")[1]))
-    assert {page for page in PAGES if page.startswith("docs/")} <= listed
+def test_table_of_contents_lists_all_pages() -> None:
+    cells = " ".join(links for _, links in rows(PAGES["docs/README.md"]))
+    listed = {f"docs/{target}" for target in re.findall(r"\]\((.+?)\)", cells)}
+    assert {page for page in PAGES if page.startswith("docs/")} - listed == {"docs/README.md"}
+
+
+def test_index_of_examples_lists_every_example() -> None:
+    listed = [re.findall(r"\]\((.+?)\)", row[0]) for row in rows(PAGES["examples/README.md"])]
+    assert listed == [[file.name] for file in sorted(ROOT.glob("examples/*.py"))]
+
+
+def test_classes_that_the_readme_names_are_in_the_files_that_it_links() -> None:
+    parts = [row for row in rows(README) if "](dynamo_ray/" in row[-1]]
+    named = [(name, links) for _, text, links in parts for name in re.findall(r"`(\w+)`", text)]
+    assert named
+    for name, links in named:
+        files = [ROOT / path for path in re.findall(r"\]\((.+?\.py)\)", links)]
+        assert any(f"\nclass {name}(" in file.read_text("utf-8") for file in files), name
 
 
 @pytest.mark.extended

@@ -14,20 +14,22 @@ from tests.support.manual import PAGES, ROOT
 
 pytestmark = pytest.mark.extended
 
-README = """\
-# Home
-
-## The manual
+README = "# Home\n\n## The manual\n"
+CONTENTS = """\
+# The manual
 
 | to | read |
 |---|---|
-| start | [the guide](docs/guide.md#guide), [again](docs/guide.md) |
+| start | [the guide](guide.md#guide), [again](guide.md) |
+| look up | [this page](#the-manual), [changelog](../CHANGELOG.md) |
 """
 
 
 def checkout(folder: Path, guide: str) -> Path:
     files = {
         "README.md": README,
+        "CHANGELOG.md": "# Changelog\n",
+        "docs/README.md": CONTENTS,
         "docs/guide.md": f"# Guide\n\n{guide}\n",
         "docs/new.md": "# New\n",
         "examples/one.py": 'print("```")\n',
@@ -73,10 +75,12 @@ def test_links_lead_to_the_readme_to_source_files_and_to_folders(tmp_path: Path)
     assert "exit 7" in article(site / "dot-ci/run.html")
 
 
-def test_navigation_follows_the_readme_and_leaves_out_no_page(tmp_path: Path) -> None:
+def test_navigation_follows_the_table_of_contents_and_leaves_out_no_page(tmp_path: Path) -> None:
     assert navigation(checkout(tmp_path, "")) == [
         {"Home": "README.md"},
+        {"Contents": "docs/README.md"},
         {"Start": [{"The guide": "docs/guide.md"}]},
+        {"Look up": [{"Changelog": "CHANGELOG.md"}]},
         {"More": ["docs/new.md"]},
     ]
 
