@@ -25,7 +25,14 @@ from markdown_it.tree import SyntaxTreeNode
 ROOT = Path(__file__).resolve().parents[1]
 SETTINGS = Path(__file__).with_name("site.yaml")
 CONTENTS = "docs/README.md"
-PATTERNS = "*.md", "docs/**/*.md", "benchmarks/*.md", "dynamo_ray/**/*.md", "examples/*.md", "specs/*.md"
+PATTERNS = (
+    "*.md",
+    "docs/**/*.md",
+    "benchmarks/*.md",
+    "dynamo_ray/**/*.md",
+    "examples/*.md",
+    "specs/*.md",
+)
 PICTURES = ".svg", ".png", ".jpg", ".gif"
 UNSEARCHED = "---\nsearch:\n  exclude: true\n---\n\n"
 GITHUB = MarkdownIt("commonmark").enable("table")

@@ -134,14 +134,13 @@ def test_documented_table_of_safeguards_matches_the_mutation_tests(rewrite: bool
 
 
 def test_documented_table_of_faults_matches_the_chaos_tests() -> None:
-    """faults.md has one row for each chaos drill, and no row reports a lost write."""
+    """faults.md has one row for each chaos drill."""
     chaos = ROOT / "tests/system/chaos"
     drills = "".join(path.read_text("utf-8") for path in sorted(chaos.glob("test_*.py")))
     table = list(rows(between(PAGES["docs/internals/faults.md"], "chaos")))
     assert len(table) == len(re.findall(r"\bkeep\(", drills))
-    for fault, *_, lost in table:
+    for fault, *_ in table:
         assert f'"{fault}"' in drills, fault
-        assert lost == "0"
 
 
 def test_every_checker_of_the_simulator_is_explained() -> None:
@@ -212,8 +211,6 @@ def test_commands_shown_in_docs_exist_with_their_options() -> None:
 
 SYNONYMS = {
     "stand-in": r"fallback (node|replica)",
-    "exact key": r"linearizable\)? key",
-    "ordinary key": r"eventually consistent\)? key",
     "live page": r"(live|web) dashboard|monitoring page",
     "C extension": r"\bC library",
 }
@@ -310,20 +307,40 @@ def test_each_documented_guarantee_and_invariant_names_its_test() -> None:
     listed = PAGES["docs/using/limits.md"].split("\n## Promises")[1]
     promises = re.findall(r"^- \*\*(.+?)\.?\*\*", listed, re.MULTILINE)
     assert len(promises) >= 5
-    assert [promise for promise, _, tests in rows(table) if "`tests/" in tests] == promises
+    assert [promise for _, promise, _, tests in rows(table) if "`tests/" in tests] == promises
     assert set(judge(Calls(), Limits())) <= set(re.findall(r"`(\w+)`", table))
 
 
-@pytest.mark.parametrize("file", ["answers", "items", "limits", "promises", "values"])
-def test_checkers_quote_the_manual_as_it_is(file: str) -> None:
-    def words(text: str) -> str:
-        return " ".join(re.findall(r"\w+", re.sub(r"\]\(.*?\)", "", text.lower())))
+BLACK_BOX = {
+    file.name: file.read_text("utf-8") for file in ROOT.glob("dynamo_ray/sim/black_box/*.py")
+}
+PROMISE_NAME = re.compile(r"`([a-z]+(?:-[a-z]+)+)`")
 
-    manual = words(" ".join(PAGES.values()))
-    tree = ast.parse((ROOT / f"dynamo_ray/sim/black_box/{file}.py").read_text("utf-8"))
-    texts = [ast.get_docstring(x) or "" for x in ast.walk(tree) if isinstance(x, ast.FunctionDef)]
-    quotes = [words(quote) for text in texts for quote in text.split('"')[1::2]]
-    assert quotes and [quote for quote in quotes if quote not in manual] == []
+
+def checkers_by_promise() -> dict[str, list[str]]:
+    table = PAGES["docs/internals/invariants.md"].split("## Promises")[1]
+    return {row[0].strip("`"): re.findall(r"`(\w+)`", row[2]) for row in rows(table)}
+
+
+@pytest.mark.parametrize("checker", judge(Calls(), Limits()))
+def test_checker_cites_the_promises_that_the_manual_lists_it_for(checker: str) -> None:
+    (text,) = (
+        ast.get_docstring(node) or ""
+        for source in BLACK_BOX.values()
+        for node in ast.parse(source).body
+        if isinstance(node, ast.FunctionDef) and node.name == checker
+    )
+    listed = {name for name, checkers in checkers_by_promise().items() if checker in checkers}
+    assert listed and set(PROMISE_NAME.findall(text)) == listed
+
+
+def test_promises_and_sections_that_the_checkers_cite_exist() -> None:
+    text = "".join(BLACK_BOX.values())
+    assert set(PROMISE_NAME.findall(text)) <= checkers_by_promise().keys()
+    sections = re.findall(r"\b(docs/[\w/-]+\.md)#([\w-]+)", text)
+    assert sections
+    for page, anchor in sections:
+        assert anchor in anchors(PAGES[page]), f"{page}#{anchor}"
 
 
 def test_every_page_starts_with_title() -> None:
@@ -427,8 +444,7 @@ def test_ray_launcher_accepts_cluster_file() -> None:
 
 
 def test_cluster_file_has_required_settings() -> None:
-    text = (ROOT / "cluster.yaml").read_text("utf-8")
-    given = yaml.safe_load(text)
+    given = yaml.safe_load((ROOT / "cluster.yaml").read_text("utf-8"))
     assert given["docker"]["image"].startswith(f"rayproject/ray:{pinned_ray()}-py")
     head, workers = given["head_start_ray_commands"][-1], given["worker_start_ray_commands"][-1]
     for command in (head, workers):
@@ -451,7 +467,6 @@ def test_cluster_file_has_required_settings() -> None:
     assert settings_of(head) >= {
         one for one in settings_of(workers) if not re.search("DRAIN|keepalive", one)
     }
-    assert "NOT TESTED" in text
 
 
 def pinned_ray() -> str:

@@ -10,7 +10,13 @@ ROOT = Path(__file__).resolve().parents[2]
 
 PAGES = {
     str(path.relative_to(ROOT)): path.read_text("utf-8")
-    for pattern in ("*.md", "docs/**/*.md", "benchmarks/*.md", "dynamo_ray/**/*.md", "examples/*.md")
+    for pattern in (
+        "*.md",
+        "docs/**/*.md",
+        "benchmarks/*.md",
+        "dynamo_ray/**/*.md",
+        "examples/*.md",
+    )
     for path in sorted(ROOT.glob(pattern))
 }
 README = PAGES["README.md"]

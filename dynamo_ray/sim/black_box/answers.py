@@ -1,4 +1,4 @@
-"""The promises about which calls succeed. Each rule quotes the sentence that it checks."""
+"""The promises about which calls succeed. Each rule names the promise that it checks."""
 
 from __future__ import annotations
 
@@ -10,8 +10,10 @@ from dynamo_ray.sim.black_box.limits import Limits
 
 
 def calls_answered(calls: Calls, limits: Limits) -> Iterator[str]:
-    """limits.md: "Writes are accepted while a coordinator and any W nodes can be reached". guide.md
-    has reads continue too. So no call fails once the cluster has settled after the last fault."""
+    """Report the calls that fail although the cluster has settled after the last fault.
+
+    This checks the promise `always-writable`, and the same for reads.
+    """
     shared = chain(calls.changes, calls.shared_reads)
     for call in chain(calls.puts, calls.gets, shared, calls.locks, calls.others):
         if call.is_final and call.outcome != OK:
@@ -19,8 +21,10 @@ def calls_answered(calls: Calls, limits: Limits) -> Iterator[str]:
 
 
 def writes_accepted(calls: Calls, limits: Limits) -> Iterator[str]:
-    """limits.md: "One faulty machine fails no call of another machine's client". So no write fails
-    without a fault, and none with default options because of one other machine."""
+    """Report the writes that fail although no machine, or only one other machine, was faulty.
+
+    This checks the promise `one-faulty-machine`. During a fault, it needs default options.
+    """
     writes: list[Put | Change] = [*calls.puts, *calls.changes]
     of_key = by_key(writes)
     for write in writes:
@@ -29,15 +33,22 @@ def writes_accepted(calls: Calls, limits: Limits) -> Iterator[str]:
 
 
 def reads_answered(calls: Calls, limits: Limits) -> Iterator[str]:
-    """guide.md: if "one owner is killed or hangs", "reads and writes continue"."""
+    """Report the reads that fail although no machine, or only one other machine, was faulty.
+
+    This checks the promise `one-faulty-machine`. During a fault, it needs default options.
+    """
     for read in chain(calls.gets, calls.shared_reads):
         if read.outcome != OK:
             yield from _unexcused(read, limits)
 
 
 def owners_answer(calls: Calls, limits: Limits) -> Iterator[str]:
-    """guide.md: a result is `degraded` "if fewer than R owners answer", or W for a write. That
-    takes a fault of more than one node, and makes a strict call fail."""
+    """Report the results that are `degraded` although enough owners were healthy.
+
+    This checks the promise `one-faulty-machine`. A result is `degraded` if fewer than R owners
+    answer, or W for a write (docs/using/guide.md#consistency-during-failures). That takes a fault
+    of more than one node, and makes a strict call fail.
+    """
     of_key = by_key(calls.puts)
     for call in chain(calls.puts, calls.gets, calls.shared_reads):
         if call.outcome == OK and call.degraded and not limits.may_be_degraded(call):

@@ -1,4 +1,4 @@
-"""The promises about the items of shared values. Each rule quotes the sentence that it checks."""
+"""The promises about the items of shared values. Each rule names the promise that it checks."""
 
 from __future__ import annotations
 
@@ -57,17 +57,23 @@ def shared_values_of(calls: Calls, limits: Limits) -> list[SharedCalls]:
 
 
 def items_added(value: SharedCalls) -> Iterator[str]:
-    """limits.md: "An error says what happened: either nothing was applied, or the write may have
-    been applied." So every item that is read comes from a change that had begun, and did not
-    fail."""
+    """Report the items that are read although no change can have added them.
+
+    This checks the promise `truthful-errors`: every item comes from a change that had begun, and
+    did not fail.
+    """
     for read, item, additions in value.shown():
         if not additions:
             yield f"{read} shows {item!r}, which no change can have added"
 
 
 def items_kept(value: SharedCalls) -> Iterator[str]:
-    """shared.md: a removal "undoes only the additions that it finds", and a set with a lifetime
-    lasts that long "after its last change"."""
+    """Report the items that a read misses although nothing has removed them.
+
+    This checks the promises `never-lost` and `fresh-reads`. A removal undoes only the additions
+    that it finds, and a set's lifetime counts from its last change
+    (docs/using/shared.md#lifetimes).
+    """
     limits = value.limits
     for read in value.reads:
         for item, additions in value.additions.items():
@@ -80,8 +86,11 @@ def items_kept(value: SharedCalls) -> Iterator[str]:
 
 
 def items_stay_removed(value: SharedCalls) -> Iterator[str]:
-    """limits.md: "An item that was removed from a shared set stays removed." shared.md: "A removal
-    also begins with a read; if that read misses the item's addition, the item stays."""
+    """Report the items that are read after their removal.
+
+    This checks the promise `lasting-removal`. A removal begins with a read, and an item stays if
+    that read misses its addition (docs/using/shared.md#limits).
+    """
     must_see = value.limits.must_see
     for read, item, additions in value.shown():
         removals = [one for one in value.removals.get(item, ()) if must_see(read, one)]
@@ -90,8 +99,11 @@ def items_stay_removed(value: SharedCalls) -> Iterator[str]:
 
 
 def items_expire(value: SharedCalls) -> Iterator[str]:
-    """shared.md: "With shared_set(key, ttl_s=3600), the whole set expires an hour after its last
-    change."""
+    """Report the items that are read after their shared value has expired.
+
+    This checks the promise `timely-expiry`. The whole value expires at once, and its lifetime
+    counts from its last change (docs/using/shared.md#lifetimes).
+    """
     for read, item, additions in value.shown():
         if additions and all(value.expiry[one] < read.began for one in additions):
             yield f"{read} shows {item!r}, although the value had expired since {additions[-1]}"

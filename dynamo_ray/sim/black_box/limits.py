@@ -1,6 +1,6 @@
 """Decides what the manual promises for a call, given the settings and the injected faults.
 
-Every excuse of the checkers is here, and quotes docs/internals/rare-limits.md or a named page.
+Every excuse of the checkers is here, and cites the section of the manual that allows it.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from itertools import chain
 from dynamo_ray.sim.black_box.calls import FOREVER, OK, SECOND, BackedUp, Call, Change, Get, Put
 
 NOTICE_US = 2 * SECOND  # an idle node ticks once a second, and two ticks date the end of a copy
-HEDGE_US = 10_000  # guide.md: a call "is also sent to another after ... at least 10 ms"
+HEDGE_US = 10_000  # the shortest wait before a call is hedged (docs/using/guide.md#slow-members)
 MISDATED = "the value may expire early"
 SPARED = "may remain beside a write that may have replaced it"
 EVERY_MEMBER = "every member"
@@ -114,9 +114,10 @@ class Limits:
     def may_spare(self, call: Call, of_key: Sequence[Call]) -> bool:
         """Return whether a write without a context may be unable to tell which values are older.
 
-        That takes a value with a context, and a fault. Either "another write replaces the put
-        while it is under way", or it is resent, and an owner "has copied the key's partition since
-        the call began". A client before 0.11 does not say when that was.
+        That takes a value with a context, and a fault. Either another write replaces the put while
+        it is under way, or the put is resent, and an owner has copied the key's partition since the
+        call began. A client before 0.11 does not say when that was. See
+        docs/internals/rare-limits.md#writes-without-a-context.
         """
         if not isinstance(call, Put) or call.context is not None:
             return False
@@ -137,7 +138,9 @@ class Limits:
     def may_refuse(self, write: Put | Change, of_key: Sequence[Call]) -> bool:
         """Return whether a write may fail although enough nodes answer, given its key's writes.
 
-        With wrong clocks, "puts that a freeze shortens raise an error". guide.md limits siblings.
+        With wrong clocks, a put fails if a freeze has shortened its lifetime
+        (docs/internals/rare-limits.md#lifetimes). A write also fails if its key has too many
+        siblings, which the promise `always-writable` allows.
         """
         if write.strict and SPARED in write.error:
             return self.may_spare(write, of_key)
@@ -157,8 +160,8 @@ class Limits:
     def may_be_minted_late(self, put: Put) -> bool:
         """Return whether a write without a context may be minted after its call has returned.
 
-        After a success, that takes a machine that "freezes together with its monotonic clock", or
-        "a release before 0.11".
+        After a success, that takes a machine that freezes together with its monotonic clock, or a
+        release before 0.11 (docs/internals/rare-limits.md#writes-without-a-context).
         """
         if put.outcome != OK or put.began <= self.upgraded_at or put.client in self.old_clients:
             return True
@@ -167,8 +170,9 @@ class Limits:
     def takes_effect_once(self, put: Put) -> bool:
         """Return whether no attempt of a write may undo the write that has replaced another.
 
-        That can happen "while a node or a coordinator runs a release before 0.11". A client may
-        have a coordinator of its own.
+        The promise `once-only` does not hold while a node or a coordinator runs a release before
+        0.11 (docs/internals/rare-limits.md#resent-puts). A client may have a coordinator of its
+        own.
         """
         return put.began > self.upgraded_at and not self.old_clients
 
@@ -179,9 +183,9 @@ class Limits:
     def must_see(self, read: Call, write: Call) -> bool:
         """Return whether a read must reflect a write.
 
-        guide.md: "To be sure that a read sees your earlier write, use R + W > N and pass
-        strict=True to both calls." limits.md: "Replicas of ordinary keys converge once faults
-        stop."
+        By the promise `fresh-reads`, it must if R + W > N and only owners answered both calls
+        (docs/using/guide.md#consistency-during-failures). By `copies-converge`, a final read of all
+        owners must too.
         """
         if write.outcome != OK or write.ended > read.began:
             return False
@@ -190,7 +194,7 @@ class Limits:
         if read.is_final and read.r == self.n:
             return self._copies(write, read.ended) > 0
         if isinstance(read, Get) and read.degraded is not None:
-            # guide.md: only if fewer than R owners answer is a read `degraded`.
+            # A read is `degraded` only if fewer than R owners answer.
             return not read.degraded and self._meets(write, read, read.r)
         has_owners = read.strict or self.is_faultless(read)
         has_owners |= not self.has_stand_ins and not isinstance(read, Get)
@@ -199,8 +203,9 @@ class Limits:
     def must_overwrite(self, write: Put, earlier: Put) -> bool:
         """Return whether a write without a context must replace an earlier one.
 
-        It need not "if the two writes have no owner in common that has kept its data. That can
-        happen if one of them was degraded, or if their W add up to no more than N".
+        It need not if the two writes have no owner in common that has kept its data. That can
+        happen if one of them was degraded, or if their W add up to no more than N
+        (docs/internals/rare-limits.md#writes-without-a-context).
         """
         if not self.overwrites or earlier.outcome != OK or earlier.ended > write.began:
             return False
@@ -212,7 +217,8 @@ class Limits:
     def _must_contain(self, backup: BackedUp, write: Call) -> bool:
         """Return whether a backup has read some node that kept the write, owner or stand-in.
 
-        backup.md: "A backup contains every write acknowledged before it started".
+        A backup contains every write that was acknowledged before it started
+        (docs/operating/backup.md#backup-and-restore).
         """
         lost = {one.member for one in self._lost_between(write, backup)}
         return write.w - len(lost) - self._replaced_during(write) > backup.missing
@@ -220,8 +226,8 @@ class Limits:
     def _is_strict(self, write: Call) -> bool:
         """Return whether W owners must have taken a write.
 
-        guide.md: without a failure, a sloppy "read sees every write that was acknowledged before
-        it". And a write that fewer than W owners took is `degraded`.
+        Without a fault, owners also take a sloppy write. A write that fewer than W owners took is
+        `degraded` (docs/using/guide.md#consistency-during-failures).
         """
         if write.strict or not self.has_stand_ins or write.degraded is False:
             return True
@@ -249,7 +255,8 @@ class Limits:
     def _extra_owners(self, call: Call) -> int:
         """Count the successors beyond the first that replaced nodes may have had during a call.
 
-        membership.md: "If two commands replace one node at once, both successors answer for it".
+        If two commands replace one node at once, both successors answer for it
+        (docs/internals/membership.md#replacements).
         """
         names = [one.member for one in self.replaced if one.began <= call.ended]
         extra = len(names) - len(set(names))
@@ -258,8 +265,8 @@ class Limits:
     def _copies(self, write: Call, at: int) -> int:
         """Return how many copies of an acknowledged write can be relied on at a later time.
 
-        "A write is lost with all of its W copies: by lost disks, or by replacing nodes that are
-        only cut off."
+        A write is lost with all of its W copies, by lost disks or by replacing nodes that are only
+        cut off (docs/internals/rare-limits.md#lost-and-old-disks).
         """
         if self._replaced_during(write) >= write.w:
             return 0
@@ -282,7 +289,8 @@ class Limits:
     def _replaced_during(self, call: Call) -> int:
         """Count the replaced nodes that may have answered a call.
 
-        nodes.md: such a node "can still acknowledge writes with W=1 that no other node has, and
-        show deleted values to reads with R=1 and to degraded reads. Larger quorums are safe".
+        Such a node can still acknowledge writes with W=1 that no other node has, and show deleted
+        values to reads with R=1 and to degraded reads. Larger quorums are safe
+        (docs/internals/membership.md#replacements).
         """
         return sum(one.overlaps(call) for one in self.replaced)

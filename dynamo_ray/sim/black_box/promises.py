@@ -14,7 +14,11 @@ EVIDENCE_MAX = 20
 
 
 def one_holder(calls: Calls) -> Iterator[str]:
-    """exact.md: "Entering a Lock waits until it is free", and "A lease never expires early"."""
+    """Report the locks that were granted while another caller still held them.
+
+    This checks the promise `linearizable-keys`. A caller waits until a lock is free
+    (docs/using/exact.md#locks), and a lease never expires early (docs/using/exact.md#leases).
+    """
     for locks in by_key(one for one in calls.locks if one.held_until).values():
         for first in locks:
             for second in locks:
@@ -23,8 +27,12 @@ def one_holder(calls: Calls) -> Iterator[str]:
 
 
 def fencing_rises(calls: Calls) -> Iterator[str]:
-    """exact.md: the version number "increases with every change, including deletes and expiries,
-    and is never reused". backup.md: "Fencing numbers only rise."""
+    """Report the locks whose fencing number is no higher than that of an earlier holder.
+
+    This checks the promise `linearizable-keys`. The number rises with every change, including
+    deletes and expiries (docs/using/exact.md#fencing), and a restore does not lower it
+    (docs/operating/backup.md#exact-keys).
+    """
     for locks in by_key(one for one in calls.locks if one.outcome == OK).values():
         for at, second in enumerate(locks):
             for first in locks[:at]:

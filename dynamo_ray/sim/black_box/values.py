@@ -1,4 +1,4 @@
-"""The promises about the values of ordinary keys. Each rule quotes the sentence that it checks."""
+"""The promises about the values of ordinary keys. Each rule names the promise that it checks."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class KeyCalls:
     def _successors(self, put: Put) -> set[Put]:
         """Return the writes that `put` must spare: those whose contexts lead back to it.
 
-        limits.md: "A write takes effect once."
+        This follows from the promise `once-only`.
         """
         found = {put}
         for one in self.puts if self.limits.takes_effect_once(put) else ():
@@ -58,8 +58,9 @@ class KeyCalls:
     def _hit_late_by(self, put: Put) -> list[Put]:
         """Return the writes that `put`, which has no context, may replace after it has returned.
 
-        limits.md: "A write that timed out can appear later". One that has succeeded can only after
-        a freeze or with an earlier release, and then spares the writes that must have seen it.
+        A put that timed out may still be applied (docs/using/limits.md#limits). One that has
+        succeeded can be applied late only after a freeze or with an earlier release, and then
+        spares the writes that must have seen it.
         """
         if not self.limits.may_be_minted_late(put):
             return []
@@ -108,8 +109,9 @@ class KeyCalls:
     def may_return(self, put: Put, get: Get) -> bool:
         """Return whether a read may show a value although it was replaced.
 
-        rare-limits.md: "After a resent put, a replaced or deleted value can be a sibling again",
-        until "the cluster has settled". It can stay if "two writes without a context overlap".
+        After a resent put, such a value can be a sibling again until the cluster has settled. It
+        can stay if two writes without a context overlap
+        (docs/internals/rare-limits.md#resent-puts).
         """
         if not self.limits.may_be_resent(put):
             return False
@@ -130,8 +132,11 @@ def keys_of(calls: Calls, limits: Limits) -> list[KeyCalls]:
 
 
 def values_written(key: KeyCalls) -> Iterator[str]:
-    """limits.md: "An error says what happened: either nothing was applied, or the write may have
-    been applied." So every value that is read comes from a put that had begun, and did not fail."""
+    """Report the values that are read although no put can have written them.
+
+    This checks the promise `truthful-errors`: every value comes from a put that had begun, and did
+    not fail.
+    """
     for get in key.gets:
         for value in sorted(get.values, key=repr):
             if value not in key.by_value or key.by_value[value].began > get.ended:
@@ -139,9 +144,12 @@ def values_written(key: KeyCalls) -> Iterator[str]:
 
 
 def values_kept(key: KeyCalls) -> Iterator[str]:
-    """limits.md: "An acknowledged write is never lost", and "Conflicting values are kept if each
-    write passes the context of its read, and a put then beats a concurrent delete." A lifetime that
-    ends early breaks this rule too."""
+    """Report the acknowledged values that a read misses although nothing has replaced them.
+
+    This checks the promises `never-lost`, `fresh-reads` and `conflicts-kept`. A resend that undoes
+    a later write (`once-only`) is reported too, and so is a lifetime that ends early
+    (`timely-expiry`).
+    """
     for get in key.gets:
         excused = key.may_miss(get)
         for put in key.puts:
@@ -150,8 +158,11 @@ def values_kept(key: KeyCalls) -> Iterator[str]:
 
 
 def contexts_replace(key: KeyCalls) -> Iterator[str]:
-    """guide.md: a put with `found.context` replaces "exactly the versions that this get returned",
-    and one with `written.context` "that put's value". They never come back.
+    """Report the values that are read although a later write had their context.
+
+    This checks the promises `conflicts-kept` and `once-only`. A get's context replaces the versions
+    that the get returned, and a put's context replaces that put's value
+    (docs/using/guide.md#contexts-and-siblings). They never come back.
 
     A put without a context may be made twice. A read that need not see both versions replaces the
     other one only once the cluster has settled.
@@ -171,8 +182,10 @@ def contexts_replace(key: KeyCalls) -> Iterator[str]:
 
 
 def puts_overwrite(key: KeyCalls) -> Iterator[str]:
-    """limits.md: "A put or delete without a context overwrites every value that was acknowledged
-    before it began, if neither write is degraded."""
+    """Report the values that are read although a later write without a context replaced them.
+
+    This checks the promise `plain-overwrite`, which holds if neither write is `degraded`.
+    """
     limits, without_context = key.limits, [put for put in key.puts if put.context is None]
     for get in key.gets:
         for old in (one for one in key.shown(get) if not key.may_return(one, get)):
@@ -185,8 +198,11 @@ def puts_overwrite(key: KeyCalls) -> Iterator[str]:
 
 
 def values_expire(key: KeyCalls) -> Iterator[str]:
-    """guide.md: "put(key, value, ttl_s=60) makes the value expire after 60 s. The expiry goes by
-    the clocks of most machines, not by the client's."""
+    """Report the values that are read after their lifetime.
+
+    This checks the promise `timely-expiry`. The expiry goes by the clocks of most machines, not by
+    the client's.
+    """
     for get in key.gets:
         for put in key.shown(get):
             if 0 < put.ttl_us < get.began - key.last_effect[put] - key.limits.tolerance_us:
