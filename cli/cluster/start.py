@@ -52,12 +52,15 @@ def start(
     name: str | None = argument(
         "The cluster's name.", metavar="NAME", autocompletion=known_names, empty=True
     ),
-    exist_ok: bool = flag("Succeed if the cluster is already running."),
+    exist_ok: bool = flag(
+        "Succeed if the cluster is already running.", rich_help_panel=Change.PANEL
+    ),
     as_json: bool = JSON,
 ) -> None:
     """Start a cluster in the background.
 
     If the data directory already exists, the cluster restarts with the same nodes and data.
+    All options have defaults. For a first cluster, those under "Options" are enough.
     """
     from dynamo_ray.cluster.lifecycle import each_warning_once
     from dynamo_ray.cluster.starting.start_plan import Request
