@@ -1,6 +1,7 @@
 """Writes reference/api.md from the docstrings of the public names. Run it with `make docs`.
 
-Signatures are read from the source, so the page is the same with every Python.
+Signatures are read from the source, so the page is the same with every Python. The exception is a
+blocking method, which gets the signature of its coroutine at import.
 """
 
 from __future__ import annotations
@@ -23,6 +24,9 @@ HEAD = """\
 `make docs` generates this page from the docstrings. The [guide](../using/guide.md) has examples, \
 and explains the [options](../using/guide.md#options) that many calls share. \
 [Settings](settings.md) has the arguments of `start`."""
+
+# Nearly every program uses these names, so they come first.
+ESSENTIALS = "start", "connect", "Client"
 
 # Constants and type aliases have no docstrings.
 VALUES = {
@@ -56,6 +60,23 @@ def signature(name: str, function: Function) -> str:
     return f"{prefix}{name}({arguments}){result}"
 
 
+def copied_signature(name: str, method: Any) -> str:
+    """Return the signature that a blocking method has copied from its coroutine.
+
+    The method's own source may say no more than `**options: Any` and `-> Any`.
+    """
+    copied = inspect.signature(method)
+    function = ast.parse(f"def {name}{copied}: ...").body[0]
+    assert isinstance(function, ast.FunctionDef)
+    # The annotations are strings, which the page shows without their quotes.
+    for node in ast.walk(function.args):
+        if isinstance(node, ast.arg) and node.annotation:
+            node.annotation = ast.Name(copied.parameters[node.arg].annotation)
+    function.returns = ast.Name(copied.return_annotation)
+    # The constant ANY prints as `any`, which a reader would take for the built-in function.
+    return signature(name, function).replace(" = any", " = ANY")
+
+
 def members(kind: type) -> dict[str, tuple[str, str]]:
     """Return the signature and docstring of each public member, including inherited ones."""
     found: dict[str, tuple[str, str]] = {}
@@ -67,8 +88,12 @@ def members(kind: type) -> dict[str, tuple[str, str]]:
         for node in definition(base).body:
             if isinstance(node, Function):
                 # Blocking methods get the docstrings of their coroutines at import.
-                text = inspect.cleandoc(getattr(base, node.name).__doc__ or "")
-                own[node.name] = signature(node.name, node), text
+                member = getattr(base, node.name)
+                text = inspect.cleandoc(member.__doc__ or "")
+                if hasattr(member, "__signature__"):
+                    own[node.name] = copied_signature(node.name, member), text
+                else:
+                    own[node.name] = signature(node.name, node), text
             elif isinstance(node, ast.AnnAssign):
                 name = ast.unparse(node.target)
                 own[name] = f"{name}: {ast.unparse(node.annotation)}", ""
@@ -103,8 +128,13 @@ def describe(name: str, thing: Any) -> Iterator[str]:
 
 
 def page() -> str:
-    sections: dict[str, dict[str, Any]] = {"Functions and constants": {}, "Classes": {}}
-    for name in sorted(dynamo_ray.__all__, key=lambda x: (x.removeprefix("Async"), len(x))):
+    sections: dict[str, dict[str, Any]] = {
+        "Essentials": {name: getattr(dynamo_ray, name) for name in ESSENTIALS},
+        "Functions and constants": {},
+        "Classes": {},
+    }
+    others = (name for name in dynamo_ray.__all__ if name not in ESSENTIALS)
+    for name in sorted(others, key=lambda x: (x.removeprefix("Async"), len(x))):
         thing = getattr(dynamo_ray, name)
         title = "Functions and constants"
         if inspect.isclass(thing):

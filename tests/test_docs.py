@@ -7,6 +7,7 @@ interpreter. If a line ends in `# → X`, the repr of its expression must be X.
 from __future__ import annotations
 
 import ast
+import inspect
 import os
 import re
 import subprocess
@@ -85,6 +86,29 @@ def test_every_public_member_is_documented(kind: type) -> None:
     names = {name for name in dir(kind) if not name.startswith("_")} - {"ask", "all_of"}
     described = re.findall(r"^- `(\w+).*`(?::|\n\n ) \S", api_section(kind.__name__), re.M)
     assert names - set(described) == set()
+
+
+def test_api_reference_begins_with_the_names_that_every_program_needs() -> None:
+    assert re.findall(r"^### (\w+)$", API, re.MULTILINE)[:3] == ["start", "connect", "Client"]
+
+
+@pytest.mark.parametrize("kind", ["Client", "ExactKeys", "SharedSet", "SharedDict", "SharedFlag"])
+def test_api_reference_shows_the_true_signatures_of_blocking_methods(kind: str) -> None:
+    shown = re.findall(r"^- `((\w+)\(.*)`$", api_section(kind), re.MULTILINE)
+    assert shown
+    for head, name in shown:
+        (function,) = ast.parse(f"def {head}: ...").body
+        true = inspect.signature(getattr(getattr(dynamo_ray, kind), name))
+        parameters = [node for node in ast.walk(function.args) if isinstance(node, ast.arg)]
+        assert {node.arg: ast.dump(node.annotation) for node in parameters} == {
+            parameter.name: parsed(parameter.annotation)
+            for parameter in list(true.parameters.values())[1:]
+        }, head
+        assert ast.dump(function.returns) == parsed(true.return_annotation), head
+
+
+def parsed(annotation: str) -> str:
+    return ast.dump(ast.parse(annotation, mode="eval").body)
 
 
 def test_every_field_of_a_status_is_explained() -> None:
@@ -188,6 +212,26 @@ COMMANDS = {(): WHOLE, **dict(commands(WHOLE))}
 @pytest.mark.parametrize("path", [path for path in COMMANDS if path], ids=" ".join)
 def test_every_command_is_documented(path: tuple[str, ...]) -> None:
     assert f"### dynamo-ray {' '.join(path)}\n" in PAGES["docs/reference/cli.md"]
+
+
+def test_help_and_docstring_of_start_lead_with_the_seven_first_arguments(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    first = {"name", "nodes", "n", "r", "w", "data_dir", "durability"}
+    paragraphs = inspect.getdoc(dynamo_ray.start).split("\n\n")
+    first_list = next(text for text in paragraphs if text.startswith("- "))
+    assert set(re.findall(r"^- `(\w+)`", first_list, re.MULTILINE)) == first
+
+    WHOLE.main(["start", "--help"], "dynamo-ray", standalone_mode=False)
+    listed = re.findall(
+        r"^  (?:\[|--)?([\w-]+)", capsys.readouterr().out.split("Arguments:")[1], re.M
+    )
+    assert {name.lower().replace("-", "_") for name in listed[:7]} == first
+
+
+def test_docstring_of_start_describes_every_argument() -> None:
+    arguments = inspect.signature(dynamo_ray.start).parameters.keys() - {"ray_options"}
+    assert arguments <= set(re.findall(r"`(\w+)`", inspect.getdoc(dynamo_ray.start)))
 
 
 def test_commands_shown_in_docs_exist_with_their_options() -> None:
