@@ -87,7 +87,7 @@ SENDERS: tuple[tuple[type, str, Way], ...] = (
     (Get, "on_removed", "removed owner"),
     (Get, "_fetch_from_stand_ins", "read at stand-ins"),
     (Get, "_resolve_digests", "values after digest"),
-    (Coordinator, "_without_recent", FIRST),
+    (Coordinator, "_without_recent_repairs", FIRST),
 )
 # These know better than the methods that they call.
 OVERRULING = (

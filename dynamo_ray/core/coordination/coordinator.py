@@ -1,7 +1,18 @@
-"""The coordinator of ordinary keys, which runs the state machines of puts and gets (Dynamo §4.5).
+"""Runs the puts and gets of ordinary (eventually consistent) keys in a coordinator (Dynamo §4.5).
 
-A request is split into groups of keys with the same owners, each with its own Put or Get state
-machine. These keep running after the client has its answer, to finish replication or read repair.
+A client's request normally takes this way:
+
+1. `on_request` (base_coordinator.py) admits the request, and `_split` divides it into groups of
+   keys with the same owners. Each group becomes an `Operation` with a `Put` or `Get` state machine.
+2. `_start` starts the state machine, and `_perform` turns its effects into calls to nodes.
+3. `_handle` passes each node's reply to the state machine, and performs the new effects.
+4. `_on_done` collects each group's outcome. Once all groups have one, the client gets its answer.
+
+A state machine keeps running after the answer, to finish replication or read repair. This module
+does no I/O: its methods return effects, which server/coordinator/effects.py performs.
+
+If the C extension is loaded, its fast path serves healthy requests. It reports totals to this
+module, and hands over the requests that it cannot finish.
 """
 
 from __future__ import annotations
@@ -62,23 +73,27 @@ from dynamo_ray.core.messages.unions import DataRequest
 from dynamo_ray.core.versions.digests import DIGEST_ABOVE, is_digest, omitted_bytes
 
 OWNERS_CHANGED = Refused(Code.OTHER_EPOCH, "the owners of the keys have changed; retry the request")
-# The sender of a coordinator's own requests: delayed read repairs and late copies. Nobody waits.
+# This takes the place of the client in requests that the coordinator makes for itself, which are
+# delayed read repairs and late copies of puts. Nobody waits for an answer to them.
 REPAIRER = "delayed repair"
 
 
 class Coordinator(BaseCoordinator[Operation, NodeCall]):
-    """The puts and gets in flight. It times and addresses the messages that they decide on.
+    """Tracks the puts and gets in flight, and addresses and times their messages to nodes.
 
-    repaired         how many keys it has sent as read repairs
-    missed           how many reads have missed a write, and how old those writes were
-    skipped          the partitions of which owners have missed a copy, until they are told
-    delayed_repairs  the keys that it will read again, to repair them
-    finishes_puts    returns whether a client makes second puts, as all do since release 0.8
-    _fast_puts       the C code's count of puts, as last reported
-    _removed         the nodes that have left the ring. Their copies and reads no longer count
-    _awaited         the clients' requests that have begun in Python, and have no answer yet
-    _held            those of them that only wait for abandoned mints to expire (open_mints.py)
-    _fast_load       returns the number of such requests in C
+    repaired         the number of keys that were sent to nodes as read repairs
+    missed           statistics of stale reads: how many missed a write, and how old the write was
+    skipped          for each owner, the partitions in which it has missed a copy of a put. An entry
+                     stays until the owner has been told
+    delayed_repairs  the keys that will be read again shortly, in order to repair them
+    finishes_puts    returns whether a client replaces surviving older values with a second put, as
+                     all clients do since release 0.8
+    _fast_path_puts  the number of puts that the C code has served, as last reported
+    _removed         the nodes that have left the ring, whose replies no longer count
+    _awaited         the clients' requests that run in Python and have no answer yet
+    _held            the finished requests among those, whose answers are held back until their
+                     abandoned mints have expired (open_mints.py)
+    _fast_path_load  returns the number of unanswered requests in the C code
     """
 
     def __init__(
@@ -89,12 +104,12 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         self.missed = StaleReads()
         self.skipped = MissedCopies(may_relay=True)
         self.finishes_puts = finishes_puts
-        self._fast_puts = 0
+        self._fast_path_puts = 0
         self.delayed_repairs = DelayedRepairs(self._limits.batch_bytes)
         self._removed: frozenset[bytes] = frozenset()
         self._awaited: set[RowResults] = set()
         self._held: Deadlines[tuple[QueuedRequest, PutRequest]] = Deadlines()
-        self._fast_load: Callable[[], int] = lambda: 0
+        self._fast_path_load: Callable[[], int] = lambda: 0
 
     @property
     def in_flight(self) -> int:
@@ -106,8 +121,8 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         return len(self._awaited)
 
     def on_fast_path(self, load: Callable[[], int]) -> None:
-        """Add `load()` requests of the C code to those in progress from now on."""
-        self._fast_load = load
+        """Register `load`, a function that returns the number of requests in progress in C."""
+        self._fast_path_load = load
 
     def allowance(self, client: Hashable, now: float, exact_weight: int = 0) -> Allowance:
         """Return how many requests, keys and bytes the C fast path may admit from `client`.
@@ -115,20 +130,22 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         The fast path bypasses Python's admission control, and enforces these limits instead.
         `exact_weight` is the byte limit for linearizable writes.
         """
-        # The limits are too small to affect admission control or fairness between clients, so the
-        # C code need not report each request. It reports only totals, to `on_inline_ended`.
+        # These limits are so low that requests within them cannot affect admission control or
+        # fairness between clients. The C code therefore need not report each request, and only
+        # reports totals to `on_inline_ended`.
         fairness, has_room = self._fairness, self._has_room_for(client, now)
         if fairness.is_heavy_reader(client):
-            return Allowance(0, 0, 0)  # `allows_fast_path` decides on each request
+            # This client reads large values, so `allows_fast_path` must admit each of its requests.
+            return Allowance(0, 0, 0)
         weight = self._limit.light_room if has_room else 0
-        most = self._limits.in_flight
-        requests, small = most - self._unanswered, fairness.small_room(client)
-        keys, backlog = self._limit.inline_keys, most * BACKLOG_FACTOR
+        max_requests = self._limits.in_flight
+        requests, small_keys = max_requests - self._unanswered, fairness.small_room(client)
+        keys, backlog = self._limit.inline_keys, max_requests * BACKLOG_FACTOR
         return Allowance(
             weight,
             requests,
             LIGHT_BYTES,
-            small,
+            small_keys,
             SMALL_WEIGHT,
             keys,
             backlog,
@@ -137,11 +154,13 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         )
 
     def has_usual_allowance(self, client: Hashable) -> bool:
-        """Return whether `client` gets the same allowance as all others for which this is true."""
-        # Until a second client has been noticed, asking for its allowance changes the limit.
+        """Return whether `client` gets the default allowance, which can be cached for others."""
+        # While only one client is known to be active, no allowance may be cached. The call of
+        # `allowance` for a second client is what switches the concurrency limit to shared use.
         return self._limit.is_shared and not self._fairness.knows(client)
 
     def on_inline_ended(self, gets: InlineTotals, puts: InlineTotals, exact: InlineTotals) -> None:
+        """Add the requests that the C code has served without Python to the statistics."""
         self.missed.reads += gets.keys
         for is_read, totals in ((True, gets), (False, puts), (True, exact)):
             self.on_served_inline(is_read, totals)
@@ -166,25 +185,33 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         now: float,
         wall_ms: int,
     ) -> tuple[list[CoordinatorEffect], list[tuple[ToNode, SentCall]]]:
-        """Take over a request under the routing that C has used, then apply what has changed."""
-        present = self.routing
-        if routed_by.ring is present.ring and routed_by.suspected == present.suspected:
+        """Continue in Python a request that the C code began under the routing `routed_by`.
+
+        Normally the routing is unchanged, and this is just `take_over`. Otherwise the request is
+        replayed under the old routing, and then told which nodes were removed or suspected since.
+        """
+        current = self.routing
+        if routed_by.ring is current.ring and routed_by.suspected == current.suspected:
             return self.take_over(request, is_answered, sent, now, wall_ms)
-        # A replay under the present routing could overlook a mint in flight, or send another after
-        # the answer (rules known-outcomes and no-late-mints).
+        # A replay under the current routing could choose other nodes than the C code did. It could
+        # then overlook a mint that is in flight, or send another mint after the client has its
+        # answer (rules known-outcomes and no-late-mints).
         removed = self._removed
         gone = removed.intersection(member.node for member in routed_by.ring.members)
         self.routing, self._removed = routed_by, removed - gone
         try:
             awaited = self._catch_up(request, is_answered, sent, now, wall_ms)
         finally:
-            self.routing, self._removed = present, removed
-        # Its groups are the newest. The others have been told of these changes already.
-        groups = list(takewhile(lambda one: one.request.to is request.to, reversed(self._groups)))
+            self.routing, self._removed = current, removed
+        # The replayed request's groups are the last in `_groups`. Only they need to be told of the
+        # removed and suspected nodes, because all other groups already know.
+        groups = list(
+            takewhile(lambda group: group.request.to is request.to, reversed(self._groups))
+        )
         for operation in groups if gone else ():
             self._perform(operation, operation.state_machine.on_removed(gone))
         for operation in groups:
-            self._suspect(operation, present.suspected - routed_by.suspected)
+            self._suspect(operation, current.suspected - routed_by.suspected)
         return self._effects(), awaited
 
     def on_stale_reads(self, keys: Sequence[tuple[bytes, int]], missed_ms: Sequence[int]) -> None:
@@ -193,15 +220,21 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         `keys` lists the (key, size in bytes) to repair.
         `missed_ms` holds the age of each write that a read failed to return.
         """
-        for key, size in dict.fromkeys(keys):  # a hot key comes thousands of times in a tick
+        # Skip duplicates, because a hot key can be listed thousands of times in one tick.
+        for key, size in dict.fromkeys(keys):
             self.delayed_repairs.add(key, size)
         for age in missed_ms:
             self.missed.add(age)
 
     def on_fast_puts(self, total: int) -> None:
-        """Note the C code's count of puts. Call this also before the suspected nodes change."""
-        # The C code skips suspected owners by itself, and reports every other missed copy.
-        before, self._fast_puts = self._fast_puts, total
+        """Record that suspected owners have missed copies, if the C code has served new puts.
+
+        `total` is the C code's count of puts. Call this also just before the set of suspected nodes
+        changes, so that the missed copies are attributed to the right nodes.
+        """
+        # The C code reports each missed copy, except those of suspected owners, which it skips
+        # silently. So assume that a suspected owner has missed copies in all of its partitions.
+        before, self._fast_path_puts = self._fast_path_puts, total
         ring = self.routing.ring
         for node in sorted(self.routing.suspected) if total != before else ():
             self.skipped.add(node, (slot // ring.copies for slot in ring.slots_of(node)))
@@ -209,7 +242,10 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
     def on_late_copies(
         self, copies: Sequence[LateCopy], suspected: Set[bytes], now: float, wall_ms: int
     ) -> list[CoordinatorEffect]:
-        """Continue the answered puts of the C code. Call this before the routing changes."""
+        """Take over the replication of puts that the C code has answered but not fully copied.
+
+        Call this before the routing changes.
+        """
         self._now, self._wall_ms = now, wall_ms
         routing = self.routing
         no_results = PutRequest(ClientPut((), (), (), (), ()), routing)
@@ -218,7 +254,8 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             route = routing.routes[routing.ring.route_key(partitions[0])]
             epoch = routing.ring.epoch_of(partitions[0])
             group = Group([], LateCopies(batch, route, suspected), route.owners, epoch, 0)
-            # Rule joint-removal: no copy may take effect later than its own put allows.
+            # The batch gets the earliest deadline of its puts, because no copy may take effect
+            # later than its own put allows (rule joint-removal).
             request = QueuedRequest(
                 REPAIRER, (), ClientPut(keys, states, (), (), ()), min(deadlines)
             )
@@ -226,12 +263,12 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         return self._effects()
 
     def on_lost_copies(self, copies: Sequence[LateCopy]) -> None:
-        """Note the owners that lack puts for which the C code has stopped waiting."""
-        for holders, partition in dict.fromkeys((x.holders, x.partition) for x in copies):
-            self._note_lacking(partition, holders)
+        """Record which owners have missed these puts, whose copies the C code has given up on."""
+        for holders, partition in dict.fromkeys((copy.holders, copy.partition) for copy in copies):
+            self._note_missed_copy(partition, holders)
 
     def on_levels(self, has_reports: bool, has_digests: bool = False) -> None:
-        """Note whether the nodes have the feature levels for reporting survivors, and digests."""
+        """Record whether the nodes' releases can report survivors, and answer gets with digests."""
         digest_above = DIGEST_ABOVE if has_digests else 0
         self.routing = replace(self.routing, has_reports=has_reports, digest_above=digest_above)
 
@@ -240,7 +277,10 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         self.routing = replace(self.routing, ranks=ranks)
 
     def on_full(self, nodes: frozenset[bytes]) -> None:
-        """Send these nodes no hinted copies beyond W from now on."""
+        """Record the nodes whose storage for hints is full.
+
+        As stand-ins, they now get only the copies without which a put would not reach W.
+        """
         self.routing = replace(self.routing, full=nodes)
 
     def on_secrets(self, secrets: list[bytes]) -> None:
@@ -252,17 +292,18 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         before = {member.node for member in self.routing.ring.members}
         gone = before.difference(member.node for member in ring.members)
         self._removed |= gone
-        out = super().on_ring(ring, now, wall_ms)
+        effects = super().on_ring(ring, now, wall_ms)
         for operation in list(self._groups) if gone else ():
             self._perform(operation, operation.state_machine.on_removed(frozenset(gone)))
-        return out + self._effects()
+        return effects + self._effects()
 
     @property
     def is_idle(self) -> bool:
         return super().is_idle and self.delayed_repairs.is_idle and not self.skipped.owners
 
     def on_tick(self, now: float, wall_ms: int) -> list[CoordinatorEffect]:
-        out = super().on_tick(now, wall_ms)
+        """Handle deadlines, resend deferred copies, release held answers, and start repairs."""
+        effects = super().on_tick(now, wall_ms)
         for operation in list(self._groups):
             put = operation.state_machine
             if isinstance(put, Put) and put.has_deferred:
@@ -270,39 +311,44 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         self._release_held()
         for keys in self.delayed_repairs.on_tick():
             self._read_for_repair(keys)
-        return out + self._effects()
+        return effects + self._effects()
 
     def wakes_at(self) -> float | None:
-        at = super().wakes_at()
-        return min(inf if at is None else at, self._held.earliest) if self._held else at
+        wake_at = super().wakes_at()
+        return (
+            min(inf if wake_at is None else wake_at, self._held.earliest) if self._held else wake_at
+        )
 
     def on_wake(self, now: float, wall_ms: int, silence_s: SilenceOf) -> list[CoordinatorEffect]:
-        out = super().on_wake(now, wall_ms, silence_s)
+        effects = super().on_wake(now, wall_ms, silence_s)
         self._release_held()
-        return out + self._effects()
+        return effects + self._effects()
 
     def _release_held(self) -> None:
+        """Send the answers that were held back for abandoned mints which have now expired."""
         for request, results in self._held.pop_due(self._now):
             self._answer_if_done(request, results)
 
     def _read_for_repair(self, keys: Sequence[bytes]) -> None:
+        """Start a get of `keys` for which no client waits, so that it repairs stale owners."""
         get, deadline = ClientGet(keys), self._now + self._times.linger_s
         for operation in self._split(QueuedRequest(REPAIRER, (), get, deadline))[1]:
             self._begin(operation)
 
-    def _without_recent(
+    def _without_recent_repairs(
         self, operation: Operation, effects: Sequence[OperationEffect]
     ) -> list[OperationEffect]:
         """Return a get's effects, minus read repairs of writes that may still be in flight."""
-        left: list[OperationEffect] = []
+        kept: list[OperationEffect] = []
         for effect in effects:
             if not isinstance(effect, Send) or not isinstance(effect.message, Merge):
-                left.append(effect)
+                kept.append(effect)
             elif repair := self.delayed_repairs.filter(effect.message, operation.begun_ms):
-                left.append(Send(effect.node, repair))
-        return left
+                kept.append(Send(effect.node, repair))
+        return kept
 
     def _split(self, request: QueuedRequest) -> tuple[RowResults, list[Operation]]:
+        """Return a collector of the request's results, and an operation for each group of keys."""
         message, routing = request.message, self.routing
         assert not isinstance(message, ClientExact)
         if isinstance(message, ClientGet):
@@ -315,6 +361,11 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         return results, [Operation(request, results, group, routing) for group in results.groups]
 
     def _answer_if_done(self, request: QueuedRequest, results: RowResults) -> None:
+        """Answer the client if all keys of its request have a result.
+
+        A put's answer is held back while a node could still begin a mint that the put has
+        abandoned, because that mint could replace the client's next write (open_mints.py).
+        """
         if results.left:
             return
         if isinstance(results, PutRequest):
@@ -323,7 +374,9 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
                 self._held.set((request, results), until)
                 return
             self._held.discard((request, results))
-            if self._now == inf and until > -inf:  # it is closing, and cannot wait
+            # An infinite time means that the coordinator is shutting down. It cannot wait for the
+            # abandoned mints to expire, so it must answer "unknown".
+            if self._now == inf and until > -inf:
                 self._awaited.discard(results)
                 self._out.append(ToClient(request.to, Refused(Code.UNKNOWN, LAPSED)))
                 return
@@ -335,6 +388,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         self._perform(operation, operation.state_machine.start())
 
     def _begin_all(self, before: Operation, groups: Sequence[Group]) -> None:
+        """Start an operation for each of `groups`, as part of the same request as `before`."""
         for group in groups:
             self._begin(Operation(before.request, before.results, group, self.routing))
 
@@ -349,6 +403,10 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             self._begin_all(operation, groups)
 
     def _on_done(self, operation: Operation, outcome: PutOutcome | GetOutcome) -> None:
+        """Record a group's outcome, and answer the client if this was the request's last group.
+
+        A failed put is first retried if its owners have changed, or another node may accept it.
+        """
         results, group = operation.results, operation.group
         if operation.request.client is REPAIRER:
             return
@@ -360,36 +418,42 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
                         operation, results.restart(group, self.routing, operation.minter)
                     )
                     return
-                last = self.hedging.slow | {operation.minter}
-                if again := results.retry_elsewhere(group, outcome, self.routing, last):
-                    self._begin_all(operation, again)
+                ask_last = self.hedging.slow | {operation.minter}
+                if retries := results.retry_elsewhere(group, outcome, self.routing, ask_last):
+                    self._begin_all(operation, retries)
                     return
             results.on_outcome(group, outcome)
         else:
             assert isinstance(results, GetRequest)
             results.on_outcome(group, outcome)
             self.missed.reads += len(group.rows)
-            found = sum(map(len, filter(None, outcome.states)))
-            self._fairness.on_found(operation.request.client, found, len(group.rows))
+            found_bytes = sum(map(len, filter(None, outcome.states)))
+            self._fairness.on_found(operation.request.client, found_bytes, len(group.rows))
         self._answer_if_done(operation.request, results)
 
     def _perform(self, operation: Operation, effects: Sequence[OperationEffect]) -> None:
+        """Carry out a state machine's effects: send its messages, and record its outcome.
+
+        Afterwards, close the operation if the state machine has finished.
+        """
         machine, now = operation.state_machine, self._now
         ring = self.routing.ring
         is_closed, may_send = machine.closed, now < operation.end
         if is_closed and isinstance(machine, Get) and operation.request.client is not REPAIRER:
-            effects = self._without_recent(operation, effects)
+            effects = self._without_recent_repairs(operation, effects)
         unsent: list[Send[DataRequest]] = []
         for effect in effects:
             if isinstance(effect, Done):
                 self._on_done(operation, effect.outcome)
             elif now >= operation.request.mint_by and _lacks_context(effect.message):
                 self._lapse(operation, effect.node)
-                return  # a mint is a put's only effect
+                return  # A put returns a mint as its only effect, so no effect is skipped here.
             elif may_send and operation.must_split(effect, ring):
                 self._split_put(operation, effect)
             elif not is_closed and operation.is_newly_suspected(effect, self.routing):
-                unsent.append(effect)  # already suspected, so no `on_suspected` will follow
+                # This node is already suspected, so no `on_suspected` event would end a wait for
+                # its reply. Tell the state machine instead that the request was not sent.
+                unsent.append(effect)
             elif may_send:
                 for call in calls_of(effect, operation.parts(effect, ring)):
                     self._send(operation, call, is_awaited=not is_closed)
@@ -399,7 +463,8 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             if steps is not None and steps.is_over:
                 self._out.append(ToClient(operation.request.to, steps))
         elif machine.answered and operation.is_waited_for:
-            # The caller's deadline may be near, so the remaining work gets a new one.
+            # The client has its answer, and its deadline may be near. The remaining replication or
+            # read repair therefore gets a new deadline.
             self._on_answered(operation)
             operation.deadline = now + self._times.linger_s
         elif operation.has_digests:
@@ -408,11 +473,15 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             self._perform(operation, machine.on_unsent(send))
 
     def _lapse(self, operation: Operation, node: bytes) -> None:
-        """Leave a put to its client, because it is too late for `node` to mint it."""
+        """Stop minting a put without a context, because its time window has ended.
+
+        The put is not minted at `node`, and it is left to the client to send it again.
+        """
         assert isinstance(operation.state_machine, Put)
         effects = operation.state_machine.on_lapsed(node)
         for sent in operation.calls.values() if effects else ():
-            # Or the client's next attempt would wait for that node again.
+            # Mark the nodes that have not replied as slow, so that the client's next attempt does
+            # not wait for them again.
             self.hedging.lateness.on_late(sent.node, self._now)
         self._perform(operation, effects)
 
@@ -425,18 +494,20 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         super()._close(operation)
 
     def _note_skipped(self, operation: Operation, put: Put) -> None:
+        """Record which owners have not stored `put`, so that they can be told to catch up."""
         holders = put.holders
         if holders is None or holders.issuperset(operation.owners):
             return
         for partition in set(put.partitions):
-            self._note_lacking(partition, holders)
+            self._note_missed_copy(partition, holders)
 
-    def _note_lacking(self, partition: int, holders: Set[bytes]) -> None:
+    def _note_missed_copy(self, partition: int, holders: Set[bytes]) -> None:
         for owner in self.routing.ring.owners(partition):
             if owner not in holders:
                 self.skipped.add(owner, (partition,))
 
     def _send(self, operation: Operation, sent: NodeCall, is_awaited: bool = True) -> None:
+        """Register a call to a node, choose its timeout, and add the effect that sends it."""
         operation.on_sent(sent)
         is_get, message = isinstance(operation.state_machine, Get), sent.part.message
         is_merge = isinstance(message, Merge)
@@ -451,13 +522,18 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         timeout_s, mint_by = min(timeout_s, drop_s, operation.end - self._now), inf
         if _lacks_context(message):
             assert isinstance(operation.results, PutRequest)
-            # After the deadline, a time-out of 0 would still let a near node begin the mint.
+            # The mint also gets an absolute expiry time. A timeout alone is not enough: after the
+            # deadline it is 0, which would still let a nearby node begin the mint.
             mint_by = min(self._now + timeout_s, operation.request.mint_by, operation.deadline)
             operation.results.open_mints.on_sent(call, operation.rows, mint_by, drop_s)
         self._out.append(ToNode(sent.node, call, message, timeout_s, sent.part.epoch, mint_by))
 
     def _time_write(self, operation: Operation, call: int, sent: NodeCall) -> float:
-        """Measure a mint or merge. Return the time within which the node must begin or drop it."""
+        """Start timing a mint or merge, so that the coordinator notices if its reply is late.
+
+        Returns the seconds within which the node must begin the write or else drop it. They are
+        infinite for a merge.
+        """
         message, hedging = sent.part.message, self.hedging
         size, keys = self._size_of(operation.request), len(operation.request.message.keys)
         is_small, lateness = keys <= MAX_KEYS, hedging.lateness
@@ -467,18 +543,21 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         if isinstance(message, Merge):
             return inf
         late_s = hedging.start_timer(call) if is_small else lateness.late_s(sent.node, size)
-        in_c = self._sent_in_c.get((sent.node, message.KIND, message.keys[0]))
-        drop_s = in_c.drop_s if in_c else self._drop_s(operation, sent.send.node, late_s)
-        # An earlier hedge could only make a duplicate, because its answer would be held until then.
+        sent_in_c = self._sent_in_c.get((sent.node, message.KIND, message.keys[0]))
+        drop_s = sent_in_c.drop_s if sent_in_c else self._drop_s(operation, sent.send.node, late_s)
+        # Do not hedge a put without a context until the first node must have dropped it. The
+        # client's answer is held back until then anyway, so an earlier hedge would gain no time,
+        # and could only create a duplicate version.
         if _lacks_context(message):
             hedging.hedge_no_sooner(call, self._now + drop_s + ROUNDING_S)
         return drop_s
 
     def _drop_s(self, operation: Operation, node: bytes, late_s: float) -> float:
-        """Return the time within which `node` must begin a mint that is late after `late_s`.
+        """Return the seconds within which `node` must begin a mint, or else drop it.
 
-        A node that stalls then drops the put, instead of making a duplicate of the hedged one.
-        `mint_drop_s` in native/coordinator/hedging.c repeats this.
+        The mint counts as late after `late_s`, and may then be hedged at another node. The limit
+        makes a stalled node drop the put when it wakes, instead of creating a duplicate version.
+        `mint_drop_s` in native/coordinator/hedging.c has the same calculation.
         """
         put, hedging = operation.state_machine, self.hedging
         assert isinstance(put, Put)
@@ -487,12 +566,17 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         keys = len(operation.request.message.keys)
         after_s = drop_after_s(hedging.lateness.overdue_s, operation.deadline - self._now)
         if keys <= MAX_KEYS and put.may_drop(node) and hedging.has_budget:
-            # Other requests count as one key each, or a large batch would delay every hedge.
-            after_s = min(after_s, load_s(max(self.load + self._fast_load(), keys)))
+            # The limit grows with the coordinator's load. Each request in progress counts as only
+            # one key here, because otherwise one large batch would delay the hedges of all puts.
+            after_s = min(after_s, load_s(max(self.load + self._fast_path_load(), keys)))
         return late_s + after_s
 
     def _note_digests(self, operation: Operation, node: bytes, fetched: Fetched) -> None:
-        """Learn from a reply's digests, if any, how long the values may take."""
+        """Update a get's expected size and timing if `node` has replied with digests.
+
+        A digest is a key's state without its values. It gives their size, from which the
+        coordinator estimates how long another owner may take to send them.
+        """
         digests = [state for state in fetched.states if state and is_digest(state)]
         if not digests:
             return
@@ -503,71 +587,93 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         if len(request.message.keys) <= MAX_KEYS:
             took_s = self._now - operation.begun_at
             self.hedging.lateness.on_answer(node, took_s, self._now, request.size)
-        # A suspected node that has just replied may be asked for its values.
+        # Allow the get to ask this node for the values even if it is suspected, because it has just
+        # replied.
         operation.suspected |= self.routing.suspected & {node}
 
     def _time_values(self, operation: Operation) -> None:
-        """Start the timer of each call whose values a get with digests waits for."""
+        """Start a hedging timer for each call from which a get still expects the full values."""
         get, hedging = operation.state_machine, self.hedging
         assert isinstance(get, Get)
         for call, sent in operation.calls.items():
             if get.waits_for_values(sent.send.node) and not hedging.is_measured(call):
-                # A get must not fail for lack of budget while other owners have its values.
+                # These hedges ignore the hedging budget. Otherwise an empty budget could make a get
+                # fail although other owners have its values.
                 hedging.on_sent(call, sent.node, self._now, 0, needs_budget=False)
                 hedging.start_timer(call)
 
     def _values_late_at(self, operation: Operation, call: int, silence_s: float) -> float:
-        """Return when a get's values are late. An owner that keeps sending gets time for them."""
+        """Return the time at which the values that a get expects from `call` count as late.
+
+        An owner that keeps sending data gets more time than a silent one, up to a limit that
+        depends on the values' size and on the get's deadline.
+        """
         late_s = self.hedging.lateness.late_s
-        node, since = operation.calls[call].node, self.hedging.sent_at(call)
-        half_s = (operation.deadline - since) / 2
-        latest = since + min(half_s, late_s(node, operation.request.size))
+        node, sent_at = operation.calls[call].node, self.hedging.sent_at(call)
+        half_timeout_s = (operation.deadline - sent_at) / 2
+        latest = sent_at + min(half_timeout_s, late_s(node, operation.request.size))
         return min(latest, self._now - silence_s + late_s(node))
 
     def _on_late(
         self, operation: Operation, call: int, sent: NodeCall, silence_s: SilenceOf
     ) -> None:
+        """Hedge a call whose timer has expired, if the state machine has another node to ask."""
         if isinstance(operation.state_machine, Get):
             if not operation.state_machine.waits_for_values(sent.send.node):
-                self.hedging.on_end(call)  # a further digest starts a new timer
+                # Stop this timer. If another digest arrives, `_time_values` starts a new one.
+                self.hedging.on_end(call)
                 return
             late_at = self._values_late_at(operation, call, silence_s(sent.node))
             if late_at > self._now + 0.001:
                 self.hedging.postpone(call, late_at)
                 return
-        # A node with a slow disk is late without being silent.
+        # A write is hedged even if its node still sends other messages, because a node with a slow
+        # disk is late without being silent.
         if effects := operation.state_machine.on_late(sent.send.node):
             self.hedging.on_hedged(call, self._now)
             self._perform(operation, effects)
 
     def _handle(self, operation: Operation, call: int, sent: NodeCall, result: CallResult) -> None:
+        """Handle the end of a call to a node, normally by passing the reply to `_on_answer`.
+
+        If the node has another version of the ring, the two first exchange their membership views,
+        and `_resume` then repeats the call.
+        """
         is_dropped = isinstance(result, Refused) and result.code == Code.EXPIRED
         if is_dropped or isinstance(result, Minted | Merged):
             self.hedging.on_answer(call, self._now)
         if isinstance(sent.part.message, Mint):
             expires_at = self._close_mint(operation, call, result)
-            is_over = max(self._now, expires_at) >= operation.request.mint_by
-            if is_dropped and is_over and _lacks_context(sent.part.message):
+            is_window_over = max(self._now, expires_at) >= operation.request.mint_by
+            if is_dropped and is_window_over and _lacks_context(sent.part.message):
                 if not operation.is_obsolete(sent.send):
                     self._lapse(operation, sent.send.node)
                     return
-        # A mint that is asked for again adds load, as a hedge does. A slow node's was hedged.
+        # A dropped mint is sent again, which adds load as a hedge does, so it is charged to the
+        # hedging budget. A slow node's mint is not charged, because it was already hedged.
         if is_dropped and isinstance(sent.part.message, Mint) and sent.node not in self._slow:
             self.hedging.budget.spend()
         if isinstance(result, Fetched):
             self._note_digests(operation, sent.node, result)
         if sent.node in self._removed and isinstance(result, Merged | Fetched):
-            # The node was removed: its replacement gets the request.
+            # The node has left the ring, so its reply must not count. Treat the reply as a refusal,
+            # so that the request goes to the node's replacement.
             result = OWNERS_CHANGED
         if isinstance(result, Refused) and result.code == Code.OTHER_EPOCH:
             self._exchange(operation, sent)
-            if isinstance(operation.state_machine, Get):  # no timer runs during the exchange
+            # No hedging timer runs while the views are exchanged, so let a get ask another owner
+            # now.
+            if isinstance(operation.state_machine, Get):
                 self._perform(operation, operation.state_machine.on_late(sent.send.node))
         else:
             self._on_answer(operation, sent, result)
 
     def _close_mint(self, operation: Operation, call: int, result: CallResult) -> float:
-        """Hold no answer for a mint that cannot begin any more. Return when it was to expire."""
+        """Record that a mint's call has ended, so that the client's answer need not wait for it.
+
+        Returns the time at which the mint would have expired. If the call's outcome is unknown, the
+        node may still begin the mint, so the mint stays open and the result is `-inf`.
+        """
         results = operation.results
         assert isinstance(results, PutRequest)
         if result == Failed(True) or (isinstance(result, Refused) and result.code == Code.UNKNOWN):
@@ -578,6 +684,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         return expires_at
 
     def _resume(self, operation: Operation, sent: NodeCall) -> None:
+        """Repeat a call that a node refused for its ring version, now that views are exchanged."""
         ring = self.routing.ring
         if self._now >= operation.end:
             return
@@ -599,13 +706,14 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             self._on_silent(operation, [sent])
 
     def _on_answer(self, operation: Operation, sent: NodeCall, result: CallResult) -> None:
+        """Pass the result of a call to the operation's state machine, and perform its effects."""
         if sent.combined is not None:
             if (combined := sent.combined.on_end(sent.part, result)) is None:
                 return
             result = combined
         is_expired = isinstance(result, Refused) and result.code == Code.EXPIRED
-        is_over = operation.is_waited_for and operation.deadline <= self._now
-        if is_expired and is_over and not operation.is_obsolete(sent.send):
+        is_past_deadline = operation.is_waited_for and operation.deadline <= self._now
+        if is_expired and is_past_deadline and not operation.is_obsolete(sent.send):
             # The operation's own deadline has passed, so this refusal does not indicate overload.
             machine = operation.state_machine
             if isinstance(machine, Put):
@@ -619,6 +727,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         self._perform(operation, effects)
 
     def _count_missed(self, operation: Operation, get: Get) -> None:
+        """Add the writes that a client's get has failed to return to the stale-read statistics."""
         for state in get.missed if operation.request.client is not REPAIRER else ():
             if (age := age_ms(state, operation.begun_ms)) is not None:
                 self.missed.add(age)
@@ -626,5 +735,5 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
 
 
 def _lacks_context(message: object) -> bool:
-    """Return whether `message` is a mint that replaces whatever its node holds."""
+    """Return whether `message` mints a put without a context, which replaces all older values."""
     return isinstance(message, Mint) and None in message.contexts

@@ -1,56 +1,59 @@
-"""The state machine of a put: one owner mints (assigns) the version, and the others get copies.
+"""The state machine of a put: one owner assigns the version, and the other owners get copies.
 
-A node counts towards W once it has stored the version, at the cluster's durability level. If an
-owner is down or overloaded, a stand-in gets its copy, with a hint (Dynamo §4.5, §4.6). A *strict*
-put uses stand-ins too, but counts only owners. Any other put counts them once it can expect no W
-owners, and is then *degraded*. If too few nodes are healthy at the start, the put fails and nothing
-is sent.
+A put normally takes three steps (Dynamo §4.5). The *owners* of a key are its N replicas.
 
-**A healthy put does not run this file** if the C extension is loaded: native/coordinator/replies.c
-counts its quorum. When a node is late, refuses or becomes suspected, `take_over` in
-base_coordinator.py replays the put here. tests/native/test_coordinator_fast_path.py keeps C and
-Python equal. An answered put goes on in a batch (late_copies.py). Some puts begin here, such as
-those that are retried, traced or queued.
+1. The coordinator sends `Mint` to one owner. That node *mints* the put: it creates the new version,
+   stores it, and replies with `Minted`. It is then called the *minter*.
+2. The coordinator sends the version to the other owners in a `Merge`. Each of them stores its copy,
+   and replies with `Merged`.
+3. The client gets its answer once W nodes, including the minter, have stored the version at the
+   cluster's durability level. The remaining copies may arrive after the answer.
 
-**An owner that hangs** is first *late*, after 10 ms or more (hedging.py), and then *suspected*,
-by default after 0.6 to 2.4 s (core/membership/detector.py), so perhaps only after the deadline.
-coordinator.py passes in these events and all others.
+If the C extension is loaded, native/coordinator/replies.c takes these steps for a healthy put, and
+this file does not run. When a node is late, refuses or becomes suspected, `take_over` in
+base_coordinator.py replays the put here. If C has already answered the put, its missing copies are
+sent in a batch instead (late_copies.py). Some puts begin here, such as those that are retried,
+traced or queued. tests/native/test_coordinator_fast_path.py checks that C and Python agree.
 
-                it was asked to mint                 it was sent a copy
-    late        A *hedge*: the next healthy owner    Nothing happens: the other copies
-                is asked too; never a stand-in.      may make W without it.
+**If an owner is down or overloaded**, a *stand-in* (a fallback node) gets its copy, with a hint
+that names the owner (Dynamo §4.6). A *strict* put uses stand-ins too, but counts only owners
+towards W. Any other put counts stand-ins once it can no longer expect W owners to reply, and its
+result is then *degraded*. If too few nodes are healthy at the start, the put fails and nothing is
+sent. If an unsuccessful put may have been applied, its outcome is "unknown" (rule known-outcomes in
+docs/internals/invariants.md).
+
+**If a put has no context**, it must replace all older values, including those that its minter
+lacks, which are called *survivors*. To find them, the other owners *report* their states of the
+key. The put waits for W nodes that cannot have lost writes, or else for all owners. If it gets W
+copies but neither of these, a strict put is "unknown", and any other put succeeds (rule
+`overwrites`).
+
+**If an owner hangs**, it is first *late*, after 10 ms or more (hedging.py). It becomes *suspected*
+after 0.6 to 2.4 s by default (core/membership/detector.py), which may be after the put's deadline.
+coordinator.py passes these events to the put, like all others. The put reacts as follows:
+
+    event       The owner was asked to mint.         The owner was sent a copy.
+
+    late        The put is *hedged*: the next        Nothing happens, because the other
+                healthy owner is asked to mint       copies may reach W without this owner.
+                too. A stand-in is never asked.
+
     suspected   The next node of `minters` in        A stand-in gets the copy, even if the
-                routing.py is asked: possibly a      client has its answer. A strict put that
-                stand-in, unless the put is strict.  needs the owner for W waits for it.
-    it wakes    It usually drops the mint, as too    Its reply counts, but together with its
-                late. If it does mint, the first     stand-in only as one copy.
-                reply makes the minter. Reports and
-                repairs spread the second version.
-    deadline    With no version: "unknown".          With fewer than W copies: "unknown".
+                routing.py is asked. That may be a   client has its answer. A strict put that
+                stand-in, unless the put is strict.  needs the owner for W waits for the owner.
 
-- Hedges have a budget. A batch of over 64 keys, or of many siblings, gets none. A put without a
-  context is hedged only once the first owner would drop it. After its window, it *lapses* instead
-  of asking any node, and the client sends it again (open_mints.py).
-- An owner that answers pings but no writes becomes *overdue*, after 0.3 s or more. An unanswered
-  put of any size then treats it as suspected.
-- Once another node has minted, the hung owner is due a copy like any other. If it has become
-  suspected, `on_unsent` gives that copy to a free stand-in. If none is free, or the put is strict,
-  the owner's copy is retried until the put is answered.
-- If one node refuses a key, the other may still mint it. So the answer waits for the other's reply.
-  The key is "unknown" if that node becomes suspected first.
-- A copy gets a stand-in only if one is free, at most `times.linger_s` after the answer. Stand-ins
-  whose hints are full, and all after one has said so, get only the copies that W needs.
-- Clients show the two versions of one put as one value (core/versions/duplicate_puts.py).
-- If a change of owners leaves too few copies, a new put may retry it (`Operation.may_restart`).
-- After the put has closed, hints and anti-entropy bring the owner up to date.
+    it wakes    The owner usually drops the mint     The owner's reply counts, but the owner
+                as too late. If two nodes do mint,   and its stand-in together count as only
+                the first to reply is the minter.    one copy.
+                Reports and repairs then spread
+                the second version.
 
-A put without a context must replace older values that its minter lacks, the *survivors*. So the
-other owners *report* their states, and the put waits for W nodes that cannot have lost writes, or
-for all owners. With W copies but neither of these, a strict put is "unknown", and any other
-succeeds (rule `overwrites`).
+    deadline    If no node has minted, the outcome   If there are fewer than W copies, the
+                is "unknown".                        outcome is "unknown".
 
-If an unsuccessful put may have been applied, it is reported as "unknown". See the rule
-known-outcomes in docs/internals/invariants.md.
+If two nodes have minted one put, clients show the two versions as one value
+(core/versions/duplicate_puts.py). After the put has closed, hinted handoff and anti-entropy bring
+the owner up to date. The methods of `Put` describe the rarer cases.
 """
 
 from __future__ import annotations
@@ -91,7 +94,7 @@ TOO_FEW_REPORTS = (
     " its data and another did not answer"
 )
 MERGED = Merged()
-# Outcomes for which no node has applied the put.
+# A put may end with one of these codes only if no node has applied it.
 NOT_APPLIED = frozenset({Code.UNAVAILABLE, Code.NO_MEMORY, Code.OVERLOADED, Code.EXPIRED})
 
 
@@ -107,44 +110,62 @@ class Put:
         MINTING ──first Minted──► REPLICATING ──answered, no reply awaited──► CLOSED
            └──────no node can mint, all keys are refused, or the deadline───────┘
 
-    The client is `answered` exactly once: at W copies, when W is out of reach, or at the deadline.
-    Replication goes on after that, for up to `times.linger_s`. A CLOSED put ignores replies.
+    Each event returns effects for the coordinator to perform: `Send` for a message to a node, and
+    `Done` for the client's answer. The client is `answered` exactly once: when W copies are stored,
+    when W copies have become impossible, or at the deadline. Replication continues after the
+    answer, for up to `times.linger_s`. A CLOSED put ignores replies.
 
-    While MINTING, `_minting` has the nodes that are being asked (minting.py), `_silent` has those
-    that became suspected meanwhile, and `_acks` is empty. While REPLICATING, the minter begins in
-    `_acks`, and each node that is sent a copy moves like this:
+    While the put is MINTING, `_minting` has the nodes that are being asked to mint (minting.py),
+    `_silent` has those that became suspected meanwhile, and `_acks` is empty. While the put is
+    REPLICATING, the minter begins in `_acks`. Each node that is sent a copy moves between these
+    sets, normally along the first line:
 
         _pending ─┬─ Merged ─────► _acks
                   ├─ suspected* ─► _silent ── Merged ──► _acks
                   ├─ busy* ──────► _deferred, if no stand-in counts ── a tick ──► _pending
                   └─ failed* ────► forgotten
 
-        * A stand-in enters `_pending` and `_hint_for`. If none is free, the owner is `_uncovered`.
+        * A stand-in gets the copy, and enters `_pending` and `_hint_for`. If no stand-in is free,
+          the owner enters `_uncovered`.
 
-    An owner that was suspected from the start is sent nothing, and gets a stand-in at once. A
-    strict put keeps it in `_skipped`, and tries it if the others are too few, or a tick passes.
-    A node can be in both `_acks` and `_pending`, while it is sent a second state.
+    An owner that was suspected from the start is sent nothing, and a stand-in gets its copy at
+    once. A strict put keeps such an owner in `_skipped`, and tries it after all if the other owners
+    are too few, or once a tick has passed. A node is in both `_acks` and `_pending` if it has
+    stored one state of the keys and is being sent a second.
 
-    `slow` owners are asked to mint after the other healthy ones. `maybe_applied` means that an
-    earlier attempt may already have applied the puts. `has_second_put` is False for a client
-    before release 0.8, which leaves survivors alone.
+    The owners in `slow` are asked to mint only after the other healthy owners. `maybe_applied`
+    means that an earlier attempt may already have applied the puts. `has_second_put` says that the
+    client replaces survivors with a second put; clients before release 0.8 do not.
     """
 
-    # Class-level defaults save time, because most puts change few of them.
+    # These fields have class-level defaults, which saves time because most puts change few of them.
     _phase = Phase.MINTING
     answered = False
-    _reason = ""  # the text of a failure
-    _failure_code = Code.UNAVAILABLE  # the outcome if no node has applied the put
-    _refusal: tuple[bytes, Minted] | None = None  # of all keys, by a node; no further one is asked
-    _has_lapsed = False  # its window is over, so no further node is asked to mint
-    _uncovered: tuple[bytes, ...] = ()  # owners for which no stand-in was free
-    _full: tuple[bytes, ...] = ()  # stand-ins that have refused a copy as beyond W
-    _needed: frozenset[bytes] = frozenset()  # stand-ins that are told that W needs their copy
-    _skipped: tuple[bytes, ...] = ()  # suspected owners, which a strict put may still need
-    _stores_reports = False  # only acknowledgements of the state with the reports count
-    _is_degraded = False  # its quorum would not do for a strict put
-    _doubted: frozenset[bytes] = frozenset()  # owners that said that they may have lost writes
-    _new_owners: frozenset[bytes] = frozenset()  # owners that copied the keys after the put began
+    _reason = ""  # The explanation that the client gets if the put fails.
+    _failure_code = Code.UNAVAILABLE  # The outcome if the put fails without being applied.
+    # A node that has refused to mint all the keys, and its reply. Once this is set, the put waits
+    # for the mints in progress but asks no further node.
+    _refusal: tuple[bytes, Minted] | None = None
+    # True once the client's time window for minting has ended. No further node is asked to mint.
+    _has_lapsed = False
+    # The owners whose copy has gone nowhere, because no stand-in was free to take it.
+    _uncovered: tuple[bytes, ...] = ()
+    # The stand-ins that have refused a copy because their storage for hints is full.
+    _full_stand_ins: tuple[bytes, ...] = ()
+    # The stand-ins that must take their copy even if their storage for hints is full, because the
+    # put cannot reach W copies otherwise.
+    _needed: frozenset[bytes] = frozenset()
+    # The suspected owners to which a strict put has sent no copy yet. It may still need them for W.
+    _skipped: tuple[bytes, ...] = ()
+    # True once the put has sent a second state, which includes the writes that the owners reported.
+    # From then on, only acknowledgements of that second state count towards W.
+    _stores_reports = False
+    # True if the put succeeds with replies that would not have been enough for a strict put.
+    _is_degraded = False
+    # The owners whose replies said that they may have lost earlier writes, as after a power loss.
+    _doubted: frozenset[bytes] = frozenset()
+    # The owners that copied these keys from another node after the put's first attempt began.
+    _new_owners: frozenset[bytes] = frozenset()
 
     def __init__(
         self,
@@ -159,30 +180,41 @@ class Put:
         self._has_second_put = has_second_put
         self._maybe_applied = maybe_applied
         self._mint = mint
-        self._route = route  # with the nodes that were suspected at the start
+        self._route = route  # The preference list, and the nodes that were suspected at the start.
         self._w = w
         self._strict = strict
         self._minting = MintAttempts(route, strict, slow)
         self._stand_ins = StandIns(route)
-        self._hint_for: dict[bytes, bytes] = {}  # each stand-in's owner
-        self._pending: set[bytes] = set()  # nodes to which a copy is on its way
-        self._silent: set[bytes] = set()  # suspected nodes, whose replies would still count
-        self._deferred: set[bytes] = set()  # nodes that could not accept a copy yet
+        # Maps each stand-in to the owner whose copy it holds.
+        self._hint_for: dict[bytes, bytes] = {}
+        self._pending: set[bytes] = set()  # The nodes that were sent a copy and have not replied.
+        # The nodes that became suspected while the put waited for them. Their replies still count.
+        self._silent: set[bytes] = set()
+        # The nodes that could not accept their copy, and will be sent it again at a later tick.
+        self._deferred: set[bytes] = set()
         self._retry_ticks = 0
-        self._acks: set[bytes] = set()  # nodes that have stored the put
-        self._removed: frozenset[bytes] = frozenset()  # owners that have left the cluster
+        self._acks: set[bytes] = set()  # The nodes that have stored the put.
+        self._removed: frozenset[bytes] = frozenset()  # The owners that have left the cluster.
         self._results = MintedKeys(mint)
-        self.minter = b""  # the first node that replied to the mint
+        self.minter = b""  # The node whose version is replicated; normally the first to reply.
 
     # ---- events of a healthy put
 
     def start(self) -> list[OperationEffect]:
+        """Ask the first node to mint, or fail at once if fewer than W nodes are healthy."""
         assert self._phase is Phase.MINTING and self._w > 0
-        alive = self._reachable()
+        alive = self._count_reachable()
         return self._give_up(alive) if alive < self._w else self._mint_at_next()
 
     def on_minted(self, node: bytes, minted: Minted, age_ms: float = inf) -> list[OperationEffect]:
-        """Replicate the version that `node` has made. The put's first attempt was `age_ms` ago."""
+        """Handle `node`'s reply to a mint. The first reply's version is sent to the other owners.
+
+        `age_ms` is the time since the put's first attempt.
+
+        If `node` has refused the keys while a second node is being asked, the second node may still
+        mint them, so the answer waits for its reply. If the second node becomes suspected before it
+        replies, the outcome of the refused keys is "unknown".
+        """
         self._minting.on_end(node)
         if 0 < minted.copied_ms <= age_ms:
             self._new_owners |= {node}
@@ -205,14 +237,15 @@ class Put:
         request: DataRequest | None = None,
         age_ms: float = inf,
     ) -> list[OperationEffect]:
-        """Count the copy that `node` has stored."""
+        """Count the copy that `node` has stored, and answer the client if that makes a quorum."""
         self._silent.discard(node)
         if 0 < merged.copied_ms <= age_ms:
             self._new_owners |= {node}
         if merged.now_ms:
             self._results.on_time(merged.now_ms)
         if self._stores_reports and isinstance(request, Merge) and request.overwrites:
-            # This acknowledges the first state, but `_on_quorum` has sent a second.
+            # This reply does not count: it acknowledges the put's first state, but `_on_quorum` has
+            # since replaced that with a second state, which the node must store too.
             has_second = node in self._pending or node in self._acks or self.closed
             return [] if has_second else self._send(node)
         self._pending.discard(node)
@@ -227,7 +260,12 @@ class Put:
     # ---- events of slow, failed and changed nodes
 
     def on_late(self, node: bytes) -> list[OperationEffect]:
-        """Hedge a late mint: ask the next healthy owner too, if all that were asked are late."""
+        """Hedge a late mint: if every node that was asked is late, ask the next healthy owner too.
+
+        Hedges are limited by a budget (hedging.py). A batch is not hedged if it has over 64 keys,
+        or adds many siblings. For a put without a context, the first owner has a time limit for
+        beginning the mint, and the hedge waits until that limit has passed.
+        """
         if self._phase is not Phase.MINTING or adds_many_siblings(self._mint):
             return []
         return self._mint_at_next() if self._minting.on_late(node) else []
@@ -236,6 +274,9 @@ class Put:
         """Send the put to another node in place of `node`, which is now suspected to be down.
 
         If `node` replies after all, its reply still counts.
+
+        A node that answers pings but no writes is not suspected, but becomes *overdue* after 0.3 s
+        or more. The coordinator then calls this method too, for an unanswered put of any size.
         """
         if self._phase is Phase.MINTING and self._minting.on_end(node):
             self._silent.add(node)
@@ -252,7 +293,7 @@ class Put:
     def on_failure(
         self, node: bytes, maybe_applied: bool = True, request: DataRequest | None = None
     ) -> list[OperationEffect]:
-        """Turn to another node, because the call to `node` has ended without success."""
+        """Try another node, because the call to `node` has ended without success."""
         if self._phase is Phase.MINTING:
             return self._not_minted(node, maybe_applied)
         if isinstance(request, Mint) and self._minting.on_end(node):
@@ -265,23 +306,29 @@ class Put:
     def on_refused(
         self, node: bytes, code: int, request: DataRequest | None = None, text: str = ""
     ) -> list[OperationEffect]:
-        """Handle a request that `node` has not applied: repeat it, or turn to another node."""
+        """Handle a request that `node` has refused to apply: repeat it, or try another node."""
         if isinstance(request, Mint | Merge) and is_too_new(code, request):
             is_awaited = self.mints_at(node) if isinstance(request, Mint) else node in self._pending
-            if is_awaited:  # the node runs an earlier release
+            if is_awaited:  # The node runs an earlier release, so resend without the new option.
                 return [Send(node, without_newest_option(request))]
         if isinstance(request, Mint) and code == Code.EXPIRED and self.mints_at(node):
             if self._minting.on_dropped(node) and self._refusal is None:
                 return [Send(node, request)]
         self._note_refusal(code, text)
         if code == Code.HINTS_FULL and isinstance(request, Merge):
-            self._full += (node,)
+            self._full_stand_ins += (node,)
         if code in BUSY and self._phase is Phase.REPLICATING and not isinstance(request, Mint):
             return self.on_deferred(node)
         return self.on_failure(node, False, request)
 
     def on_unsent(self, send: Send[DataRequest]) -> list[OperationEffect]:
-        """Handle a request that was not sent, as its node has become suspected since the start."""
+        """Handle a request that was not sent, because its node became suspected after the start.
+
+        For example, an owner hangs in a mint and becomes suspected. Another node mints, and the
+        hung owner is then due a copy like any other owner. This method gives that copy to a free
+        stand-in. If no stand-in is free, or the put is strict, the owner's copy is retried until
+        the put is answered.
+        """
         if isinstance(send.message, Merge):
             return self.on_deferred(send.node)
         return self.on_failure(send.node, False, send.message)
@@ -296,16 +343,22 @@ class Put:
         return effects + self._check_quorum()
 
     def retry_deferred(self) -> list[OperationEffect]:
-        """Resend the put to nodes that were busy, and to owners that were skipped as suspected."""
-        if self._retry_ticks:  # the other owners have had a whole tick
+        """Resend the put to nodes that were busy, and to owners that were skipped as suspected.
+
+        The coordinator calls this at each tick while `has_deferred` is true.
+        """
+        # Skipped owners are tried only from the second call on, so that the healthy owners have had
+        # a whole tick to make the quorum without them.
+        if self._retry_ticks:
             self._deferred.update(self._skipped)
             self._skipped = ()
         self._retry_ticks += 1
-        if self._retry_ticks.bit_count() != 1:  # back off: resend at ticks 1, 2, 4, 8, …
+        # Back off by resending only at ticks 1, 2, 4, 8 and so on.
+        if self._retry_ticks.bit_count() != 1:
             return []
-        later = sorted(self._deferred)
+        deferred = sorted(self._deferred)
         self._deferred = set()
-        return [effect for node in later for effect in self._send(node)]
+        return [effect for node in deferred for effect in self._send(node)]
 
     def on_split(self, node: bytes) -> bool:
         """Handle `node`'s reply that the batch's keys no longer have the same preference list.
@@ -317,16 +370,23 @@ class Put:
         return not self._minting.in_progress
 
     def on_removed(self, nodes: frozenset[bytes]) -> list[OperationEffect]:
-        """Discard acks from owners that left the cluster, and send the put to the new owners."""
-        # A new owner may have copied the partition before the other owners had this put.
-        gone = nodes.intersection(self._route.owners)
-        held = sorted(self._acks & gone) if self._phase is Phase.REPLICATING else []
-        self._removed |= gone
-        self._acks -= gone
-        return [effect for node in held for effect in self._send(node)]
+        """Stop counting the copies of owners that left the cluster, and send to their successors.
+
+        If a change of owners leaves too few copies, the coordinator may retry with a new `Put`
+        (`Operation.may_restart`).
+        """
+        # The new owner needs its own copy of this put, because it may have copied the partition
+        # before the other owners had stored the put.
+        removed_owners = nodes.intersection(self._route.owners)
+        acknowledged = (
+            sorted(self._acks & removed_owners) if self._phase is Phase.REPLICATING else []
+        )
+        self._removed |= removed_owners
+        self._acks -= removed_owners
+        return [effect for node in acknowledged for effect in self._send(node)]
 
     def on_expired(self, node: bytes, request: DataRequest) -> list[OperationEffect]:
-        """Answer, because `node` has refused a request for which the client's deadline is over."""
+        """Answer the client, because `node` has refused a request as past the client's deadline."""
         if isinstance(request, Mint) and self._phase is Phase.MINTING:
             self._minting.on_end(node)
             self._silent.discard(node)
@@ -335,44 +395,52 @@ class Put:
         return self.on_deadline()
 
     def on_lapsed(self, node: bytes) -> list[OperationEffect]:
-        """Handle a mint that `node` has refused or was not sent, because its window is over."""
+        """Handle a mint that `node` has refused, or was never sent, because it came too late.
+
+        A put without a context may be minted only within a time window that its client sets. After
+        the window, the put *lapses*: it asks no further node, and the client sends it again
+        (open_mints.py).
+        """
         self._has_lapsed = True
         return self._not_minted(node, False)
 
     def on_deadline(self) -> list[OperationEffect]:
-        """Answer at the client's deadline, or close when the time for late copies is over."""
+        """Answer at the client's deadline. If already answered, stop waiting for late copies."""
         if self.answered:
             self._phase = Phase.CLOSED
             return []
         self._maybe_applied = self._may_have_unseen_version
-        if self._is_enough(self._acks):  # it waited only for an owner, or a second node's refusal
-            return self._on_quorum(self._counted(self._acks))
-        if self._counted(self._acks) >= self._w:  # it waited only because an owner doubts its data
+        # The put has a quorum. It was waiting only for a further owner's reply, or to learn whether
+        # a second node also refuses the keys that the minter has refused.
+        if self._has_quorum(self._acks):
+            return self._on_quorum(self._count_copies(self._acks))
+        # The put has W copies. It was waiting only because an owner may have lost earlier writes.
+        if self._count_copies(self._acks) >= self._w:
             return self._end_without_reports()
-        return self._end(Code.UNKNOWN, self._counted(self._acks), self._phase is Phase.MINTING)
+        return self._end(Code.UNKNOWN, self._count_copies(self._acks), self._phase is Phase.MINTING)
 
     # ---- step 1: mint
 
-    def _reachable(self) -> int:
-        """Count the healthy owners. For a sloppy quorum, top up to W with healthy stand-ins."""
+    def _count_reachable(self) -> int:
+        """Count the healthy owners. Unless the put is strict, add healthy stand-ins up to W."""
         owners = len(self._route.healthy_owners)
         if self._strict or owners >= self._w:
             return owners
         return owners + len(list(islice(self._route.healthy_candidates, self._w - owners)))
 
     def _mint_at_next(self) -> list[OperationEffect]:
-        """Ask the next node to mint. If none is left, wait for open calls, or else give up."""
+        """Ask the next node to mint. If none is left, wait for those already asked, or give up."""
         assert self._phase is Phase.MINTING
         if self._refusal is not None:
             return [] if self._minting.in_progress else self._first_minted(*self._refusal)
         if self._has_lapsed:
             self._reason, self._maybe_applied = LAPSED, self._may_have_unseen_version
             return self._end(Code.UNKNOWN if self._maybe_applied else Code.EXPIRED, 0, close=True)
-        is_again = self._mint.again or self._may_have_unseen_version
+        is_resend = self._mint.again or self._may_have_unseen_version
         minter = self._minting.next()
         if minter is None:
             return [] if self._minting.in_progress or self._silent else self._give_up(0)
-        message = self._as_resend() if is_again else self._mint
+        message = self._as_resend() if is_resend else self._mint
         if minter not in self._route.owners:
             assert not self._strict, "a strict put is minted at an owner"
             owner = self._owner_without_copy()
@@ -382,6 +450,7 @@ class Put:
         return [Send(minter, message)]
 
     def _as_resend(self) -> Mint:
+        """Return the mint with flags that tell a node that another node may have minted it."""
         mint = self._mint
         may_spare = self._has_second_put and mint.overwrites and None in mint.contexts
         return replace(mint, again=True, may_spare=may_spare)
@@ -397,6 +466,7 @@ class Put:
         return next((owner for owner in owners if owner not in taken), owners[0])
 
     def _not_minted(self, node: bytes, maybe_applied: bool) -> list[OperationEffect]:
+        """Handle a failed mint at `node`: ask the next node, unless another may reply in time."""
         if not self._minting.on_end(node) and node not in self._silent:
             return []
         self._silent.discard(node)
@@ -412,24 +482,28 @@ class Put:
         self._silent = set()
         if minted.doubted:
             self._doubted = frozenset({node})
-        # A mark in the key's clock says that this put may have a second version.
+        # If another node may have minted this put too, a marker that says so is added to the key's
+        # clock. The minter's own state lacks that marker, so the minter then gets a copy as well.
         lacks_marks = self._results.on_minted(minted, self._may_have_unseen_version)
         if not self._results.live:
             return self._end(Code.OK, 0, close=True)
-        # A minter that has spared versions counts only once it has reported them.
+        # The minter does not count towards W yet if it has left the cluster, or if it has kept
+        # older versions instead of replacing them. In the second case it must first report those
+        # versions, which it does in its reply to a copy.
         if node in self._removed or self._results.has_spared:
             return self._send(node) + self._replicate(node)
         self._acks.add(node)
-        own = self._send(node) if lacks_marks else []
-        return own + self._replicate(node) + self._check_quorum()
+        to_minter = self._send(node) if lacks_marks else []
+        return to_minter + self._replicate(node) + self._check_quorum()
 
     # ---- step 2: replicate
 
     def _replicate(self, minter: bytes) -> list[OperationEffect]:
+        """Send a copy to each owner that lacks one, or to a stand-in if the owner is suspected."""
         effects: list[OperationEffect] = []
-        stood_in = self._hint_for.get(minter)
+        covered_owner = self._hint_for.get(minter)
         for owner in self._route.owners:
-            if owner in (minter, stood_in):
+            if owner in (minter, covered_owner):
                 continue
             if owner in self._route.suspected:
                 self._skipped += (owner,) if self._strict else ()
@@ -449,18 +523,26 @@ class Put:
 
         Returns the effects, or None if no request to `node` was outstanding.
         """
-        if node in self._silent:  # a stand-in was already tried when it was suspected
+        if node in self._silent:  # A stand-in was already tried when `node` became suspected.
             self._silent.discard(node)
             return []
         if node not in self._pending:
             return None
         self._pending.discard(node)
         if (self._strict or node in self._route.suspected) and node in self._hint_for.values():
-            return []  # a skipped or deferred owner, which already has a stand-in
+            return []  # This owner was skipped or deferred earlier, and got its stand-in then.
         return self._stand_in_for(self._hint_for.get(node, node))
 
     def _stand_in_for(self, owner: bytes) -> list[OperationEffect]:
-        node = None if self._full else self._stand_ins.next_for(owner, self._route.full)
+        """Send `owner`'s copy to a free stand-in. If there is none, add `owner` to `_uncovered`.
+
+        This can happen until the put closes, at most `times.linger_s` after the answer.
+
+        A stand-in is passed over if its storage for hints is known to be full. Once any stand-in
+        has refused this put for that reason, all stand-ins are passed over. `_send_needed` still
+        sends them the copies without which the put would not reach W.
+        """
+        node = None if self._full_stand_ins else self._stand_ins.next_for(owner, self._route.full)
         if node is None:
             self._uncovered += (owner,)
             return []
@@ -468,16 +550,21 @@ class Put:
         return self._send(node)
 
     def _send_needed(self) -> list[OperationEffect]:
-        """Give the copies that are missing from W to stand-ins, even if their hints are full."""
+        """Send stand-ins the copies that are needed to reach W, even if their hints are full."""
         effects: list[OperationEffect] = []
         for owner in self._uncovered:
             covered = {self._hint_for.get(node, node) for node in self._acks | self._pending}
             if len(covered) >= self._w or owner in covered:
                 continue
-            # A stand-in keeps its owner, or a reply to an earlier request could count for another.
-            asked = (one for one in self._full if self._hint_for.get(one) == owner)
-            again = next((one for one in asked if one not in self._needed), None)
-            if node := again or self._stand_ins.next_for(owner):
+            # A stand-in that has refused a copy is asked again only on behalf of the same owner.
+            # Otherwise its reply to the earlier request could be counted for the wrong owner.
+            refused = (
+                stand_in
+                for stand_in in self._full_stand_ins
+                if self._hint_for.get(stand_in) == owner
+            )
+            retried = next((stand_in for stand_in in refused if stand_in not in self._needed), None)
+            if node := retried or self._stand_ins.next_for(owner):
                 self._hint_for[node] = owner
                 self._needed |= {node}
                 effects += self._send(node)
@@ -488,9 +575,13 @@ class Put:
 
         A stand-in is idle once both it and the owner that it covered have acknowledged.
         """
-        if self._stores_reports:  # a reply to the earlier request could pass for the new one
+        # While a second state is being stored, a stand-in is not reassigned, because its reply to
+        # the earlier request could be mistaken for a reply to the new one.
+        if self._stores_reports:
             return []
-        idle = sorted(n for n in self._acks - self._pending if self._hint_for.get(n) in self._acks)
+        idle = sorted(
+            node for node in self._acks - self._pending if self._hint_for.get(node) in self._acks
+        )
         owners = [owner for owner in dict.fromkeys(self._uncovered) if owner not in self._acks]
         self._uncovered = tuple(owners[len(idle) :])
         effects: list[OperationEffect] = []
@@ -508,14 +599,14 @@ class Put:
     # ---- step 3: count and answer
 
     def _check_quorum(self) -> list[OperationEffect]:
-        """Act on a change of the copies: send missing ones, answer, and close, as each is due."""
+        """Send missing copies, answer the client if possible, and close once no reply is due."""
         if self._phase is not Phase.REPLICATING:
             return []
         effects = self._reassign_stand_ins() if self._uncovered else []
         if not self.answered:
             if self._uncovered and not self._strict:
                 effects += self._send_needed()
-            if self._skipped and not self._is_enough(self._acks | self._pending):
+            if self._skipped and not self._has_quorum(self._acks | self._pending):
                 effects += self._send_to_skipped()
             effects += self._answer_if_decided()
         if self.answered and not self._pending and not self._minting.in_progress:
@@ -524,43 +615,63 @@ class Put:
 
     def _answer_if_decided(self) -> list[OperationEffect]:
         """Answer the client if there is a quorum, or if there can no longer be one."""
-        received = self._counted(self._acks)
-        if self._is_enough(self._acks):
-            # A stand-in that is merely quicker than an owner must not make the put degraded.
-            if not self._has_owners(self._acks) and self._has_owners(self._acks | self._pending):
+        received = self._count_copies(self._acks)
+        if self._has_quorum(self._acks):
+            # If the pending owners can still make a quorum of owners, wait for them. Otherwise a
+            # stand-in that is merely quicker than an owner would make the result degraded.
+            if not self._has_strict_quorum(self._acks) and self._has_strict_quorum(
+                self._acks | self._pending
+            ):
                 return []
             if self._awaits_more_reports():
                 return []
             return self._on_quorum(received)
         outstanding = self._pending | self._silent | self._deferred
-        if received >= self._w:  # only an owner's doubt prevents the quorum
+        # There are W copies, but no quorum yet, because an owner may have lost earlier writes.
+        if received >= self._w:
             awaited = outstanding if self._strict else self._pending
             return [] if awaited else self._end_without_reports()
-        if outstanding and not self._strict:  # a stand-in may yet be reassigned
+        # Count an owner and its stand-in as two possible copies here, because the stand-in may yet
+        # be reassigned to another owner.
+        if outstanding and not self._strict:
             possible = len(outstanding | self._acks)
         else:
-            possible = self._counted(outstanding | self._acks)
+            possible = self._count_copies(outstanding | self._acks)
         assert received <= possible
         return self._end(Code.UNKNOWN, received) if possible < self._w else []
 
-    def _is_enough(self, nodes: set[bytes]) -> bool:
-        """Return whether replies from `nodes` make a quorum."""
-        if self._counted(nodes) < self._w:
+    def _has_quorum(self, nodes: set[bytes]) -> bool:
+        """Return whether replies from `nodes` make a quorum, which normally means W copies.
+
+        A put without a context also needs reliable reports. If an owner may have lost writes, the
+        put therefore needs W copies at other nodes, or replies from all owners.
+        """
+        if self._count_copies(nodes) < self._w:
             return False
         if not self._doubted or not self._results.awaits_reports:
             return True
         return (
-            nodes.issuperset(self._route.owners) or self._counted(nodes - self._doubted) >= self._w
+            nodes.issuperset(self._route.owners)
+            or self._count_copies(nodes - self._doubted) >= self._w
         )
 
     def _has_report_quorum(self, nodes: set[bytes]) -> bool:
-        """Return whether one of `nodes` would know if a read without a marker has seen the put."""
-        # The owner that knew the put may be the one whose place a new owner has taken.
+        """Return whether `nodes` include enough owners to tell if this put was already replaced.
+
+        A client may have read an earlier attempt of the put, and overwritten it. If that read left
+        no marker, many owners had the put, and at least one of `nodes` must be among them
+        (core/versions/taking_effect.py).
+        """
+        # A new owner does not count, because it may have taken the place of the very owner that
+        # knew of the put. Neither does an owner that may have lost writes.
         owners, unaware = self._route.owners, self._doubted | self._new_owners
         return len(nodes.intersection(owners) - unaware) >= report_quorum(len(owners))
 
     def _awaits_more_reports(self) -> bool:
-        """Return whether a resent put needs a pending node's report to know what it may replace."""
+        """Return whether a resent put must wait for a further owner's report before it answers.
+
+        The report tells the put which older versions it may replace.
+        """
         if (
             self._results.has_spared
             and self._results.awaits_reports
@@ -572,13 +683,14 @@ class Put:
         return can_improve and self._results.needs_report_quorum
 
     def _find_survivors(self) -> bool:
+        """Look for survivors in the reports. Return whether the nodes must store a second state."""
         return self._results.find_survivors(self._has_report_quorum(self._acks))
 
-    def _has_owners(self, nodes: set[bytes]) -> bool:
+    def _has_strict_quorum(self, nodes: set[bytes]) -> bool:
         """Return whether replies from `nodes` make a strict quorum."""
-        return self._is_enough(nodes.intersection(self._route.owners))
+        return self._has_quorum(nodes.intersection(self._route.owners))
 
-    def _counted(self, nodes: set[bytes]) -> int:
+    def _count_copies(self, nodes: set[bytes]) -> int:
         """Return how many copies `nodes` contribute towards W."""
         if self._strict:
             return len(nodes.intersection(self._route.owners))
@@ -587,11 +699,13 @@ class Put:
         return len({self._hint_for.get(node, node) for node in nodes})
 
     def _on_quorum(self, received: int) -> list[OperationEffect]:
-        """Answer with success, unless the quorum must first store what its nodes have reported.
+        """Answer with success, now that the put has a quorum.
 
-        A *report* is a node's state of a key that is put without a context (minted_keys.py).
+        A put without a context may need a second round first. The owners have reported their states
+        of the key (minted_keys.py). If those show writes that the put's state lacks, the merged
+        state is sent to the nodes, and a quorum must acknowledge it.
         """
-        self._is_degraded |= not self._has_owners(self._acks)
+        self._is_degraded |= not self._has_strict_quorum(self._acks)
         if not self._results.awaits_reports or not self._find_survivors():
             return self._succeed(received)
         self._stores_reports = True
@@ -600,16 +714,23 @@ class Put:
         return [effect for node in nodes for effect in self._send(node)]
 
     def _end_without_reports(self) -> list[OperationEffect]:
-        """Answer a put that has W copies, but too few at owners that have all earlier writes."""
+        """Answer a put that has W copies, but too few at owners that have all earlier writes.
+
+        An older value may then remain. A strict put is "unknown", and any other is degraded.
+        """
         if self._strict:
             self._reason = TOO_FEW_REPORTS
-            return self._end(Code.UNKNOWN, self._counted(self._acks - self._doubted))
+            return self._end(Code.UNKNOWN, self._count_copies(self._acks - self._doubted))
         self._is_degraded = True
         self._find_survivors()
-        return self._succeed(self._counted(self._acks))
+        return self._succeed(self._count_copies(self._acks))
 
     def _succeed(self, received: int) -> list[OperationEffect]:
-        """Answer with success, unless an open mint can still show that refused keys are final."""
+        """Answer with success.
+
+        If the minter has refused some keys and a second node is still being asked to mint, wait for
+        that node instead. Only its reply can show that those keys were applied nowhere.
+        """
         if self._minting.in_progress and not self._maybe_applied and self._results.has_open_refusal:
             return []
         return self._end(Code.OK, received)
@@ -630,11 +751,13 @@ class Put:
             self._failure_code = Code.NO_MEMORY
 
     def _give_up(self, alive: int) -> list[OperationEffect]:
+        """Fail because too few nodes can take the put. `alive` is the number that could."""
         if self._maybe_applied:
             return self._end(Code.UNKNOWN, 0, close=True)
         return self._end(self._failure_code, alive)
 
     def _end(self, code: Code, received: int, close: bool = False) -> list[OperationEffect]:
+        """Answer the client with `code`, unless it has an answer. `received` counts the copies."""
         assert code not in NOT_APPLIED or not (self._acks or self._maybe_applied)
         assert code != Code.OK or received >= self._w or not self._results.live
         may_repeat = self._may_have_unseen_version
@@ -649,7 +772,7 @@ class Put:
         return [Done(replace(outcome, degraded=True) if self._is_degraded else outcome)]
 
     def check_invariants(self) -> None:
-        """Assert what holds after every event. Only tests and the simulator pay for this."""
+        """Assert what must hold after every event. Only tests and the simulator call this."""
         owners, minting = set(self._route.owners), set(self._minting.in_progress)
         copies = self._acks | self._pending | self._deferred
         assert self._hint_for.keys().isdisjoint(owners), "no owner is a stand-in"
@@ -669,7 +792,7 @@ class Put:
             awaited = self._pending | self._silent | self._deferred | minting
             assert awaited, "an open put waits for some node"
 
-    # ---- what the coordinator asks
+    # ---- properties that the coordinator reads
 
     @property
     def closed(self) -> bool:
@@ -682,6 +805,7 @@ class Put:
 
     @property
     def has_deferred(self) -> bool:
+        """Whether the put is unanswered, and has copies for `retry_deferred` to send."""
         return bool(self._deferred or self._skipped) and not self.answered
 
     @property
@@ -693,7 +817,8 @@ class Put:
         """The nodes that are known to have stored the put, or None if no version was created."""
         if not self.minter or not self._results.live:
             return None
-        if self._stores_reports:  # an acknowledgement may be of the first state only
+        # Leave out the nodes that may have acknowledged only the first of the put's two states.
+        if self._stores_reports:
             return self._acks.difference(self._pending, self._uncovered, self._hint_for.values())
         return self._acks
 
@@ -701,8 +826,9 @@ class Put:
         return self._phase is Phase.MINTING and node in self._minting.in_progress
 
     def may_drop(self, node: bytes) -> bool:
-        """Return whether `node` should drop the mint if it cannot begin it before it is late."""
+        """Return whether `node` should drop the mint if it is late, as another owner can mint."""
         return self._minting.may_drop(node)
 
     def may_drop_if_overdue(self, node: bytes) -> bool:
+        """Return whether `node` should drop the mint if it is overdue, as another node can mint."""
         return self._minting.may_drop_if_overdue(node)

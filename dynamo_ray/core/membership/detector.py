@@ -1,8 +1,11 @@
 """The phi accrual failure detector that each member runs (Hayashibara et al. 2004, Dynamo §4.8.3).
 
-Phi measures how unusual it is for a node to have been unresponsive this long. A node is suspected
-when phi exceeds 8, or at once when its connection is closed or refused. Requests are routed around
-a suspected node, but it remains a member of the cluster.
+Members exchange heartbeats with the nodes. The server calls `on_heard` for each sign of life from a
+node, and `on_tick` at regular intervals to find the nodes that have been silent for too long.
+
+Phi measures how unusual a node's current silence is, given its recent heartbeats. A node becomes
+*suspected* when phi exceeds 8, or at once when its connection is closed or refused. Requests are
+routed around a suspected node until it is heard from again, but it remains a member of the cluster.
 """
 
 # Phi is computed from a normal distribution fitted to the recent intervals between signs of life.
@@ -20,23 +23,25 @@ from typing import NamedTuple
 from dynamo_ray.core.settings import Times
 
 PHI = 8.0
-# Number of standard deviations at which phi is 8, by the logistic approximation of `_phi`.
+# Phi reaches 8 when a silence is this many standard deviations longer than the mean interval, by
+# the logistic approximation in `_phi`.
 DEVIATIONS = 5.22599
-MAX_TIMEOUT_FACTOR = 4.0  # the maximum timeout, as a multiple of suspect_s
-WINDOW = 200  # number of intervals kept, which is 20 s of heartbeats
-PINGS_PER_BEAT = 10  # with up to this many nodes, every node is pinged on every heartbeat
-# A node that is pinged by the other one looks at its own connection only every so many beats, and
-# skips so many pings in a row, at most.
+MAX_TIMEOUT_FACTOR = 4.0  # The longest timeout is this multiple of the setting `suspect_s`.
+WINDOW = 200  # The number of intervals that are kept for each node, which is 20 s of heartbeats.
+PINGS_PER_BEAT = 10  # With up to this many nodes, every node is pinged on every heartbeat.
+# Of two nodes, normally only one sends pings. The other node checks its own connection to the
+# pinger only every PASSIVE_INTERVALS heartbeats, and sends a ping itself after it has skipped
+# MAX_SKIPPED_PINGS in a row (wire/peers.py).
 PASSIVE_INTERVALS, MAX_SKIPPED_PINGS = 2, 5
 LN_10 = 2.302585092994046
 
 
 def beat_s(times: Times, nodes: int) -> float:
     """Return the seconds between two pings to the same node, when `nodes` nodes are monitored."""
-    # Use a whole number of heartbeats, so that all members on a machine wake up together. Cap it so
-    # that even a late first ping arrives within `suspect_s`.
-    most = max(1, int((times.suspect_s - times.heartbeat_s) / times.heartbeat_s + 1e-9))
-    return times.heartbeat_s * min(max(1, ceil(nodes / PINGS_PER_BEAT)), most)
+    # The interval is a whole number of heartbeats, so that all members on a machine wake up
+    # together. It is capped so that even a late first ping arrives within `suspect_s`.
+    max_beats = max(1, int((times.suspect_s - times.heartbeat_s) / times.heartbeat_s + 1e-9))
+    return times.heartbeat_s * min(max(1, ceil(nodes / PINGS_PER_BEAT)), max_beats)
 
 
 def is_pinger(me: bytes, other: bytes) -> bool:
@@ -45,6 +50,12 @@ def is_pinger(me: bytes, other: bytes) -> bool:
 
 
 class HeartbeatHistory:
+    """The recent signs of life of one node.
+
+    `last` is the time of the latest, and `intervals` holds the recent gaps between them.
+    `sample_from` is the time at which the current gap began, or None if that gap must not be used.
+    """
+
     __slots__ = ("intervals", "last", "sample_from")
 
     def __init__(self, now: float) -> None:
@@ -54,13 +65,23 @@ class HeartbeatHistory:
 
 
 class Silence(NamedTuple):
+    """How long a node has been silent, its phi, and the silence at which it becomes suspected."""
+
     silence_s: float
     phi: float
     suspect_s: float
 
 
 class FailureDetector:
-    """Tracks which nodes are suspected to be down. All times are monotonic, in seconds."""
+    """Tracks which nodes are suspected to be down. All times are monotonic, in seconds.
+
+    suspected           the nodes that are currently suspected
+    beat_s              the time between two pings to the same node
+    _histories          the recent signs of life of each monitored node
+    _disconnected       the suspected nodes whose connections were closed or refused
+    _first_heard_again  when each suspected node gave the first sign of life after its silence
+    _stalled_s          the gap between two ticks beyond which this process counts as stalled
+    """
 
     def __init__(self, times: Times) -> None:
         self._times = times
@@ -70,8 +91,8 @@ class FailureDetector:
         self._min_deviation = (times.suspect_s - times.heartbeat_s) / DEVIATIONS
         self._stalled_s = max(3 * times.tick_s, times.suspect_s / 2)
         self._histories: dict[bytes, HeartbeatHistory] = {}
-        self._down: set[bytes] = set()
-        self._returning: dict[bytes, float] = {}
+        self._disconnected: set[bytes] = set()
+        self._first_heard_again: dict[bytes, float] = {}
         self.suspected: frozenset[bytes] = frozenset()
         self._last_tick: float | None = None
 
@@ -83,8 +104,8 @@ class FailureDetector:
             self._histories[node] = HeartbeatHistory(now)
         for node in self._histories.keys() - wanted:
             del self._histories[node]
-            self._returning.pop(node, None)
-        self._down &= wanted
+            self._first_heard_again.pop(node, None)
+        self._disconnected &= wanted
         self.suspected &= wanted
 
     def on_heard(self, node: bytes, at: float) -> bool:
@@ -96,8 +117,8 @@ class FailureDetector:
         self._sample(history, at)
         if node not in self.suspected or not self._has_recovered(node, at, silence_s):
             return False
-        self._down.discard(node)
-        self._returning.pop(node, None)
+        self._disconnected.discard(node)
+        self._first_heard_again.pop(node, None)
         self.suspected -= {node}
         return True
 
@@ -109,28 +130,31 @@ class FailureDetector:
         history = self._histories.get(node)
         if history is None:
             return frozenset()
-        # Timeouts are checked only on ticks, which first detect whether this process was stalled.
+        # Do not check the other nodes' timeouts here. Only `on_tick` does that, because it first
+        # finds out whether this process itself was stalled.
         history.sample_from = None
-        self._down.add(node)
+        self._disconnected.add(node)
         new = frozenset({node}) - self.suspected
         self.suspected |= new
         return new
 
     @property
     def wake_at(self) -> float:
-        """The time from which a tick may suspect a node; 0 while one is suspected."""
+        """The earliest time at which a tick could suspect a node, or 0 if any is suspected now."""
         if self.suspected:
             return 0.0
         last = min([history.last for history in self._histories.values()], default=inf)
         return last + self._min_timeout_s
 
     def on_awake(self, now: float) -> None:
-        """Note that this process has not stalled, although a tick was left out."""
+        """Record that this process is running, so that a skipped tick is not taken for a stall."""
         self._last_tick = now
 
     def on_tick(self, now: float) -> frozenset[bytes]:
+        """Suspect the nodes that have been silent for too long, and return the newly suspected."""
         if self._is_stalled(now):
-            # This process was stalled, so restart the timeouts. Existing suspicions remain.
+            # This process was stalled and could not hear the nodes, so restart their timeouts.
+            # Nodes that were already suspected stay suspected.
             for node, history in self._histories.items():
                 history.sample_from = None
                 if node not in self.suspected:
@@ -139,7 +163,8 @@ class FailureDetector:
         new = frozenset(
             node
             for node, history in self._histories.items()
-            if now - history.last > self._min_timeout_s  # cheap check that is rarely true
+            # This first test is cheap and rarely true, so the distribution is seldom computed.
+            if now - history.last > self._min_timeout_s
             and node not in self.suspected
             and now - history.last > self._timeout_s(*self._distribution(history))
         )
@@ -151,10 +176,11 @@ class FailureDetector:
         return 0.0 if history is None else now - history.last
 
     def is_long_silent(self, node: bytes, now: float) -> bool:
-        """Return whether `node` is suspected, and may know of a replacement that is no longer new.
+        """Return whether `node` is suspected and has been silent for over half a message lifetime.
 
-        A tombstone can leave one message lifetime after a replacement. After a shorter silence
-        than this, half of that time is left for gossip.
+        During such a silence, this member may have missed the news that some node was replaced.
+        That matters because tombstones can be removed one message lifetime after a replacement.
+        After a shorter silence, at least half of that time remains for gossip to bring the news.
         """
         limit_s = self._times.max_message_lifetime_s / 2
         return node in self.suspected and self.silence_s(node, now) > limit_s
@@ -167,11 +193,17 @@ class FailureDetector:
         return Silence(silence_s, phi, self._timeout_s(mean, deviation))
 
     def _has_recovered(self, node: bytes, at: float, silence_s: float) -> bool:
-        if node in self._down:
+        """Return whether a suspected node that was heard from at `at` counts as up again.
+
+        A node whose connection was lost is up at its first message. A node that fell silent needs
+        two signs of life, at least half a ping interval apart.
+        """
+        if node in self._disconnected:
             return True
-        first = self._returning.get(node)  # one sign of life alone may be a delayed message
+        # A single sign of life proves little, because it may be an old message that was delayed.
+        first = self._first_heard_again.get(node)
         if first is None or silence_s > self._min_timeout_s:
-            self._returning[node] = at
+            self._first_heard_again[node] = at
             return False
         return at - first >= self.beat_s / 2
 
@@ -195,6 +227,7 @@ class FailureDetector:
         return min(self._max_timeout_s, mean + DEVIATIONS * deviation)
 
     def _distribution(self, history: HeartbeatHistory) -> tuple[float, float]:
+        """Return the mean and standard deviation of a node's intervals, with their lower bounds."""
         mean, deviation = self.beat_s, self._min_deviation
         if intervals := history.intervals:
             count = len(intervals)
@@ -208,6 +241,7 @@ class FailureDetector:
 def _phi(deviations: float) -> float:
     # Phi is −log10 of the normal distribution's upper tail, here by a logistic approximation.
     slope = deviations * (1.5976 + 0.070566 * deviations * deviations)
-    # log(1 + e^slope), without overflow; the tail is 1 / (1 + e^slope).
+    # The tail is 1 / (1 + e^slope), so its negative logarithm is log(1 + e^slope). This form of
+    # that expression cannot overflow.
     softplus = max(slope, 0.0) + log1p(exp(-abs(slope)))
     return softplus / LN_10

@@ -1,8 +1,18 @@
 """The Python side of a coordinator's fast path, which serves simple requests in C.
 
-This module gives the C code preference lists and connections. The C code handles only the normal
-case. When the lists change, or a node's reply is late or unusual, the affected requests are handed
-over to the coordinator's state machine, which deals with slow and failed nodes.
+Normally the C code (native/coordinator/) reads a client's request from its connection, calls the
+nodes, counts their replies and answers the client. This module gives it the preference lists, the
+connections and the admission limits that it needs for that. A request reaches C in one of three
+ways:
+
+- In *inline serving*, the event loop lends its sockets to the C code, which serves requests without
+  running any Python. `lend` begins such a period, and `take_back` ends it.
+- Python reads from a socket, and offers the bytes to C through `ClientFrames` or `NodeFrames`.
+- Python has already decoded the request, and passes it to `CoordinatorFastPath.submit`.
+
+The C code handles only the normal case. When the preference lists change, or a node's reply is late
+or unusual, the affected requests *fall back* to the *slow path*: the Python state machines of
+core/coordination/, which deal with slow and failed nodes.
 """
 
 from __future__ import annotations
@@ -64,12 +74,19 @@ if TYPE_CHECKING:
 # the reply or 0 if still pending, reply payload, time within which a mint had to begin).
 Message = tuple[int, int, bytes, int, float, bytes | None, float]
 _log = logging.getLogger("dynamo_ray.server")
-# A request that the inline server has not started by then gets the usual admission at the next
-# tick. A refusal must arrive within the client's GRACE_S, however short the request's time-out is.
+# A request that has waited this long in the C code's queue goes through Python's admission control
+# at the next tick. The wait is short because a refusal must reach the client within the client's
+# GRACE_S, however short the request's timeout is.
 MAX_BACKLOG_S = 0.12
-NO_ROOM = Refused(Code.OVERLOADED, "the request timed out in an overloaded coordinator's queue")
-MAX_LINGERING = 32 << 20  # the weight of the answered requests in C; Python continues the rest
-RESTART_S = 0.002  # the time between attempts to restart a backlog that is not served inline
+QUEUE_TIMED_OUT = Refused(
+    Code.OVERLOADED, "the request timed out in an overloaded coordinator's queue"
+)
+# The most bytes, by admission weight, of answered requests that may stay in C to wait for their
+# last replies. Python continues the requests beyond that.
+MAX_LINGERING = 32 << 20
+# The pause between two requests that Python takes from the C code's queue while C is not serving
+# it.
+RESTART_S = 0.002
 ANSWERS = {
     ClientGet.KIND: GetDone,
     ClientPut.KIND: PutDone,
@@ -86,14 +103,16 @@ class SlowPath(MemberServer):
     ordinary: EffectRunner
     exact: EffectRunner
     answers: ClientMetrics
-    bypassed: frozenset[bytes] = frozenset()  # the nodes that requests treat as suspected
+    # The nodes that requests avoid: the suspected ones, and stalled ones that no quorum needs.
+    bypassed: frozenset[bytes] = frozenset()
     requests = 0
     leaving = allows_absolute_ttl = False
-    has_more_exact = False  # all nodes have the feature level MORE_EXACT
+    has_more_exact = False  # True if all nodes support the feature level MORE_EXACT.
 
     def admitting(self, kind: int) -> EffectRunner:
         """Return the component that does admission control for requests of this kind."""
-        # Exact gets wait for no disk, so they count with the ordinary requests.
+        # Only exact writes have their own admission control. Exact gets do not wait for a disk, so
+        # they are admitted together with the ordinary requests.
         return self.exact if kind == Operate.KIND else self.ordinary
 
     def to(self, connection: Any, call: int) -> Callable[[Any], Any]:
@@ -101,19 +120,36 @@ class SlowPath(MemberServer):
 
 
 class CoordinatorFastPath:
+    """Keeps the C coordinator supplied with routes, and takes over what it cannot finish.
+
+    was_used         whether the C code may have served a request since the last tick
+    usual_allowance  the cached admission limits that most clients share, or None
+    _compiled        the C coordinator
+    _nodes           the nodes' ids. The C code knows each node by its index in this list
+    _indexes         the index of each node, by its id
+    _connections     the connection to each node by its index, or None if it has none
+    _routing         the routing that was last loaded into the C code
+    _has_routes      False if the routes must be loaded again before the next request
+    _is_draining     True while all requests are being moved to Python, and C may start none
+    _late            finds the requests in C whose nodes are late
+    _restarting      the task that serves the C code's queue in Python, while C does not
+    """
+
     def __init__(self, server: SlowPath, compiled: Coordinator) -> None:
         self._server = server
         self._compiled = compiled
         self._indexes: dict[bytes, int] = {}
         self._nodes: list[bytes] = []
         self._connections: list[Connection | None] = []
-        self._routing = server.coordinator.routing  # as the C code knows it
-        self.was_used = False  # since the last tick
-        self._old_clients: list[Connection] = []  # those that cannot decode `PutDone.degraded`
+        self._routing = server.coordinator.routing
+        self.was_used = False
+        # The connections of clients whose releases cannot decode `PutDone.degraded`.
+        self._old_clients: list[Connection] = []
         self._has_routes = False
         self._is_draining = False
-        # Each tick ends inline serving, and the clients grow with the cluster. So most
-        # clients share one allowance, until Python next runs.
+        # Each tick interrupts inline serving, after which every client needs a new allowance, and a
+        # larger cluster has more clients. To keep that cheap, most clients share this cached
+        # allowance, which is valid until Python next runs.
         self.usual_allowance: Allowance | None = None
         hedgings = server.coordinator.hedging, server.exact_requests.hedging
         self._late = LateRequests(
@@ -156,13 +192,14 @@ class CoordinatorFastPath:
         return self._compiled.exact_outcomes()
 
     def note_calls_from(self, slow_s: float) -> None:
+        """Make the C code report requests as slow if they take `slow_s` seconds or longer."""
         self._compiled.slow_s = slow_s
 
     def sample(self, is_on: bool) -> None:
         self._compiled.sample_interval = (self._compiled.sample_interval or 1) if is_on else 0
 
     def take_activity(self) -> tuple[list[Sample], SlowRequest | None]:
-        """Return the samples since the last call, and the slowest of the slow requests."""
+        """Return the requests sampled since the last call, and the slowest slow request, if any."""
         samples, slowest, calls = self._compiled.take_activity()
         rows = [(getattr(row[0], "client", None), *row[1:]) for row in samples or ()]
         if slowest is None:
@@ -184,7 +221,7 @@ class CoordinatorFastPath:
 
         If so, `answer` is called with the reply. Otherwise the caller must serve it in Python.
         """
-        compiled, kind, wall = self._compiled, message.KIND, self._server.time.wall_ms()
+        compiled, kind, wall_ms = self._compiled, message.KIND, self._server.time.wall_ms()
         if isinstance(message, ClientExact):
             options, is_simple = RequestOptions(0, True), not any(message.kinds)
             if READS.isdisjoint(message.kinds):
@@ -194,23 +231,23 @@ class CoordinatorFastPath:
         machine = self._server.admitting(kind).machine
         reads = 0 if kind in WRITES else len(message.keys)
         if not (
-            is_simple and machine.allows_fast_path(client, reads, now) and self.begin(now, wall)
+            is_simple and machine.allows_fast_path(client, reads, now) and self.begin(now, wall_ms)
         ):
             return False
-        begun = FastPathRequest(answer, message, kind, client, deadline, now, wall)
+        request = FastPathRequest(answer, message, kind, client, deadline, now, wall_ms)
         columns: tuple[Any, ...]
         if isinstance(message, ClientPut):
-            puts = message.contexts, message.put_ids, message.ttls_ms
-            columns = tuple(map(tuple, (message.keys, message.values, *puts)))
+            put_columns = message.contexts, message.put_ids, message.ttls_ms
+            columns = tuple(map(tuple, (message.keys, message.values, *put_columns)))
         elif kind == Operate.KIND:
             columns = (msgpack.packb(to_fields(message)),)
         else:
             columns = (tuple(message.keys),)
         weight = compiled.submit(
-            begun, columns, kind, options.strict, options.quorum, options.mint_by_ms
+            request, columns, kind, options.strict, options.quorum, options.mint_by_ms
         )
         if weight:
-            machine.on_submitted(begun, weight, reads)
+            machine.on_submitted(request, weight, reads)
         self.end()
         return bool(weight)
 
@@ -236,7 +273,7 @@ class CoordinatorFastPath:
             self._finish(results)
 
     def lend(self) -> float | None:
-        """Prepare the C fast path to serve clients.
+        """Prepare the C code for a period of inline serving, in which it runs without Python.
 
         Returns the longest allowed request timeout in seconds, or None if C must not serve now.
         """
@@ -256,14 +293,18 @@ class CoordinatorFastPath:
         """
         if self._compiled.unanswered or self.lend() is None:
             return False
-        # Caller threads may read a reply late. For a ping, that would distort the node's clock
-        # reading.
-        idle = (one for one in self._connections if one is not None and one.is_idle)
-        connections = tuple(one.inline for one in idle if one.allows_threads)
+        # Lend only idle connections. An application thread may read a reply late, and a late reply
+        # to a pending ping would distort the estimate of the node's clock.
+        idle = (
+            connection
+            for connection in self._connections
+            if connection is not None and connection.is_idle
+        )
+        connections = tuple(connection.inline for connection in idle if connection.allows_threads)
         return any(connections) and loop.admit_callers(local, connections, self.in_flight > 0)
 
     def take_back(self, *by_kind: tuple[Any, ...]) -> None:
-        """Count the requests that the C fast path served, and resume unfinished ones in Python.
+        """End a period of inline serving: count C's requests, and resume unfinished ones here.
 
         `by_kind` holds the counters of gets, puts, linearizable gets and linearizable writes.
         """
@@ -290,7 +331,7 @@ class CoordinatorFastPath:
             if fields[0] <= 1000 * now:
                 answer = server.to(waiting[0], call)
                 message = from_fields(kind, fields[1:])
-                server.answers.instrument(message, now, answer, waiting[0])(NO_ROOM)
+                server.answers.instrument(message, now, answer, waiting[0])(QUEUE_TIMED_OUT)
             else:
                 server.on_message(waiting[0], call, kind, fields)
         return waiting is not None
@@ -313,14 +354,18 @@ class CoordinatorFastPath:
             self._restarting = None
 
     def _finish(self, results: tuple[list[Any], list[Any]]) -> None:
-        answers, left = results
+        """Continue in Python the requests that C has handed over, and deliver C's answers."""
+        answers, unfinished = results
         now = runtime.monotonic()
-        # One fallback may change the routing and the connections that the later ones have used.
-        fall_back = partial(self._fall_back, self._routing, [*self._connections] if left else [])
-        for act, some in ((fall_back, left), (self._answer, answers)):
-            for one in some:
+        # Remember the routing and the connections that the C code used. The fallback of one request
+        # may change both, but the following requests must still be replayed with the old ones.
+        fall_back = partial(
+            self._fall_back, self._routing, [*self._connections] if unfinished else []
+        )
+        for handle, requests in ((fall_back, unfinished), (self._answer, answers)):
+            for request in requests:
                 try:
-                    act(now, *one)
+                    handle(now, *request)
                 except Exception as error:  # the remaining callers must still get their replies
                     stop_if_invariant_failed(error)
                     _log.exception("unexpected error while finishing a fast-path request")
@@ -332,68 +377,75 @@ class CoordinatorFastPath:
         routed_by: RoutingContext,
         connections: list[Connection | None],
         now: float,
-        begun: FastPathRequest,
+        request: FastPathRequest,
         is_answered: bool,
         messages: list[Message],
         payload: bytes | None,
         slow: frozenset[bytes] | None,
     ) -> None:
-        server, sent, message = self._server, self._sent_calls(messages), begun.message
+        """Continue in Python a request that the C code has begun but cannot finish.
+
+        The state machine replays the request, given the `messages` that C has sent to nodes and
+        their replies so far. Python then waits for the remaining replies on `connections`.
+        """
+        server, sent, message = self._server, self._sent_calls(messages), request.message
         if payload is not None:
             _, kind, _, *fields = msgpack.unpackb(payload)
             message = from_fields(kind, fields)
-        answer = server.answers.instrument(message, begun.began, begun.to, begun.client)
-        begun = replace(begun, message=message, to=answer, slow=slow or frozenset())
-        admitting = server.admitting(begun.kind)
-        admitting.machine.on_fallback(begun, is_answered)
+        answer = server.answers.instrument(message, request.began, request.to, request.client)
+        request = replace(request, message=message, to=answer, slow=slow or frozenset())
+        admitting = server.admitting(request.kind)
+        admitting.machine.on_fallback(request, is_answered)
         runner = server.exact if isinstance(message, ClientExact) else server.ordinary
-        if begun.kind == Operate.KIND and not server.exact_requests.can_replay(routed_by):
-            # An earlier fallback or answer has changed the routing, so a replay would overlook the
-            # copies in flight. Continue as with a client's retry (rule known-outcomes).
+        if request.kind == Operate.KIND and not server.exact_requests.can_replay(routed_by):
+            # The routing has changed since C began this exact write, during an earlier fallback or
+            # answer. A replay would overlook the copies that are in flight, so treat the write as
+            # if the client had retried it (rule known-outcomes).
             assert isinstance(message, ClientExact)
-            begun, sent = replace(begun, message=replace(message, again=True), began=now), {}
+            request, sent = replace(request, message=replace(message, again=True), began=now), {}
         take_over = runner.machine.take_over
         if runner is server.ordinary:
             take_over = partial(server.coordinator.take_over_as_routed, routed_by)
-        out, awaited = take_over(begun, is_answered, sent, now, self._server.time.wall_ms())
+        effects, awaited = take_over(request, is_answered, sent, now, self._server.time.wall_ms())
         for effect, call in awaited:
             connection = connections[self._indexes[effect.node]]
             assert connection is not None
-            left_s = max(0.0, effect.timeout_s - (now - begun.began))
-            runner.await_call(connection, call.call, effect, left_s, begun.began)
-        runner.perform(out)
+            left_s = max(0.0, effect.timeout_s - (now - request.began))
+            runner.await_call(connection, call.call, effect, left_s, request.began)
+        runner.perform(effects)
         if runner is not admitting:
             admitting.perform(admitting.machine.on_room(now, self._server.time.wall_ms()))
 
     def _answer(
         self,
         now: float,
-        begun: FastPathRequest,
-        found: int,
+        request: FastPathRequest,
+        found_bytes: int,
         keys: int,
         done: bytes | tuple[Any, ...],
     ) -> None:
+        """Send a client the answer that the C code has computed, and admit waiting requests."""
         # `done` is an encoded reply frame for a remote client, and otherwise the reply's fields.
-        admitting = self._server.admitting(begun.kind)
-        if out := admitting.machine.on_answered(begun, found, keys, now):
-            admitting.perform(out)
+        admitting = self._server.admitting(request.kind)
+        if effects := admitting.machine.on_answered(request, found_bytes, keys, now):
+            admitting.perform(effects)
         if type(done) is not bytes:
-            begun.to(ANSWERS[begun.kind](*done))
+            request.to(ANSWERS[request.kind](*done))
             return
-        connection: Any = begun.client
+        connection: Any = request.client
         try:
             connection.reply_frame(done)
         except FrameError as error:
-            self._server.answers.on_too_long(OPERATIONS[begun.kind], keys)
-            begun.to(Refused(Code.TOO_LONG, str(error)))
+            self._server.answers.on_too_long(OPERATIONS[request.kind], keys)
+            request.to(Refused(Code.TOO_LONG, str(error)))
 
     def _sent_calls(self, messages: list[Message]) -> SentCalls:
         sent: SentCalls = {}
-        for index, kind, key, call, at, payload, drop_s in messages:
+        for index, kind, key, call, replied_at, payload, drop_s in messages:
             reply = None
-            if at:
+            if replied_at:
                 reply = MERGED if payload is None else _unpack(payload)
-            sent[self._nodes[index], kind, key] = SentCall(call, at, reply, drop_s)
+            sent[self._nodes[index], kind, key] = SentCall(call, replied_at, reply, drop_s)
         return sent
 
     def forget(self) -> None:
@@ -415,7 +467,9 @@ class CoordinatorFastPath:
     def _pass_all_to_python(self) -> None:
         compiled, server = self._compiled, self._server
         effects = []
-        if compiled.lingering:  # a node is silent, so the latest requests wait for it too
+        if compiled.lingering:
+            # Some answered requests have waited over a tick for a silent node. The newer answered
+            # requests probably wait for that node too, so hand over all their copies in batches.
             compiled.fall_back_if_answered(math.inf)
             copies, now = self._late_copies(math.inf), runtime.monotonic()
             effects = server.coordinator.on_late_copies(
@@ -426,7 +480,10 @@ class CoordinatorFastPath:
         server.ordinary.perform(effects)
 
     def _late_copies(self, before: float) -> list[LateCopy]:
-        """End the lingering requests that were answered by `before`, and return their puts."""
+        """Remove from C the requests that were answered by `before` but still await a node.
+
+        Returns the puts among them, each with the nodes that have stored it.
+        """
         holders = cache(lambda indexes: frozenset(self._nodes[index] for index in indexes))
         return [
             LateCopy(holders(row[0]), *row[1:]) for row in self._compiled.take_lingering(before)
@@ -441,6 +498,7 @@ class CoordinatorFastPath:
         return not (self.was_used or self._compiled.in_flight or self._compiled.lingering)
 
     def on_tick(self, now: float) -> None:
+        """Move late and long-queued requests to Python, and collect the C code's statistics."""
         if self._server.bypassed:
             self._count_puts()
         tick_s = self._server.settings.times.tick_s
@@ -453,7 +511,7 @@ class CoordinatorFastPath:
             linger_s = self._server.settings.times.linger_s
             self._server.coordinator.on_lost_copies(self._late_copies(now - linger_s))
         self._compiled.repairs_left = IMMEDIATE_REPAIRS
-        self._old_clients = [one for one in self._old_clients if one.connected]
+        self._old_clients = [client for client in self._old_clients if client.connected]
         self._compiled.allows_degraded_puts = not self._old_clients
         while self._admit_waiting(now - MAX_BACKLOG_S):
             pass
@@ -462,10 +520,12 @@ class CoordinatorFastPath:
         self.was_used = False
 
     def update_distance(self, node: bytes) -> None:
+        """Give the C code the current round-trip time and rank of `node`."""
         if node in self._indexes:
             self._connect(self._indexes[node])
 
     def interceptor_for(self, connection: Connection) -> ClientFrames:
+        """Return the hook through which the C code takes requests from a client's connection."""
         if not connection.knows_degraded_puts:
             self._old_clients.append(connection)
             self._compiled.allows_degraded_puts = False
@@ -478,6 +538,7 @@ class CoordinatorFastPath:
         self._late.update()
 
     def _load_routes(self) -> None:
+        """Give the C code the current connections, preference lists, quorums and feature flags."""
         server, compiled = self._server, self._compiled
         routing = self._routing = server.coordinator.routing
         for node, peer in server.peers.items():
@@ -519,7 +580,8 @@ class CoordinatorFastPath:
         stand_ins = stand_ins_of(route)
         nodes = (*route.healthy_owners, *stand_ins)
         if not all(node in self._indexes for node in nodes):
-            return epoch, (), b"", False  # a new node has no connection yet, so use the slow path
+            # A new node has no connection yet. An empty route sends the requests to the slow path.
+            return epoch, (), b"", False
         indexes = tuple(self._indexes[node] for node in nodes)
         has_candidate = len(route.healthy_owners) == 1 and any(route.healthy_candidates)
         return epoch, indexes, b"".join(stand_ins.values()), has_candidate
@@ -534,6 +596,11 @@ def _reads(kind: int, weight: int) -> int:
 
 
 class ClientFrames:
+    """Offers the bytes from one client's connection to the C code, before Python decodes them.
+
+    It implements `FrameInterceptor` (wire/connections.py).
+    """
+
     in_order = True
 
     def __init__(
@@ -563,6 +630,7 @@ class ClientFrames:
         return self._fast_path.begin(self._now, self._wall_ms)
 
     def _admit(self, call: int, kind: int, weight: int, expires_ms: int) -> FastPathRequest | None:
+        """Return the record of a request that C may start, or None to leave it to Python."""
         connection, now, expires = self._connection, self._now, expires_ms / 1000
         machine = self._server.admitting(kind).machine
         if now >= expires or not machine.allows_fast_path(connection, _reads(kind, weight), now):
@@ -587,20 +655,22 @@ class ClientFrames:
         server, connection = self._server, self._connection
         to, machine = server.to(connection, call), server.admitting(kind).machine
         weight = machine.weight_of(connection, weight, _reads(kind, weight))
-        begun = FastPathRequest(to, None, kind, connection, deadline, began, began_ms, weight)
-        if not is_answered:  # otherwise it is part of the inline server's totals
-            machine.on_begun(begun)
+        request = FastPathRequest(to, None, kind, connection, deadline, began, began_ms, weight)
+        # A request that C has already answered is counted in the totals that `take_back` gets.
+        if not is_answered:
+            machine.on_begun(request)
             self._fast_path.usual_allowance = None
             server.requests += 1
-        return begun
+        return request
 
     def bind(self, inline: InlineConnection) -> None:
         inline.bind(self._compiled, self, -1)
 
     def allowance(self) -> Allowance:
+        """Return the limits within which the C code may admit this client's requests by itself."""
         if self._server.leaving:
             return Allowance(0, 0, 0)
-        server, most = self._server, self._max_bytes
+        server, max_bytes = self._server, self._max_bytes
         allowed = self._fast_path.usual_allowance
         if allowed is None or not server.coordinator.has_usual_allowance(self._connection):
             exact_room = server.exact_requests.inline_room
@@ -609,13 +679,17 @@ class ClientFrames:
             )
             if server.coordinator.has_usual_allowance(self._connection):
                 self._fast_path.usual_allowance = allowed
-        if allowed.reply_bytes > most or allowed.lone_bytes > most:
-            return allowed._replace(reply_bytes=min(most, allowed.reply_bytes), lone_bytes=most)
+        if allowed.reply_bytes > max_bytes or allowed.lone_bytes > max_bytes:
+            return allowed._replace(
+                reply_bytes=min(max_bytes, allowed.reply_bytes), lone_bytes=max_bytes
+            )
         return allowed
 
 
 class NodeFrames:
-    in_order = False  # replies may be processed in any order
+    """Offers the replies from one node's connection to the C code, before Python decodes them."""
+
+    in_order = False  # A node's replies may be processed in any order.
 
     def __init__(self, fast_path: CoordinatorFastPath, compiled: Coordinator, index: int) -> None:
         self.take = partial(compiled.take, index)
@@ -634,5 +708,6 @@ def _unpack(payload: bytes) -> Any:
 
 
 def fast_path_for(server: SlowPath) -> CoordinatorFastPath | None:
+    """Return a fast path for `server`, or None if the C extension is not in use."""
     compiled = compiled_coordinator(server.coordinator.routing)
     return None if compiled is None else CoordinatorFastPath(server, compiled)

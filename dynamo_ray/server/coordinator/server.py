@@ -1,7 +1,13 @@
 """The coordinator's server, which connects core/coordination/ to clients and storage nodes.
 
-Its only state is the requests in flight and caches. With client-driven coordination (Dynamo §6.4),
-the same class runs inside the client, listens on no port, and receives requests through `submit`.
+A client's request arrives at `on_message`, is decoded by `submit`, and goes to `ask`. That offers
+it to the C fast path (fast_path.py). If C declines, `start` passes the request to a Python state
+machine, whose messages to the nodes and answer to the client are sent by effects.py. The C code
+also takes most simple requests straight from their connections, before `on_message`.
+
+The server's only state is the requests in flight and caches. With client-driven coordination
+(Dynamo §6.4), the same class runs inside the client, listens on no port, and receives requests
+through `submit`.
 """
 
 from __future__ import annotations
@@ -70,7 +76,8 @@ from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.handshake import Identity
 from dynamo_ray.wire.keys import READER
 
-# Grace period at shutdown, in which clients learn of it and switch to another coordinator.
+# A coordinator that shuts down stays up for at least this long, so that its clients learn of the
+# shutdown and switch to another coordinator.
 GRACE_S = 0.3
 LEAVE_POLL_S = 0.01
 MIXED_SETTINGS = "members run with different settings; if a change was interrupted, run it again"
@@ -78,6 +85,23 @@ SHUTTING_DOWN = Refused(Code.NOT_READY, "the coordinator is shutting down; use a
 
 
 class CoordinatorServer(SlowPath):
+    """One coordinator of the pool. It serves clients' requests by calling the storage nodes.
+
+    Its base class `MemberServer` provides the membership view, the ring, the connections to the
+    nodes and the failure detector. This class passes their changes on to these parts:
+
+    coordinator     the state machine for ordinary (eventually consistent) keys
+    exact_requests  the state machine for exact (linearizable) keys
+    ordinary        performs the effects of `coordinator`, as `exact` does for `exact_requests`
+    add_ons         the services that stand on the store, such as the Redis port
+    watches         serves the clients that wait for keys to change
+    activity        samples the requests, for operators
+    answers         the metrics of the answers to clients
+    _fast_path      the C fast path, or None if the C extension is not in use
+    _features       tracks which features the releases of the other members support
+    _conditions     tracks which nodes report that they are stalled, behind or full of hints
+    """
+
     def __init__(self, config: ClusterConfig, secrets: list[bytes], me: bytes, view: View) -> None:
         super().__init__(config, secrets, me, view)
         settings, contexts = config.settings, ContextKeys(config.cluster_id, secrets)
@@ -93,7 +117,7 @@ class CoordinatorServer(SlowPath):
         )
         self.exact = EffectRunner(self, self.exact_requests)
         self.add_ons = add_ons_of(self, secrets)
-        self._handlers = dict(pair for one in self.add_ons for pair in one.handlers().items())
+        self._handlers = dict(pair for add_on in self.add_ons for pair in add_on.handlers().items())
         self._features = FeatureNegotiation(self)
         self._ranges = RangeRequests(self, self.start)
         self.watches = WatchRunner(self)
@@ -101,12 +125,17 @@ class CoordinatorServer(SlowPath):
         self.answers = ClientMetrics(self.activity.on_answered)
         self._ray_clients = RayClients()
         self._relay = Relay(self, self._secrets.credentials)
-        self.extra_status: Callable[[], dict[str, Any]] = lambda: {}  # set by the actor
+        # The actor sets this function, to add its own fields to the coordinator's status.
+        self.extra_status: Callable[[], dict[str, Any]] = lambda: {}
         self._fast_path = self.activity.fast_path = fast_path_for(self)
         self._unawaited_replies = 0
-        self._must_rank = True  # the nodes' places or distances have changed since the last tick
-        self._ticked_requests = 0
-        self._busy_ticks = 0  # until the estimates, which count ticks, have forgotten all requests
+        # True if the next tick must rank the nodes by nearness again, because their locations or
+        # round-trip times may have changed.
+        self._must_rank = True
+        self._requests_at_last_tick = 0
+        # The number of ticks that must still run after the last request. The latency estimates age
+        # by ticks, so ticks may not be skipped until the estimates have forgotten all requests.
+        self._busy_ticks = 0
         self._check_level()
 
     def on_message(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
@@ -123,7 +152,7 @@ class CoordinatorServer(SlowPath):
             self.activity.on_request(connection, call, fields)
         elif kind == NAME and client is not None:
             client.client_name = client_name_from(fields)
-            if not is_direct:  # every call through Ray needs a result
+            if not is_direct:  # Unlike a TCP message, a Ray call must always get a result.
                 reply_to(connection, call, NOTED, ())
         elif client is None and kind == ClientPut.KIND and not _finishes_puts(connection):
             self.submit(kind, fields, self.to(connection, call), _OldRayClient)
@@ -134,7 +163,8 @@ class CoordinatorServer(SlowPath):
         return self.ordinary.late_since(at, wait_s) | self.exact.late_since(at, wait_s)
 
     def on_open(self, connection: Connection) -> None:
-        # The C code knows no roles, so a reader's requests reach it only after `handle`'s check.
+        # The C code does not check permissions. So it may not take requests straight from a
+        # read-only client's connection; they reach it only after `handle` has checked them.
         if connection.role != READER:
             connection.interceptor = self.interceptor_for(connection)
 
@@ -144,16 +174,18 @@ class CoordinatorServer(SlowPath):
             part.on_settings(config.settings)
 
     def set_secrets(self, secrets: list[bytes]) -> None:
-        self._reset_fast_path()  # first, because a fallback verifies a request's contexts again
+        # Move the fast path's requests to Python before the secrets change, because Python verifies
+        # their contexts again, and needs the old secrets for that.
+        self._reset_fast_path()
         self.coordinator.on_secrets(secrets)
         if self._fast_path is not None:
             self._fast_path.sign_with(*self.coordinator.routing.contexts.signing_params)
         super().set_secrets(secrets)
-        for service in self.add_ons:
-            service.set_secrets(secrets)
+        for add_on in self.add_ons:
+            add_on.set_secrets(secrets)
 
     def old_secret_users(self) -> list[str]:
-        others = [host for service in self.add_ons for host in service.old_secret_users()]
+        others = [host for add_on in self.add_ons for host in add_on.old_secret_users()]
         return super().old_secret_users() + others
 
     def interceptor_for(self, connection: Any) -> ClientFrames | None:
@@ -184,11 +216,14 @@ class CoordinatorServer(SlowPath):
             self.ask(message, expires, answer, client)
 
     def _poll(self, poll: ClientPoll, answer: Callable[[Any], None], client: Hashable) -> None:
+        """Serve a client's poll for changes of the keys that it watches."""
         if self.leaving or self._closing:
             answer(SHUTTING_DOWN)
         elif not self.has_more_exact:
             answer(NEEDS_UPGRADE)
-        else:  # a call through Ray is not held, because it occupies one of the actor's threads
+        else:
+            # A poll normally waits here until a key changes. A poll that came through Ray may not
+            # wait, because it occupies one of the actor's threads.
             is_direct = client is not None and not isinstance(client, RayClient)
             self.watches.ask(poll, answer, may_hold=is_direct)
 
@@ -232,11 +267,15 @@ class CoordinatorServer(SlowPath):
         client: Hashable = None,
         steps: TraceRecorder | None = None,
     ) -> None:
-        is_exact, levels = isinstance(message, ClientExact), self._features
-        later = level_of(message.kinds) if is_exact else 0
-        if is_exact and levels.is_missing(Level.EXACT):
+        """Start a request in the Python state machine for its kind of keys.
+
+        The request is refused if it needs a feature that some member's release lacks.
+        """
+        is_exact, features = isinstance(message, ClientExact), self._features
+        needed_level = level_of(message.kinds) if is_exact else 0
+        if is_exact and features.is_missing(Level.EXACT):
             answer(TOO_OLD)
-        elif later and levels.is_missing(Level(later)):
+        elif needed_level and features.is_missing(Level(needed_level)):
             answer(NEEDS_UPGRADE)
         elif has_absolute_ttl(getattr(message, "ttls_ms", ())) and not self.allows_absolute_ttl:
             answer(NO_KEEP_EXPIRY)
@@ -249,23 +288,29 @@ class CoordinatorServer(SlowPath):
         self._reset_fast_path()
 
     def _on_heard(self, node: bytes, at: float) -> None:
+        """Record a sign of life from `node`, with its round-trip time and reported condition."""
         super()._on_heard(node, at)
-        took_s = self.peers[node].round_trip_s if node in self.peers else None
-        if took_s is not None and (to := self.peers[node].connection) and to.heard_at == at:
-            self.activity.on_pong(node, at, took_s)
+        round_trip_s = self.peers[node].round_trip_s if node in self.peers else None
+        if (
+            round_trip_s is not None
+            and (pinged := self.peers[node].connection)
+            and pinged.heard_at == at
+        ):
+            self.activity.on_pong(node, at, round_trip_s)
         record = self.view.records.get((NODE_ROLE, node))
         incarnation = b"" if record is None else record.incarnation
         for hedging in self._hedgings:
-            has_changed = hedging.on_heard(node, at, took_s, incarnation)
+            has_changed = hedging.on_heard(node, at, round_trip_s, incarnation)
             self._must_rank |= has_changed
             if has_changed and self._fast_path is not None:
                 self._fast_path.update_distance(node)
         connection = self.peers[node].connection if node in self.peers else None
         condition = None if connection is None else connection.condition
         if condition is not None and self._conditions.on_reported(node, condition):
-            self._follow_conditions()
+            self._apply_conditions()
 
-    def _follow_conditions(self) -> None:
+    def _apply_conditions(self) -> None:
+        """Update the routing for the nodes that report being stalled, behind or full of hints."""
         conditions = self._conditions
         if conditions.full != self.coordinator.routing.full:
             self._reset_fast_path()
@@ -275,6 +320,7 @@ class CoordinatorServer(SlowPath):
         self.coordinator.hedging.on_behind(conditions.behind)
 
     def on_suspicion(self, new: frozenset[bytes]) -> None:
+        """Route requests around suspected nodes, and around stalled ones that no quorum needs."""
         before = self.bypassed
         self.bypassed = self._conditions.bypassed(self.ring, self.detector.suspected)
         new |= self.bypassed - before
@@ -289,23 +335,28 @@ class CoordinatorServer(SlowPath):
         self._must_rank = True
         if ring_changed:
             self._reset_fast_path()
-            # An answer may cause a request, for which the fast path loads `ordinary`'s routes.
+            # Update `ordinary` first. An answer that `exact` gives here may cause a new request,
+            # for which the fast path loads its routes from `ordinary`.
             self.ordinary.on_ring(self.ring)
             self.exact.on_ring(self.ring)
-        if self.record is None or (left := find_leave_record(self.record.name, self.view)) is None:
+        if self.record is None or (leave := find_leave_record(self.record.name, self.view)) is None:
             return
-        if left.member == self.me:
+        if leave.member == self.me:
             self.leaving = True
-            for service in self.add_ons:
-                service.stop_serving()
+            for add_on in self.add_ons:
+                add_on.stop_serving()
             self.watches.stop()
         else:
-            # The record is from an earlier process of this name, so publish a newer record.
+            # An earlier process with this coordinator's name has announced that it left. Publish a
+            # newer record, so that the announcement does not apply to this process.
             self._set_record(self.record)
 
     def awaits_exchange(self, node: bytes) -> bool:
-        # Rule joint-removal: a stand-in may have been replaced meanwhile, which changes no epoch.
-        # Nothing else would keep its deleted values from reaching that node.
+        """Return whether to exchange membership views with `node` before sending it requests."""
+        # While `node` was silent, a stand-in may have been replaced without this coordinator's
+        # knowledge. That changes no ring epoch, so `node` would not refuse the outdated requests.
+        # Only the exchange keeps deleted values that the stand-in still holds from reaching `node`
+        # (rule joint-removal).
         return self.detector.is_long_silent(node, runtime.monotonic())
 
     def on_gossip_done(self, node: bytes, view: View | None) -> None:
@@ -317,25 +368,28 @@ class CoordinatorServer(SlowPath):
         self.exact.on_exchanged(node)
 
     def wake_at(self) -> float:
+        """Return the time from which a tick has work to do, or 0 if the next tick has."""
         parts = self.coordinator, self.exact_requests, self.watches.machine, self._features
         has_work = self._must_rank or self.bypassed or self._conditions.behind
-        if has_work or self._busy_ticks or self._has_served:
+        if has_work or self._busy_ticks or self._has_served_since_tick:
             return 0.0
-        return super().wake_at() if all([x.is_idle for x in (*parts, *self.add_ons)]) else 0.0
+        return super().wake_at() if all([part.is_idle for part in (*parts, *self.add_ons)]) else 0.0
 
     @property
-    def _has_served(self) -> bool:
+    def _has_served_since_tick(self) -> bool:
         is_idle_in_c = self._fast_path is None or self._fast_path.is_idle
-        return self.requests != self._ticked_requests or not is_idle_in_c
+        return self.requests != self._requests_at_last_tick or not is_idle_in_c
 
     def can_wait_for(self, node: bytes) -> bool:
-        is_slow = any(node in one.lateness.slow for one in self._hedgings)
+        is_slow = any(node in hedging.lateness.slow for hedging in self._hedgings)
         return super().can_wait_for(node) and not is_slow
 
     def on_tick(self) -> None:
         now = runtime.monotonic()
-        self._busy_ticks = KEPT_WAITS if self._has_served else max(0, self._busy_ticks - 1)
-        self._ticked_requests = self.requests
+        self._busy_ticks = (
+            KEPT_WAITS if self._has_served_since_tick else max(0, self._busy_ticks - 1)
+        )
+        self._requests_at_last_tick = self.requests
         if self._fast_path is not None:
             self._fast_path.on_tick(now)
         else:
@@ -350,14 +404,14 @@ class CoordinatorServer(SlowPath):
         self.activity.on_tick()
         report_missed(self, self.coordinator.skipped, now)
         self._conditions.on_tick(self.ring, self.bypassed, self.coordinator.skipped.owners)
-        self._follow_conditions()
-        for service in self.add_ons:
-            service.on_tick(now)
+        self._apply_conditions()
+        for add_on in self.add_ons:
+            add_on.on_tick(now)
 
     async def leave(self, timeout_s: float) -> None:
         """Shut down gracefully: announce it, refuse new requests, and finish those in flight."""
-        for service in self.add_ons:
-            await service.drain(timeout_s / 2)
+        for add_on in self.add_ons:
+            await add_on.drain(timeout_s / 2)
         self.leaving = True
         if self.record is not None:
             self.learn(View().with_records([leave_record(self.record, wall_ms())]))
@@ -369,10 +423,11 @@ class CoordinatorServer(SlowPath):
 
     async def close(self) -> None:
         """Close all connections at once. Clients cannot tell whether pending requests succeeded."""
-        for service in self.add_ons:
-            service.close()
+        for add_on in self.add_ons:
+            add_on.close()
         self._reset_fast_path()
-        # The last reports cannot wait for their turn.
+        # Reports of missed copies are rate-limited. Pass a later time, so that the last reports are
+        # sent now.
         report_missed(self, self.coordinator.skipped, runtime.monotonic() + RELAY_EVERY_S)
         self.ordinary.close()
         self.exact.close()
@@ -384,24 +439,25 @@ class CoordinatorServer(SlowPath):
         self.exact.on_tick(math.inf)
 
     def summary(self) -> dict[str, Any]:
-        known = super().summary()
-        known["pid"] = runtime.process_id()
-        known["lane"] = "Python" if self._fast_path is None else "native"
-        known["requests"] = self.requests
-        known["in_flight"] = self.in_flight
-        known["late_replies"] = self._count_late_replies()
-        known["missed"] = self.coordinator.missed.to_dict()
-        known["skipped"] = sorted(map(self._name, self.coordinator.skipped.owners))
-        known["slow_s"] = self._slow_s()
-        known["slow"] = sorted(known["slow_s"])
+        status = super().summary()
+        status["pid"] = runtime.process_id()
+        status["lane"] = "Python" if self._fast_path is None else "native"
+        status["requests"] = self.requests
+        status["in_flight"] = self.in_flight
+        status["late_replies"] = self._count_late_replies()
+        status["missed"] = self.coordinator.missed.to_dict()
+        status["skipped"] = sorted(map(self._name, self.coordinator.skipped.owners))
+        status["slow_s"] = self._slow_s()
+        status["slow"] = sorted(status["slow_s"])
         if published_configs(self.connected_nodes()) - {config_bits(self.config.revision)}:
-            known["advice"].append(MIXED_SETTINGS)
-        for service in self.add_ons:
-            known |= service.status()
-        return known | self.extra_status()
+            status["advice"].append(MIXED_SETTINGS)
+        for add_on in self.add_ons:
+            status |= add_on.status()
+        return status | self.extra_status()
 
     def _count_late_replies(self) -> int:
-        # Only its connection sees the reply to a call that the C code has given up.
+        # If the C code has given up on a call, only the node's connection sees the late reply. So
+        # collect the connections' counts too.
         for connection in filter(None, (peer.connection for peer in self.peers.values())):
             self._unawaited_replies += connection.late_replies
             connection.late_replies = 0
@@ -410,27 +466,32 @@ class CoordinatorServer(SlowPath):
     def _slow_s(self) -> dict[str, float]:
         """Return for how long this coordinator has avoided each slow node, by name."""
         now = runtime.monotonic()
-        pairs = [pair for one in self._hedgings for pair in one.lateness.slow_s(now).items()]
-        up = [pair for pair in sorted(pairs) if pair[0] not in self.detector.suspected]
-        return {self._name(node): round(slow_s, 1) for node, slow_s in up}
+        pairs = [
+            pair for hedging in self._hedgings for pair in hedging.lateness.slow_s(now).items()
+        ]
+        unsuspected = [pair for pair in sorted(pairs) if pair[0] not in self.detector.suspected]
+        return {self._name(node): round(slow_s, 1) for node, slow_s in unsuspected}
 
     def metrics(self) -> dict[str, Rows]:
-        machine = self.coordinator
+        coordinator = self.coordinator
         return {
             **super().metrics(),
             **self.answers.metrics(self._fast_path),
             "dynamo_fast_path_operations_total": [
                 [*row] for row in fast_path_keys(self._fast_path).items()
             ],
-            **dict(pair for one in self.add_ons for pair in one.metrics().items()),
+            **dict(pair for add_on in self.add_ons for pair in add_on.metrics().items()),
             "dynamo_watched_keys": [[self.watches.machine.count]],
-            "dynamo_read_repairs_total": [[machine.repaired]],
-            "dynamo_speculative_mints_total": [[sum(one.hedged_writes for one in self._hedgings)]],
+            "dynamo_read_repairs_total": [[coordinator.repaired]],
+            "dynamo_speculative_mints_total": [
+                [sum(hedging.hedged_writes for hedging in self._hedgings)]
+            ],
         }
 
     def _check_level(self) -> None:
-        for service in self.add_ons:
-            service.on_levels(self._features.nodes_support)
+        """Switch each feature on or off, according to whether the members' releases support it."""
+        for add_on in self.add_ons:
+            add_on.on_levels(self._features.nodes_support)
         features, exact = self._features, self.exact_requests
         levels = (
             features.nodes_support(Level.QUORUM_READS),
@@ -449,6 +510,7 @@ class CoordinatorServer(SlowPath):
             self.coordinator.on_levels(has_reports, has_digests)
 
     def _rank_nodes(self) -> None:
+        """Rank the nodes by their nearness to this coordinator, which decides where gets read."""
         self._must_rank = False
         if self.record is not None:
             host, zone = self.record.host, self.record.zone
@@ -464,6 +526,7 @@ class CoordinatorServer(SlowPath):
                     self._fast_path.update_distance(node)
 
     def _reset_fast_path(self) -> None:
+        """Move the C code's requests to Python, and make C reload its routes before the next."""
         if self._fast_path is not None:
             self._fast_path.forget()
 
@@ -474,8 +537,10 @@ class CoordinatorServer(SlowPath):
 
 
 def _answer(connection: Any, call: int, message: Any) -> Refused | None:
+    """Send `message` as the reply to a client's call, in a form that its release can decode."""
     is_partial = isinstance(message, GetDone) and not isinstance(message.degraded, bool)
-    if is_partial and not connection.supports_rows:  # a client of release 0.5 or earlier
+    # Clients of release 0.5 or earlier expect one `degraded` flag for all keys, not one for each.
+    if is_partial and not connection.supports_rows:
         message = replace(message, degraded=True)
     if isinstance(message, Traced) and message.kind == PutDone.KIND:
         message = replace(message, fields=_known_put_fields(connection, message.fields))
@@ -486,12 +551,13 @@ def _answer(connection: Any, call: int, message: Any) -> Refused | None:
 
 
 class _OldRayClient:
-    """Stands for all clients before release 0.8 whose puts arrive through Ray calls."""
+    """The shared identity of all clients before release 0.8 whose puts arrive as Ray calls."""
 
     finishes_puts = False
 
 
 def _finishes_puts(client: Hashable) -> bool:
+    """Return whether `client` replaces the older values that survive a put with a second put."""
     return getattr(client, "finishes_puts", True)
 
 
@@ -519,12 +585,13 @@ async def open_coordinator(
     server = CoordinatorServer(config, secrets, me, view)
     server.activity.start()
     identity = Identity(config.cluster_id, me, incarnation)
-    # Connect before listening: an unconnected node looks failed, so a retried put that this node
-    # has already minted would be minted a second time elsewhere.
+    # Connect to the nodes before accepting clients. A node without a connection looks failed, so a
+    # retried put which that node has already minted would be minted again at another node.
     await server.wait_for_nodes(config.settings.times.suspect_s)
     try:
         host, port = await listen(server, host, port, ports, identity)
-    except Exception:  # or each attempt would leave its connections to the nodes open
+    except Exception:
+        # Close the server, or each failed start would leave its connections to the nodes open.
         await server.close()
         raise
     record = MemberRecord(incarnation, FIRST_REVISION, me, COORDINATOR_ROLE, name, host, port)

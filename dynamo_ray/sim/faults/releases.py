@@ -267,13 +267,13 @@ def _restrict_to_0_8(patches: Patches, is_old: Callable[[], bool]) -> None:
     # Coordinators ignore conditions, and count a stand-in as an owner, so no put is `degraded`.
     instead(NodeConditions, "on_reported", lambda *_: False)
     instead(NodeConditions, "on_tick", lambda *_: None)
-    instead(Put, "_has_owners", lambda *_: True)
+    instead(Put, "_has_strict_quorum", lambda *_: True)
     instead(Put, "_send_needed", lambda _: [])
 
     @patches.wrap(Put, "_stand_in_for")
     def stand_in_for(original: Any, self: Put, owner: bytes) -> Any:
         if is_old():  # it asks the next stand-in, even if one had no room
-            self._full = ()
+            self._full_stand_ins = ()
         return original(self, owner)
 
     drained = vars(Ring)["drained"].func  # such a node is a stand-in

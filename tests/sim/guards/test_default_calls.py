@@ -66,13 +66,13 @@ BUGS = {
     "a quick stand-in degrades a put": (
         "owners_answer",
         Put._answer_if_decided,
-        "if not self._has_owners(self._acks) and",
+        "if not self._has_strict_quorum(self._acks) and",
         "if False and",
     ),
     "full hints fail a put": (
         "writes_accepted",
         Put.on_refused,
-        "self._full += (node,)",
+        "self._full_stand_ins += (node,)",
         "return self._end(Code.UNKNOWN, 1)",
     ),
     "large batches leave survivors": (
