@@ -1,6 +1,8 @@
-"""Whether a cluster runs, as one named state, and what each command does in that state.
+"""Decides which state a cluster is in, and what `start`, `stop` and `delete` do in that state.
 
-cluster/finding/signs.py gathers the signs, and docs/reference/cli.md explains the states.
+A command first gathers `Signs`, such as saved profiles, file locks and Ray's actors
+(cluster/finding/signs.py). `state_of` reduces them to one `State`, which is normally RUNNING or
+STOPPED. `TABLE` then says what the command does. docs/reference/cli.md explains the states.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ from dynamo_ray.core.values import value
 
 
 class State(Enum):
-    """The state of a cluster. Each value completes a sentence that begins with its name."""
+    """The state of a cluster. Each value completes a sentence such as "cluster 'carts' …"."""
 
     ABSENT = "is not known here"
     FOUNDING = "is stopped, because its first start was interrupted"
@@ -27,7 +29,11 @@ class State(Enum):
 
 
 class Record(Enum):
-    """The last note that this machine has made about a cluster."""
+    """What this machine's files last recorded about a cluster.
+
+    A running cluster has a profile, which holds its addresses and token. A cluster of which only
+    the data directory is known counts as STOPPED.
+    """
 
     NONE = "none"
     STARTING = "a start that has neither finished nor been undone"
@@ -36,7 +42,16 @@ class Record(Enum):
 
 
 class InRay(Enum):
-    """The condition of a cluster's actors and roster in the user's own Ray."""
+    """What the user's own Ray cluster shows of a cluster's actors and its roster of members.
+
+    NO_RAY   No Ray cluster is recorded or listening, or Ray was not asked.
+    SILENT   Ray accepts connections, but does not answer.
+    NOTHING  Ray answers, and has nothing of the cluster.
+    REMAINS  Ray has only leftovers: a roster without actors, members that have stopped, or the
+             members of a `start` command that died.
+    WAITING  Ray has members that should be serving, but none of them answers.
+    SERVING  At least one member answers.
+    """
 
     NO_RAY = "none is on record or listens, or it was not asked"
     SILENT = "it listens, but gives no answer"
@@ -51,13 +66,17 @@ class Signs:
     """The observations from which a cluster's state follows."""
 
     record: Record = Record.NONE
-    is_founded: bool = True  # its first start has brought its nodes up
-    command: State | None = None  # STARTING or STOPPING, while another process holds its lock
+    is_founded: bool = True  # The cluster's first start got as far as bringing its nodes up.
+    # STARTING or STOPPING while another process holds the cluster's lock to do that, or else None.
+    command: State | None = None
+    # Another machine that shares the cluster's folder holds the lease on it.
     has_lease_elsewhere: bool = False
-    is_held: bool = False  # a process has locked a node's directory
-    answers: bool = False  # a member does, at a saved address
-    may_listen: bool = False  # a saved address is open, or is another machine's
-    has_launched_ray: bool = False  # `start` has launched a Ray for it
+    is_held: bool = False  # Some process holds the lock on a node's directory.
+    answers: bool = False  # A member answers at one of the cluster's saved addresses.
+    # A saved address accepts connections, or is on another machine, where a closed port would not
+    # prove that the cluster has stopped.
+    may_listen: bool = False
+    has_launched_ray: bool = False  # `start` launched a Ray instance of its own for this cluster.
     is_launched_ray_alive: bool = False
     in_ray: InRay = InRay.NO_RAY
 
@@ -66,7 +85,9 @@ def state_of(signs: Signs) -> State:
     """Return the state that `signs` show. The first rule that applies decides."""
     in_ray, is_started = signs.in_ray, signs.record is Record.RUNNING
     may_run = signs.is_held or signs.may_listen or signs.is_launched_ray_alive
-    if signs.command is not None and not (is_started and may_run):  # a spreading takes hours
+    # Another process's start or stop normally decides the state, but not while the started cluster
+    # may still be running. A start that spreads it to more machines can hold the lock for hours.
+    if signs.command is not None and not (is_started and may_run):
         return signs.command
     if in_ray is InRay.REMAINS:
         return State.ABANDONED
@@ -75,7 +96,8 @@ def state_of(signs: Signs) -> State:
     if signs.has_lease_elsewhere:
         return State.ELSEWHERE
     if signs.is_launched_ray_alive and signs.record is Record.STARTING:
-        return State.ABANDONED  # nobody has its token yet
+        # The start was interrupted before it saved the token, so no client can use the cluster.
+        return State.ABANDONED
     if signs.is_held:
         has_lost_ray = signs.has_launched_ray and not signs.is_launched_ray_alive
         return State.UNKNOWN if has_lost_ray else State.RUNNING
@@ -92,18 +114,18 @@ def state_of(signs: Signs) -> State:
 
 
 class Act(Enum):
-    """The behaviour of a command in one state. Each value says what it does."""
+    """What a command does when it finds the cluster in a certain state."""
 
-    RUNS = "its work"
-    CLEARS = "its work, after it has ended the remains"
-    JOINS = "what `exist_ok` asks for; without that, it refuses"
-    WAITS = "its work once the other command is over, with `exist_ok`; without that, it refuses"
-    NOTHING = "nothing, with success"
-    REFUSES = "nothing, with an error"
+    RUNS = "The command runs normally."
+    CLEARS = "The command first stops the processes that an earlier run left behind, and then runs."
+    JOINS = "With `exist_ok`, the command uses the running cluster. Otherwise it fails."
+    WAITS = "With `exist_ok`, the command runs after the other command ends. Otherwise it fails."
+    NOTHING = "The command does nothing, and succeeds."
+    REFUSES = "The command does nothing, and fails with an error."
 
 
 class Row(NamedTuple):
-    """The behaviour of the commands in one state, and the `advice` of their refusals."""
+    """What each command does in one state, and the `advice` in the error of one that refuses."""
 
     start: Act
     stop: Act
@@ -116,7 +138,8 @@ _START = "restart it with `dynamo-ray start {name}`"
 _STOP = "stop it: `dynamo-ray stop {name}`"
 _WAIT = "wait for it to finish, as `dynamo-ray clusters` shows"
 
-# A start in an unknown state is safe, because Ray's names and the nodes' locks admit only one run.
+# `start` may run even in the state UNKNOWN. If the cluster is running after all, Ray's unique actor
+# names and the locks on the nodes' directories prevent a second copy from starting.
 TABLE = {
     State.ABSENT: Row(_RUNS, _REFUSES, _REFUSES, "create it with `dynamo-ray start {name}`"),
     State.FOUNDING: Row(_RUNS, Act.NOTHING, _RUNS, _START),
@@ -134,6 +157,7 @@ TABLE = {
 
 
 def advice(name: str, state: State) -> str:
+    """Return what the user should do next if a command cannot run in `state`."""
     return TABLE[state].advice.format(name=name)
 
 

@@ -54,7 +54,7 @@ def isolated(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 def short_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the connect timeout, for a test in which no attempt has to succeed."""
     monkeypatch.setattr(connecting.sessions, "CONNECT_S", SOON_S)
-    monkeypatch.setattr(connecting.sessions, "CROWD_S", SOON_S)
+    monkeypatch.setattr(connecting.sessions, "BUSY_CONNECT_S", SOON_S)
 
 
 @pytest.fixture
@@ -476,7 +476,7 @@ def test_new_addresses_in_the_profile_are_tried_before_ray_is_asked(monkeypatch)
     monkeypatch.setattr(
         connecting.locations, "moved_locations", lambda arguments: asked.append(arguments) or ()
     )
-    finder = connecting.sessions._Finder(connecting.ConnectArguments("carts"), token)
+    finder = connecting.sessions._ClusterLookup(connecting.ConnectArguments("carts"), token)
     for port, queries in [(1, 1), (2, 1), (2, 2)]:
         save_profile(Profile("carts", "", [f"127.0.0.1:{port}"], token))
         assert (asyncio.run(finder()), len(asked)) == ([("127.0.0.1", port)], queries)
@@ -562,7 +562,7 @@ def test_wrong_certificate_authority_is_explained(
 
 def test_address_lookup_ignores_other_cluster_with_same_name() -> None:
     ours, theirs = client_token(SECRET), client_token(b"x" * 32)
-    finder = connecting.sessions._Finder(connecting.ConnectArguments("carts"), ours)
+    finder = connecting.sessions._ClusterLookup(connecting.ConnectArguments("carts"), ours)
     for token, expected in ((theirs, []), (ours, [("127.0.0.1", 7400)])):
         save_profile(Profile("carts", "", ["127.0.0.1:7400"], token))
         assert asyncio.run(finder()) == expected
@@ -572,7 +572,7 @@ def test_address_lookup_ignores_other_cluster_with_same_name() -> None:
 def test_address_lookup_uses_ray_if_there_is_no_profile(
     cluster: Threaded, token: str, ray_elsewhere: RayElsewhere
 ) -> None:
-    finder = connecting.sessions._Finder(connecting.ConnectArguments("carts"), token)
+    finder = connecting.sessions._ClusterLookup(connecting.ConnectArguments("carts"), token)
     ray_elsewhere.known = cluster.cluster
     assert asyncio.run(finder()) == cluster.cluster.addresses
     assert asyncio.run(finder()) == cluster.cluster.addresses, "expected the cached addresses"

@@ -1,4 +1,12 @@
-"""Opens a session at the first location that answers, and finds the cluster again later."""
+"""Opens a client's session with a cluster, and looks the cluster up again if it moves.
+
+A *location* is a list of addresses at which the cluster may be, with a token (locations.py). It
+comes from the user's arguments, from a saved profile, or from a query to Ray. `connect_first` tries
+the locations in turn, and normally the first one answers.
+
+A session that was opened by name keeps a `_ClusterLookup`, with which it finds new addresses after
+the cluster has restarted, and a new token after the secret has been rotated.
+"""
 
 from __future__ import annotations
 
@@ -48,8 +56,11 @@ from dynamo_ray.wire.options import Options
 if TYPE_CHECKING:
     from dynamo_ray.server.coordinator.embedded import EmbeddedChannel
 
+# A connected client asks Ray for its cluster's addresses at most once in this many seconds.
 RAY_REQUERY_S = 15.0
-CROWD_S = 60.0  # for connecting to a cluster that accepts connections, without a `timeout_s`
+# How long to keep trying a cluster that accepts connections but is too busy to let the client in.
+# It applies only if the user has given no `timeout_s`.
+BUSY_CONNECT_S = 60.0
 NO_ADDRESS = "found no address for cluster {!r}; check that it is running"
 OPTIONS = Options(interval_s=0.5, missed_pings=10)
 
@@ -60,20 +71,27 @@ async def connect_first(
     known: Location | None = None,
     ends_if_hung: bool = False,
 ) -> tuple[Session, Location]:
-    """Try each place where the cluster may be; return (session, addresses and token used).
+    """Open a session at the first location that answers, and return it with that location.
 
-    With `ends_if_hung`, a place that accepts connections but does not answer is the last one.
+    With `members_only`, the session learns the membership but connects to no coordinator. `known`
+    is a location to try before all others. With `ends_if_hung`, the search ends with an error at a
+    location that accepts connections but does not answer.
+
+    If no location answers, the last error is raised, with advice on its likely cause.
     """
     if arguments.redirected:
         location = next(locations_of(arguments))
-        nameless = ConnectArguments(token=location.token)  # so that the session makes no lookup
+        # A test has redirected this client to its own cluster. Omit the name, so that the session
+        # never looks up a real cluster.
+        nameless = ConnectArguments(token=location.token)
         return await _session(nameless, location, members_only), location
     if arguments.transport == "ray" and parents_ray():
         raise BadRequestError(
             "transport='ray' does not work in a process that was forked after connecting to Ray;"
             " omit transport, or start the process with multiprocessing's 'spawn' method"
         )
-    if arguments.transport == "ray" and green.has_green_locks():  # Ray's threads would share them
+    # Ray's native threads would have to share eventlet's locks, which work only within one thread.
+    if arguments.transport == "ray" and green.has_green_locks():
         raise BadRequestError(
             "transport='ray' does not work once eventlet has patched threads; omit transport"
         )
@@ -83,18 +101,19 @@ async def connect_first(
         addresses = [*filter(None, arguments.address.split(","))]
         locations = iter([Location(addresses, arguments.token or "")])
         locations = chain(locations, moved_locations(arguments))
-    if (given := arguments.given_token) is not None:
-        locations = (replace(one, token=given) for one in locations)
+    if (given_token := arguments.given_token) is not None:
+        locations = (replace(location, token=given_token) for location in locations)
     if known is not None:
         locations = chain([known], locations)
     problem: DynamoError = ClusterNotFoundError(NO_ADDRESS.format(arguments.name))
-    is_taken = False  # whether the name has led to another cluster than the wanted one
+    # This becomes True if the name now belongs to another cluster than the one the client wants.
+    is_name_reused = False
     while (found := await in_daemon_thread(lambda: next(locations, None))) is not None:
         if known is not None and found is not known and found.token == known.token:
             if {*found.addresses} <= {*known.addresses}:
-                continue  # these addresses have just been tried
-        if arguments.origin and _are_different(found.cluster_id, arguments.origin[1]):
-            is_taken = True
+                continue  # These addresses were already tried, as part of `known`.
+        if arguments.origin and _are_different_clusters(found.cluster_id, arguments.origin[1]):
+            is_name_reused = True
             continue
         try:
             return await _with_current_token(arguments, found, members_only)
@@ -102,90 +121,105 @@ async def connect_first(
             if ends_if_hung and isinstance(error, ClusterBusyError):
                 raise
             problem = error
+    # No location has answered. The rest of this function chooses the most helpful error.
     refusal = problem.__cause__
     is_tls_error = isinstance(refusal, RefusedError) and refusal.code is RefusalCode.CERTIFICATE
-    if arguments.name and given and getattr(refusal, "code", None) is RefusalCode.WRONG_TOKEN:
-        raise wrong_token(arguments.name, given) from problem
-    if isinstance(problem, ClusterBusyError) or AT_LIMIT in str(problem):  # so the cluster runs
+    if arguments.name and given_token and getattr(refusal, "code", None) is RefusalCode.WRONG_TOKEN:
+        raise wrong_token(arguments.name, given_token) from problem
+    # A cluster that is busy, or that refuses connections at its limit on open files, is evidently
+    # running. So these errors get none of the advice below.
+    if isinstance(problem, ClusterBusyError) or AT_LIMIT in str(problem):
         raise problem
     if (origin := arguments.origin) and not is_tls_error:
         saved = next(load_all(origin[0]), None)
-        if is_taken or (saved and _are_different(saved.cluster_id, origin[1])):
+        if is_name_reused or (saved and _are_different_clusters(saved.cluster_id, origin[1])):
             raise other_cluster(origin[0]) from problem
-    is_refused = given and isinstance(problem, AuthenticationError)
-    if arguments.name and not is_refused and not is_tls_error:
+    is_token_refused = given_token and isinstance(problem, AuthenticationError)
+    if arguments.name and not is_token_refused and not is_tls_error:
         if host := await in_daemon_thread(partial(other_machine, arguments.name)):
-            what = parts_of(problem)[0]
-            raise type(problem)(f"{what}; {runs_on(arguments.name, host)}") from problem
-    if arguments.name and not is_refused and is_kept(arguments.name) and not is_tls_error:
-        what = parts_of(problem)[0]
+            what_happened = parts_of(problem)[0]
+            raise type(problem)(f"{what_happened}; {runs_on(arguments.name, host)}") from problem
+    if arguments.name and not is_token_refused and is_kept(arguments.name) and not is_tls_error:
+        what_happened = parts_of(problem)[0]
         raise type(problem)(
-            f"{what}; if cluster {arguments.name!r} is stopped, `dynamo-ray start {arguments.name}`"
-            " serves its data again"
+            f"{what_happened}; if cluster {arguments.name!r} is stopped,"
+            f" `dynamo-ray start {arguments.name}` serves its data again"
         ) from problem
     raise problem
 
 
-def _are_different(one_id: str, other_id: str) -> bool:
-    return "" != one_id != other_id != ""
+def _are_different_clusters(cluster_id: str, other_id: str) -> bool:
+    """Return whether both cluster ids are known (not empty), and differ."""
+    return "" != cluster_id != other_id != ""
 
 
 async def _with_current_token(
     arguments: ConnectArguments, location: Location, members_only: bool
 ) -> tuple[Session, Location]:
     """Open a session. If a token that was looked up earlier is out of date, look it up again."""
-    finder = _Finder(arguments, location.token)
+    lookup = _ClusterLookup(arguments, location.token)
     try:
         session = await _session(arguments, location, members_only)
     except AuthenticationError:
-        if not (arguments.origin and await finder.renew(b"")):
+        if not (arguments.origin and await lookup.renew(b"")):
             raise
     else:
         wanted_id = session.wanted_token_id
         try:
-            if not (session.renew and wanted_id and await finder.renew(wanted_id)):
+            if not (session.renew and wanted_id and await lookup.renew(wanted_id)):
                 return session, location
         except BaseException:
             session.close()
             raise
         session.close()
-    location = replace(location, token=finder.token)
+    location = replace(location, token=lookup.token)
     return await _session(arguments, location, members_only), location
 
 
 async def _session(arguments: ConnectArguments, location: Location, members_only: bool) -> Session:
-    seeds = [parse_address(one) for one in location.addresses]
+    """Open a session at `location`, with the transport and coordination of `arguments`."""
+    seeds = [parse_address(address) for address in location.addresses]
     if not seeds:
         raise ClusterNotFoundError(NO_ADDRESS.format(arguments.name))
     name = arguments.name or ""
-    finder = _Finder(arguments, location.token)
-    channels: dict[str, Channel] | None = None  # None means TCP
-    opens: OpenChannel | None = None
+    lookup = _ClusterLookup(arguments, location.token)
+    channels: dict[str, Channel] | None = None  # Without channels, the session uses TCP.
+    open_channel: OpenChannel | None = None
     if (arguments.coordination, arguments.transport) != ("server", "wire"):
         Choice(name, token=arguments.given_token).check_full_access(location.details["secrets"])
     if arguments.transport == "ray":
         from dynamo_ray.actors.calls.ray_channels import ray_channel, ray_channels
 
         channels = ray_channels(name, location.cluster_id, own_name)
-        opens = partial(ray_channel, name, cluster_id=location.cluster_id, own_name=own_name)
+        open_channel = partial(ray_channel, name, cluster_id=location.cluster_id, own_name=own_name)
     elif arguments.coordination == "client":
         from dynamo_ray.server.coordinator.embedded_restarts import EmbeddedCoordinator
 
         channels = {
-            "here": EmbeddedCoordinator(await _embedded(location), finder.embedded, finder.secrets)
+            "here": EmbeddedCoordinator(await _embedded(location), lookup.embedded, lookup.secrets)
         }
     session = Session(
-        seeds, credentials_of(location.token), channels, OPTIONS, opens, finder if name else None
+        seeds,
+        credentials_of(location.token),
+        channels,
+        OPTIONS,
+        open_channel,
+        lookup if name else None,
     )
-    # Connecting to an unreachable cluster must not take longer than the caller's request timeout.
-    given_s = dict(arguments.defaults).get("timeout_s")
-    timeout_s, least_s = given_s or CONNECT_S, max(MIN_CONNECT_S, given_s or CROWD_S)
-    # An operator wants to hear of a hung cluster soon, and a cached address has a successor.
-    is_patient = not members_only and location.patience_s >= CONNECT_S
+    # Connecting has two time limits. `unreachable_s` applies while nothing answers, and must not
+    # exceed the caller's request timeout. `busy_s` applies once the cluster shows signs of life.
+    user_timeout_s = dict(arguments.defaults).get("timeout_s")
+    timeout_s, busy_s = (
+        user_timeout_s or CONNECT_S,
+        max(MIN_CONNECT_S, user_timeout_s or BUSY_CONNECT_S),
+    )
+    # Two cases do not get the longer limit. An operator's command (`members_only`) should report a
+    # hung cluster quickly. And if a cached address hangs, the next location should be tried soon.
+    waits_if_busy = not members_only and location.patience_s >= CONNECT_S
     session.name = own_name()
-    absent_s = min(CONNECT_S, timeout_s, location.patience_s)
-    await session.open(absent_s, members_only, least_s if is_patient else None)
-    finder.cluster_id = session.cluster_id
+    unreachable_s = min(CONNECT_S, timeout_s, location.patience_s)
+    await session.open(unreachable_s, members_only, busy_s if waits_if_busy else None)
+    lookup.cluster_id = session.cluster_id
     if arguments.expected_name and not _has_name(session, arguments.expected_name):
         session.close()
         raise BadRequestError(
@@ -193,81 +227,106 @@ async def _session(arguments: ConnectArguments, location: Location, members_only
             f" {arguments.expected_name!r}; give either its name or its address"
         )
     if arguments.given_token is None:
-        session.renew = finder.renew
+        session.renew = lookup.renew
     return session
 
 
 def _has_name(session: Session, name: str) -> bool:
-    is_profile = any(one.cluster_id == session.cluster_id for one in load_all(name))
+    """Return whether `name` is the connected cluster's own name, or that of a profile for it."""
+    is_profile = any(profile.cluster_id == session.cluster_id for profile in load_all(name))
     return is_profile or session.config.name == name
 
 
 async def _embedded(location: Location) -> EmbeddedChannel:
+    """Start a coordinator inside this process, for client-driven coordination."""
     from dynamo_ray.server.coordinator.embedded import embedded_channel
 
     config, view = config_from(location.details["charter"]), view_from(location.details["view"])
     return await embedded_channel(config, location.details["secrets"], view)
 
 
-class _Finder:
-    """Looks up a connected client's cluster again, ignoring other clusters of the same name."""
+class _ClusterLookup:
+    """Looks up the current addresses, token and secrets of a connected client's cluster.
+
+    Other clusters with the same name are ignored. `cluster_id` identifies the right cluster, and
+    `token` is the token that the client currently uses.
+    """
 
     def __init__(self, arguments: ConnectArguments, token: str) -> None:
         name, self.cluster_id = arguments.origin or (arguments.name, "")
         self._arguments = replace(arguments, name=name)
         self.token = token
-        self._tried = {token}
+        self._tried_tokens = {token}
         self._next_query_at = 0.0
-        self._from_ray: list[Location] = []  # its last answer
-        self._saved: list[Location] | None = None  # what the files said at the last lookup
+        self._ray_locations: list[Location] = []  # The location from Ray's latest answer, if any.
+        # The locations that were in the saved profiles at the previous lookup, or None before it.
+        self._saved_locations: list[Location] | None = None
 
     async def __call__(self) -> list[tuple[str, int]]:
-        before, saved = self._saved, await self._find(by_ray=False)
-        self._saved = saved
-        # Ray takes seconds to answer, so newly saved addresses do not wait for it.
+        """Return the addresses at which the cluster may be now."""
+        before, saved = self._saved_locations, await self._find(by_ray=False)
+        self._saved_locations = saved
+        # Ray takes seconds to answer. So if the saved addresses have changed since the last lookup,
+        # return them at once, without asking Ray.
         is_new = saved and before is not None and saved != before
         locations = saved if is_new else await self._find()
-        return [parse_address(one) for found in locations for one in found.addresses]
+        return [parse_address(address) for location in locations for address in location.addresses]
 
     async def embedded(self) -> EmbeddedChannel | None:
+        """Start a new in-process coordinator from Ray's details of the cluster, if Ray has any."""
         found = [location for location in await self._find() if location.details]
         return await _embedded(found[0]) if found else None
 
     async def secrets(self) -> list[bytes]:
-        return next((one.details["secrets"] for one in await self._find() if one.details), [])
+        """Return the cluster's current secrets as Ray reports them, or [] if it does not."""
+        return next(
+            (location.details["secrets"] for location in await self._find() if location.details), []
+        )
 
     async def renew(self, wanted_id: bytes) -> Credentials | None:
-        """Switch to the token with this id, or with b"" to any that may be newer, if found."""
+        """Look up a newer token, switch to it, and return its credentials, or None if not found.
 
-        def fits(one: Location) -> bool:
+        `wanted_id` is the id of the token that the cluster asks for. If it is b"", any token of
+        this cluster that may be newer is accepted.
+        """
+
+        def is_wanted(candidate: Location) -> bool:
             if wanted_id:
-                return token_id(one.token) == wanted_id
-            is_new = one.token != self.token if one.details else one.token not in self._tried
-            return is_new and self._is_ours(one)
+                return token_id(candidate.token) == wanted_id
+            is_new = (
+                candidate.token != self.token
+                if candidate.details
+                else candidate.token not in self._tried_tokens
+            )
+            return is_new and self._is_ours(candidate)
 
         def find() -> Location | None:
-            # Saved tokens cannot be told from outdated ones without an id, so Ray then goes first.
+            # Without an id, a current saved token cannot be told from an outdated one. In that case
+            # finish the whole lookup first, so that Ray's answer is tried before the saved tokens.
             found = self._locations() if wanted_id else iter([*self._locations()])
-            return next(filter(fits, chain(self._from_ray, found)), None)
+            return next(filter(is_wanted, chain(self._ray_locations, found)), None)
 
         if (location := await in_daemon_thread(find)) is None:
             return None
         self.token = location.token
-        self._tried.add(self.token)
+        self._tried_tokens.add(self.token)
         return credentials_of(self.token)
 
     async def _find(self, by_ray: bool = True) -> list[Location]:
         return await in_daemon_thread(lambda: [*filter(self._is_ours, self._locations(by_ray))])
 
     def _is_ours(self, location: Location) -> bool:
+        """Return whether `location` has this client's token, or its cluster's (non-empty) id."""
         return location.token == self.token or "" != location.cluster_id == self.cluster_id
 
     def _locations(self, by_ray: bool = True) -> Iterator[Location]:
-        by_ray &= time.monotonic() >= self._next_query_at  # rate limit: a query starts a process
+        # Queries to Ray are rate-limited, because each one starts a process.
+        by_ray &= time.monotonic() >= self._next_query_at
         if by_ray:
-            self._next_query_at, self._from_ray = time.monotonic() + RAY_REQUERY_S, []
-        with suppress(ClusterNotFoundError, AuthenticationError):  # no more candidates
+            self._next_query_at, self._ray_locations = time.monotonic() + RAY_REQUERY_S, []
+        # These errors only mean that there are no further locations to try.
+        with suppress(ClusterNotFoundError, AuthenticationError):
             for location in locations_of(self._arguments, by_ray=by_ray):
                 if location.details:
-                    self._from_ray = [location]
+                    self._ray_locations = [location]
                 yield location

@@ -61,7 +61,9 @@ class FileWatch:
     def status(self) -> dict[str, Any]:
         loss, now_s, failing = self._check(), runtime.monotonic(), dict[str, str]()
         for prefix, log in self._logs().items():
-            if not log.store.loss:  # which is the cause of all its failures
+            # If a log has lost its files, all its writes fail for that reason. The status shows
+            # the loss under "lost_files", so those failures are not listed as well.
+            if not log.store.loss:
                 failing |= {prefix + kind: why for kind, why in log.failing.errors(now_s).items()}
         return {"lost_files": loss, "failing_writes": failing}
 
