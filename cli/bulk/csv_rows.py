@@ -172,6 +172,14 @@ class RowReader:
 
 
 class CsvSource(TextSource):
+    """A delimited file as input for `load`. It yields an item or a refusal for each row.
+
+    header              the column names, once the file's first row has been read
+    _dialect            the delimiter that the user gave or the file declares, or else None
+    _default_delimiter  the usual delimiter for this kind of file
+    _converter          turns the cells of a row into a key and a value
+    """
+
     def __init__(
         self,
         text: TextReader,

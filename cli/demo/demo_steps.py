@@ -99,6 +99,16 @@ class Narrator:
 
 
 class DemoScript:
+    """Runs the demo against a cluster: it loads a folder, kills a node, and checks the data.
+
+    measures    the counts and timings that `play` returns
+    _narrator   tells the user about each step
+    _sums       the SHA-256 of each value that was written, by key, to verify later reads
+    _skipped    files that could not be loaded, to be named to the user
+    _killed_at  the monotonic time at which the node was killed
+    _set_key    the key of the shared set that the demo writes and reads back
+    """
+
     def __init__(
         self, addresses: list[str], token: str, folder: Path, seed: int, narrator: Narrator
     ) -> None:

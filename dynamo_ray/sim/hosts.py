@@ -230,6 +230,18 @@ class NodeObserver(Protocol):
 
 
 class NodeHost(Host):
+    """A simulated storage node across its restarts. Each run is a real `NodeServer`.
+
+    member      the node's entry in the ring
+    computer    the simulated machine that has the node's disk
+    is_founder  whether the node is one of those with which the cluster was created
+    seed_view   the membership view with which the node starts
+    witness     observes what the node logs and loses, for the checkers
+
+    The flags record which faults the node has suffered, so that the checkers know which losses of
+    data and which failed starts to excuse.
+    """
+
     server: NodeServer | None
 
     def __init__(self, cluster: Hosts, member: Member, is_founder: bool) -> None:

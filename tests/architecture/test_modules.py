@@ -76,6 +76,7 @@ CLOUDPICKLE_CODEC = {"dynamo_ray/codecs/__init__.py", "dynamo_ray/codecs/picklin
 UNPICKLING_CALLS = {"eval", "exec", "yaml.load", "yaml.unsafe_load", "yaml.full_load"}
 EMPTY_WORDS = {"util", "helper", "manager"}
 EMPTY_FILE_NAMES = {"data", "info", "process", "misc", "common", *EMPTY_WORDS}
+LARGE_CLASS_LINES = 200
 
 
 _STANDARD = sys.stdlib_module_names
@@ -215,6 +216,13 @@ def module_has_docstring(module: Module) -> Complaints:
         yield 1, "a module opens with a docstring that says what it is for"
 
 
+def large_class_has_docstring(module: Module) -> Complaints:
+    for node in module.nodes(ast.ClassDef) if module.is_product else ():
+        lines = (node.end_lineno or node.lineno) - node.lineno + 1
+        if lines > LARGE_CLASS_LINES and not ast.get_docstring(node):
+            yield node.lineno, f"say what {node.name} represents, and what its main fields mean"
+
+
 def names_are_specific(module: Module) -> Complaints:
     word = Path(module.path).stem.strip("_")
     if word in EMPTY_FILE_NAMES or word.removesuffix("s") in EMPTY_FILE_NAMES:
@@ -256,6 +264,7 @@ RULES: list[Rule] = [
     nothing_is_unpickled,
     errors_are_not_swallowed,
     module_has_docstring,
+    large_class_has_docstring,
     names_are_specific,
     no_todo_comment_is_left,
     clients_work_at_exit,
@@ -353,6 +362,8 @@ BREAKS = [
     (errors_are_not_swallowed, "tests/test_x.py", "try:\n    f()\nexcept:\n    raise"),
     (errors_are_not_swallowed, CLI, "try:\n    f()\nexcept (Exception, OSError):\n    pass"),
     (errors_are_not_swallowed, CLI, "with contextlib.suppress(BaseException):\n    f()"),
+    (large_class_has_docstring, CORE, "class Ring:\n" + "    n = 1\n" * 200),
+    (large_class_has_docstring, CLI, "class Table:\n" + "    n = 1\n" * 200),
     (names_are_specific, "dynamo_ray/core/utils.py", ""),
     (names_are_specific, "cli/_helper.py", ""),
     (names_are_specific, CORE, "class RingManager: ..."),
@@ -375,6 +386,8 @@ KEEPS = [
     (nothing_is_unpickled, "dynamo_ray/profiles/files.py", "import yaml\nyaml.safe_load('1')"),
     (errors_are_not_swallowed, CLI, "try:\n    f()\nexcept OSError:\n    pass"),
     (errors_are_not_swallowed, CLI, "try:\n    f()\nexcept Exception as e:\n    report(e)"),
+    (large_class_has_docstring, CORE, "class Ring:\n" + "    n = 1\n" * 199),
+    (large_class_has_docstring, CORE, f"class Ring:\n    {DOC}" + "    n = 1\n" * 200),
     (names_are_specific, CORE, "class Database: ..."),
 ]
 

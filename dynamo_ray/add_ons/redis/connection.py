@@ -37,6 +37,16 @@ QUIET_S, LINGER_S = 0.2, 5.0
 
 
 class RedisConnection(asyncio.Protocol):
+    """One Redis client's TCP connection. It runs the client's commands and sends the replies.
+
+    session         executes commands, and holds the client's login, database and transaction
+    _pipeline       parses the input, and starts the commands in their order
+    _output         the replies that have not been written to the socket yet
+    _is_blocked     True while the socket's write buffer is full, so that no command may start
+    _is_leaving     True if the connection is to close once its commands are answered
+    _counted_bytes  the memory that is currently charged to this connection
+    """
+
     def __init__(self, server: RedisServer) -> None:
         self._server = server
         self._on_input = server.store.budgets.on_input

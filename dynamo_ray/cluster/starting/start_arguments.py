@@ -61,6 +61,14 @@ PORTS = f'a number from 1 to 65535, or "{OFF}"'
 
 @dataclass(frozen=True, slots=True)
 class StartArguments:
+    """The arguments of one call of `start` that describe the cluster.
+
+    Most fields have the name and meaning of an argument of `start`, and `settings` holds the
+    cluster's settings, such as N, R and W. None or an empty value means that the argument was not
+    given, so that a default or the value of an existing cluster applies. `plain` validates the
+    arguments.
+    """
+
     settings: dict[str, Any]
     nodes: int | None
     zones: Sequence[str]

@@ -163,6 +163,15 @@ class Recovery:
 
 
 class VoteRecovery:
+    """Rebuilds the Paxos state that one node has lost, by copying it from the other owners.
+
+    pace           limits how quickly pages of state are requested and logged
+    _acceptor      the node's acceptor, whose `without_votes` lists the partitions to recover
+    _recoveries    the recoveries in progress, by partition
+    _page_bytes    the size of the pages in which the state is copied
+    _accepts_loss  the partitions for which an operator has accepted the loss of data
+    """
+
     def __init__(self, me: bytes, acceptor: Acceptor, ring: Ring, page_bytes: int) -> None:
         self._me = me
         self._acceptor = acceptor

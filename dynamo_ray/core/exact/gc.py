@@ -44,6 +44,16 @@ BUSY_PERIOD_SHARE = 32  # it then collects in each partition once in this share 
 
 
 class GarbageCollector:
+    """Decides when one node collects the expired values, tombstones and promises of exact keys.
+
+    _ranks     for each owned partition, this node's position among its reachable owners. The owner
+               at position 0 collects first
+    _queues    the keys that are due, and wait to be passed to `_remover` in batches
+    _remover   removes a batch of keys, together with the other owners
+    _walking   the partition that is being indexed, and its remaining keys
+    _is_busy   whether clients have recently sent many operations, so that work is batched more
+    """
+
     def __init__(
         self, me: bytes, acceptor: Acceptor, remover: Remover, compactor: Compactor, ring: Ring
     ) -> None:

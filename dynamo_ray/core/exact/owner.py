@@ -72,6 +72,18 @@ class Repair(Protocol):
 
 
 class ExactOwner:
+    """The part of a storage node that serves exact (linearizable) keys.
+
+    It passes each message, tick and change of the ring to its components, and returns their
+    effects.
+
+    registers  the node's Paxos state of each key
+    acceptor   votes on proposals, and keeps its votes in `registers`
+    proposer   runs clients' operations as Paxos rounds
+    compactor  removes tombstones while another owner is down
+    repair     fetches the writes that this node has missed; None until a `Repairer` registers
+    """
+
     def __init__(
         self, me: bytes, settings: Settings, placement: Placement, maps: list[dict[bytes, bytes]]
     ) -> None:

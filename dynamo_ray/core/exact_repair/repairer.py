@@ -52,6 +52,16 @@ NO_VOTES = Refused(
 
 
 class Repairer:
+    """The state machine by which one node fetches the writes of exact keys that it has missed.
+
+    _missed      the writes that this node has been told that it missed
+    _reports     what this node still has to tell other owners about the writes that they missed
+    _schedule    the partitions that are due to be compared with another owner
+    _comparison  finds the keys in which this node differs from another owner
+    _learner     reads the current values of the keys that this node lacks
+    _runner      runs the steps of this work, within the rate limit
+    """
+
     def __init__(
         self, me: bytes, owner: ExactOwner, ring: Ring, settings: Settings, limiter: RateLimiter
     ) -> None:

@@ -58,6 +58,13 @@ class LogRow(NamedTuple):
 
 
 class Witness:
+    """An independent record of what one simulated node has logged, and what it must not lose.
+
+    `logged` and `synced` follow the node's log appends and fsyncs, and `kept` derives from them the
+    data that the durability setting promises to keep. After a restart, `on_start` compares the
+    recovered data with this record, and reports a violation if no fault explains a difference.
+    """
+
     def __init__(self, host: NodeHost) -> None:
         self._host = host
         self.logged: dict[bytes, bytes] = {}

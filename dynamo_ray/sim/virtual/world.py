@@ -80,6 +80,18 @@ class Arrival(ScheduledCall):
 
 
 class World:
+    """The scheduler and virtual clock of one simulation, which all its processes share.
+
+    seed       determines every random choice, and so the whole run
+    now        the virtual time, in seconds
+    digest     a checksum of the run so far, which shows whether two runs were identical
+    current    the process whose code is running, or None
+    processes  the simulated processes
+    problems   descriptions of the errors that the processes have reported
+    _ready     the callbacks that are due now, in their order
+    _timers    a heap of the callbacks that are due later
+    """
+
     def __init__(self, seed: int) -> None:
         self.seed = seed
         self.now = 0.0
