@@ -23,9 +23,9 @@ class CoordinatorActor(MemberActor):
     """A coordinator: one of a pool of stateless, detached Ray actors that route clients' requests.
 
     The actor runs a `CoordinatorServer` on a thread. For each request, that server finds the key's
-    N owners on the consistent-hashing ring (core/membership/ring.py), sends the request to them,
-    and answers once R or W have replied (core/coordination/). Heartbeats tell it which nodes to
-    avoid (core/membership/detector.py).
+    N owners on the consistent-hashing ring (core/membership/ring.py). It reads from them, or has
+    one create a version that the others then copy, and answers once R or W have replied
+    (core/coordination/). Heartbeats tell it which nodes to avoid (core/membership/detector.py).
 
     A coordinator stores no data, so any one can serve any key, and a client whose coordinator dies
     resends its request to another. pool.py decides how many there are. Clients normally use the

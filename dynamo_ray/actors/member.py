@@ -218,7 +218,8 @@ class MemberActor:
                 self._set_memory_limit(server, live.node_memory)
         if (new := live.config) is None or new.revision <= self.config.revision:
             return
-        # Such a difference is left from an interrupted change, which only its command may finish.
+        # Settings that need a restart are ignored. They are left from an interrupted change, which
+        # only its command may finish.
         if needing_restart(self.config.settings, new.settings):
             return
         self.config = replace(self.config, settings=new.settings, revision=new.revision)

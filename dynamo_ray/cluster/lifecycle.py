@@ -220,8 +220,8 @@ def start(
             if ray_options.get(option) is not None and not (was_in_ray or cluster._owns_ray):
                 _log.warning("%s has no effect on a running Ray; %s", option, RULES[option][1])
 
-        # Moving the data to other machines may take hours. It runs after the locks are released,
-        # so that other programs need not wait for them.
+        # Moving the data to other machines may take hours. So it runs after this function has
+        # released its locks. The command `start` still holds its own lock on the name.
         if plan.spreads:
             from dynamo_ray.cluster.changing import spreading  # loads Ray
 
@@ -240,8 +240,8 @@ def each_warning_once() -> Iterator[None]:
 
     def is_new(record: logging.LogRecord) -> bool:
         text = record.getMessage()
-        # Two warnings begin with machines in the plan, and with node names after the start.
-        # Only their endings show that they are repeats.
+        # SPILLING and UNKNOWN_ZONE are prefixed with machines when they are planned, and with node
+        # names after the start. So they are compared without the prefix.
         text = next(filter(text.endswith, (SPILLING, UNKNOWN_ZONE)), text)
         return record.levelno < logging.WARNING or first_by_text.setdefault(text, record) is record
 

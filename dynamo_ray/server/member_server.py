@@ -150,6 +150,7 @@ class MemberServer:
     # ---- hooks for subclasses
 
     def on_message(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
+        """Handle a request of the member's own role. See NodeServer and CoordinatorServer."""
         raise NotImplementedError
 
     def on_open(self, connection: Connection) -> None:

@@ -79,7 +79,7 @@ async def begun(cluster: Loopback, disk: SlowDisk) -> list[asyncio.Future[Any]]:
     puts = [asyncio.ensure_future(clients[0].put("0", b"v"))]
     await until(lambda: disk.inside)
     puts += [asyncio.ensure_future(clients[at].put(f"{at}", b"v")) for at in (1, 2, 3)]
-    await until(lambda: sum(len(record.keys) for record in node._appends) == 3)
+    await until(lambda: sum(len(record.keys) for record in node.log.waiting) == 3)
     return puts
 
 

@@ -5,7 +5,7 @@ All members are detached actors in one namespace, and are named `CLUSTER/ROLE/ME
 creates a new one.
 
 Ray never retries an actor call, but a call that was reported as failed may still run later. Every
-wait for Ray in this package has a timeout.
+wait for an actor's reply in this package has a timeout.
 """
 
 from dynamo_ray._compat.moved import keep_names

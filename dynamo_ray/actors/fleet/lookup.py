@@ -23,7 +23,7 @@ from dynamo_ray.errors import ClusterNotFoundError
 from dynamo_ray.profiles.lookup import SilentClusterError
 
 # For this long, the members of an interrupted `start` count as remains, which the next `start`
-# ends. After that, clients may have come to depend on them.
+# ends. After that, clients may have come to depend on them, unless there is no coordinator.
 RETRY_S = 300.0
 
 

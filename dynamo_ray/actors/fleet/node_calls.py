@@ -32,7 +32,9 @@ def join(
 ) -> None:
     """Start a new node in a running cluster and wait until it is up.
 
-    If that fails or is interrupted, the node is stopped, unless it has already joined the ring.
+    If that fails or is interrupted, the node is stopped. If it had already joined the ring, it is
+    then started again.
+
     Set `is_repeated` to continue an interrupted call, which may have created the actor already.
     """
     info, _ = lookup.survey(cluster)

@@ -20,8 +20,9 @@ def in_background(function: Callable[..., None], *args: Any) -> None:
 
 
 class Watchers:
-    """Starts one thread for each thing that a member watches, until `stopping` is set.
+    """Starts one thread for each thing that a member watches.
 
+    The threads end once `stopping` is set, except those of add-ons, which end with the process.
     Ray's calls block, so they cannot run in the server's event loop. But the methods here must be
     called from that loop, and each `apply` runs there, because only the loop may touch the server.
     """

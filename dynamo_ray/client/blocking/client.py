@@ -2,9 +2,11 @@
 
 A get, put or delete takes one of two ways:
 
-1. Normally, the calling thread sends the request and reads the reply itself (direct.py).
-2. If that is not possible, `_call` runs the same method of an AsyncClient in a background thread
-   (process_client.py), and waits for its result. Calls with many keys always take this way.
+1. With the C extension, the calling thread normally sends the request and reads the reply itself
+   (direct.py).
+2. Otherwise `_call` runs the same method of an AsyncClient in a background thread
+   (process_client.py), and waits for its result. This way is all Python, so read it first. Calls
+   with many keys always take it.
 """
 
 from __future__ import annotations
@@ -115,7 +117,7 @@ class Client(ClientAddOns, Generic[V]):
         direct = self._direct()
         try:
             data = value if self._coding is BYTES else self._coding.encode(value)
-            # The fast path returns None if it has not sent the put.
+            # `direct` sends from C, and returns None if it cannot. `_call` is the way in Python.
             written = direct and direct.put(key, data, context, options, self._options)
             return written or self._call(AsyncClient.put, key, data, context, **options)
         except (InvalidContextError, WrongTypeError) as error:

@@ -53,6 +53,8 @@ class BatchOptions(NamedTuple):
 
 
 class BatchSender(Protocol):
+    """What a batch needs in order to send. `OperationKind` in operations.py implements it."""
+
     timer: SharedTimer
 
     @property

@@ -101,6 +101,7 @@ class Request:
             here.ask(_with_window(attempt), attempt.timeout_s, partial(self._on_reply, attempt))
         else:
             kind, fields = encoded(attempt)
+            # It arrives in `CoordinatorServer.on_message` (server/coordinator/server.py).
             attempt.coordinator.call(kind, fields, *self._awaiting(attempt))
 
     def _awaiting(self, attempt: Attempt[Channel]) -> tuple[*Callbacks, float]:

@@ -106,8 +106,8 @@ class Session:
         - `find`: a function that looks up the cluster's current addresses. It is called when no
           known member answers.
         """
-        # Some servers fork without Python's hooks. A child sends nothing before it has made a
-        # session of its own, so this is early enough to run them.
+        # uWSGI forks without running Python's fork hooks, so our `on_fork` callbacks run now if
+        # they are due. That is early enough, since a child makes a session before it sends.
         forks.notice()
         self.view = View()
         self._config: ClusterConfig | ValueError = ClusterConfigError(

@@ -447,7 +447,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
                 self._on_done(operation, effect.outcome)
             elif now >= operation.request.mint_by and _lacks_context(effect.message):
                 self._lapse(operation, effect.node)
-                return  # A put returns a mint as its only effect, so no effect is skipped here.
+                return  # A mint is always alone in `effects`, so returning skips nothing.
             elif may_send and operation.must_split(effect, ring):
                 self._split_put(operation, effect)
             elif not is_closed and operation.is_newly_suspected(effect, self.routing):
@@ -463,8 +463,8 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             if steps is not None and steps.is_over:
                 self._out.append(ToClient(operation.request.to, steps))
         elif machine.answered and operation.is_waited_for:
-            # The client has its answer, and its deadline may be near. The remaining replication or
-            # read repair therefore gets a new deadline.
+            # This group of keys has its outcome, and the client's deadline may be near. The group's
+            # remaining replication or read repair therefore gets a new deadline.
             self._on_answered(operation)
             operation.deadline = now + self._times.linger_s
         elif operation.has_digests:
@@ -672,7 +672,8 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         """Record that a mint's call has ended, so that the client's answer need not wait for it.
 
         Returns the time at which the mint would have expired. If the call's outcome is unknown, the
-        node may still begin the mint, so the mint stays open and the result is `-inf`.
+        node may still begin the mint, so the mint stays open and the result is `-inf`. It is also
+        `-inf` for a mint with a context, which is not tracked.
         """
         results = operation.results
         assert isinstance(results, PutRequest)

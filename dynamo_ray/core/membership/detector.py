@@ -5,7 +5,7 @@ node, and `on_tick` at regular intervals to find the nodes that have been silent
 
 Phi measures how unusual a node's current silence is, given its recent heartbeats. A node becomes
 *suspected* when phi exceeds 8, or at once when its connection is closed or refused. Requests are
-routed around a suspected node until it is heard from again, but it remains a member of the cluster.
+routed around a suspected node until it answers reliably again, but it remains a member.
 """
 
 # Phi is computed from a normal distribution fitted to the recent intervals between signs of life.
@@ -27,7 +27,9 @@ PHI = 8.0
 # the logistic approximation in `_phi`.
 DEVIATIONS = 5.22599
 MAX_TIMEOUT_FACTOR = 4.0  # The longest timeout is this multiple of the setting `suspect_s`.
-WINDOW = 200  # The number of intervals that are kept for each node, which is 20 s of heartbeats.
+# The number of intervals that are kept for each node. In an idle cluster of up to ten nodes, that
+# is about 20 s of heartbeats.
+WINDOW = 200
 PINGS_PER_BEAT = 10  # With up to this many nodes, every node is pinged on every heartbeat.
 # Of two nodes, normally only one sends pings. The other node checks its own connection to the
 # pinger only every PASSIVE_INTERVALS heartbeats, and sends a ping itself after it has skipped

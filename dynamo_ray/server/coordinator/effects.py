@@ -114,6 +114,7 @@ class EffectRunner:
             if isinstance(effect.message, Mint) and peer.connection.unsent_bytes > self._max_unsent:
                 on_end(Failure.OVERLOADED)
                 return
+        # It arrives in `NodeServer.on_message` (server/node/server.py).
         ask(
             peer,
             effect.message,

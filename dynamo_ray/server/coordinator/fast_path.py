@@ -75,8 +75,8 @@ if TYPE_CHECKING:
 Message = tuple[int, int, bytes, int, float, bytes | None, float]
 _log = logging.getLogger("dynamo_ray.server")
 # A request that has waited this long in the C code's queue goes through Python's admission control
-# at the next tick. The wait is short because a refusal must reach the client within the client's
-# GRACE_S, however short the request's timeout is.
+# at the next tick. The wait is short because a refusal must reach the client within `GRACE_S` of
+# core/client/timeouts.py, however short the request's timeout is.
 MAX_BACKLOG_S = 0.12
 QUEUE_TIMED_OUT = Refused(
     Code.OVERLOADED, "the request timed out in an overloaded coordinator's queue"
@@ -103,7 +103,8 @@ class SlowPath(MemberServer):
     ordinary: EffectRunner
     exact: EffectRunner
     answers: ClientMetrics
-    # The nodes that requests avoid: the suspected ones, and stalled ones that no quorum needs.
+    # The nodes that requests avoid: the suspected ones, and those that report that their log has
+    # stalled, unless a quorum needs them.
     bypassed: frozenset[bytes] = frozenset()
     requests = 0
     leaving = allows_absolute_ttl = False

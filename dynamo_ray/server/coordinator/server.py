@@ -76,8 +76,8 @@ from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.handshake import Identity
 from dynamo_ray.wire.keys import READER
 
-# A coordinator that shuts down stays up for at least this long, so that its clients learn of the
-# shutdown and switch to another coordinator.
+# `leave` keeps the coordinator up for at least this long, within its timeout, so that its clients
+# switch to another coordinator. `close` does not wait.
 GRACE_S = 0.3
 LEAVE_POLL_S = 0.01
 MIXED_SETTINGS = "members run with different settings; if a change was interrupted, run it again"

@@ -146,7 +146,6 @@ class NodeServer(MemberServer):
 
         # The drivers of the disk.
         self.log = LogDriver(self, self.node, storage, self.perform)
-        self._appends = self.log.waiting
         self._exact_keys = ExactKeyDriver(self, self.log, registers)
         self._views = ViewDriver(self, self.log, self._exact_keys)
         self.disk_check = DiskCheckDriver(self, self.log, registers, self._on_disk_check)
@@ -316,14 +315,14 @@ class NodeServer(MemberServer):
 
     def perform(self, out: Sequence[NodeEffect]) -> None:
         self._dispatch(out)
-        if self._appends:
-            self.log.write_soon()
+        if self.log.waiting:
+            self.log.write_soon()  # which ends in `DurableLog.append` (durable_log.py)
 
     def _dispatch(self, out: Sequence[NodeEffect]) -> None:
         # Queue the records first: a send that fails at once may cause later records.
         for effect in out:
             if isinstance(effect, Persist):
-                self._appends.append(effect)
+                self.log.waiting.append(effect)
             elif isinstance(effect, PersistVotes):
                 self._exact_keys.persist(effect)
         for effect in out:

@@ -130,7 +130,7 @@ def test_put_waits_for_the_log_append_but_not_the_fsync_if_durability_is_set_to_
             await client.put("key", b"x")
             held = hold_log(node)
             put = asyncio.ensure_future(client.put("key", b"y"))
-            await until(lambda: node._appends)
+            await until(lambda: node.log.waiting)
             read = asyncio.ensure_future(client.get("key"))
             await asyncio.sleep(0.05)
             assert not put.done() and not read.done(), "neither should finish before the append"
@@ -238,7 +238,7 @@ def test_put_does_not_wait_for_the_log_if_durability_is_set_to_memory(
             held = hold_log(node)
             await client.put("key", b"x")
             assert (await client.get("key")).value == b"x"
-            assert node._appends, "the append should still be pending"
+            assert node.log.waiting, "the append should still be pending"
             held.set()
 
     run(scenario())
@@ -380,7 +380,7 @@ def test_single_put_is_undone_if_the_log_append_fails(
             attempts = 2 if module() else 1  # Python repeats the append of the inline server
             assert full.refused == attempts and node.status()["state"] == "read-only"
             assert (await client.get("key")).values == (b"before",)
-            assert not node._appends and not node.node.replies.waiting
+            assert not node.log.waiting and not node.node.replies.waiting
 
     run(scenario())
 
