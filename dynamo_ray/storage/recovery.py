@@ -116,7 +116,7 @@ class Replay:
         self.unreadable: set[str] = set()  # segments, of which a part may have been applied
         self._file_changes: list[Callable[[], None]] = []
         self.segments: list[Segment] = []  # the readable segments
-        self.segment = 0  # the highest segment number, on disk or in the snapshot
+        self.segment = 0  # the highest segment number, on disk, in the snapshot or in REACHED
         self.covered = 0  # the position up to which the snapshot holds the log's records
         self.size = 0  # the bytes of the replayed segments
         self.ends_closed = False  # the log ends with the frame of a clean shutdown
@@ -172,6 +172,8 @@ class Replay:
         elif self.segment < log_end.segment:
             text = f"log segments {self.segment + 1} to {log_end.segment} are gone from the disk"
             self._damage(segment_path(log_end.segment), WHOLE_FILE, text, NODE)
+            # A new segment with a lost one's number would hide the loss from the next recovery.
+            self.segment = log_end.segment
         elif self.found.position < log_end.position:
             missing = log_end.position - self.found.position
             text = f"the log lacks its last {missing} frames, which existed when it was closed"

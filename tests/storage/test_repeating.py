@@ -249,3 +249,11 @@ def test_repair_hides_no_hole_that_it_cannot_record() -> None:
     with pytest.raises(DamagedFileError, match="start the node instead"):
         repair_store(disk, opening(), RANDOM8, lambda columns: ())
     assert looked_at(disk).intact == {3: 11}
+
+
+def test_start_that_begins_a_segment_does_not_hide_the_loss_of_the_last_one() -> None:
+    directory = Directory(7, "closed", "memory", 2)
+    disk = directory.disk.killed()
+    disk.remove(segment_path(list_segments(disk)[-1]))
+    found = directory.start(disk)
+    assert found.intact and directory.look(disk.killed()).intact == found.intact
