@@ -610,3 +610,10 @@ def _job_of(pids: list[int], logs: Path) -> Any:
                 if found := JOB.search(file.read(2**16)):
                     return _ray().JobID.from_hex(found[1].decode())
     return _ray().JobID.nil()
+
+
+# Through `ray://`, these are pickled between a program and Ray's machines, either of which may
+# have release 0.10. So their pickles name the path that this module had in that release.
+PICKLED_AS = "dynamo_ray.ray_compat.ray_internals"
+for _sent in (ActorRecord, actor_process, actor_record, create_in, drain_deadlines, has_job_ended):
+    _sent.__module__ = PICKLED_AS

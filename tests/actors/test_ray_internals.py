@@ -22,7 +22,7 @@ ROOT = Path(__file__).resolve().parents[2]
 USES = {
     name: one
     for name, one in inspect.getmembers(ray_internals, inspect.isfunction)
-    if one.__module__ == ray_internals.__name__
+    if one.__module__ in (ray_internals.__name__, ray_internals.PICKLED_AS)
     and name[0] != "_"
     and name not in ("has", "packages_of")
 }

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import cache, lru_cache, partial
+from importlib import import_module
 from types import SimpleNamespace
 from typing import Any, TypeVar
 
@@ -147,6 +148,7 @@ def in_ray(function: Callable[..., T], *args: Any) -> T:
     """Call a function that uses Ray's private state. Through `ray://`, that takes a task."""
     if not ray_internals.is_client():
         return function(*args)
+    import_module(ray_internals.PICKLED_AS)  # cloudpickle names only a module that is imported
     try:
         result: T = ray.get(task(function, {}).remote(*args), timeout=CLIENT_S)
     except ValueError:  # the function's own

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import pickle
+import pickletools
 import subprocess
 import sys
 from importlib import import_module
@@ -11,8 +12,11 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from ray import cloudpickle
 
 import dynamo_ray
+from dynamo_ray._compat import ray_internals
+from dynamo_ray.actors.ray_cluster import scheduling
 from dynamo_ray.actors.upgrading import release_check
 from tests.support.loopback import Threaded
 from tests.system.upgrade.releases import COMMITS, HERE, release, sources
@@ -53,6 +57,21 @@ sys.addaudithook(refuse)
 @pytest.mark.parametrize("module", CALLED_BY_NAME)
 def test_functions_that_other_releases_call_keep_their_names(module: str) -> None:
     assert {*CALLED_BY_NAME[module].split()} <= {*dir(import_module(f"dynamo_ray.{module}"))}
+
+
+def test_tasks_of_a_ray_client_and_their_results_name_a_module_that_release_0_10_has(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    old_path = "dynamo_ray.ray_compat.ray_internals"
+    monkeypatch.delitem(sys.modules, old_path, raising=False)
+    monkeypatch.setattr(ray_internals, "is_client", lambda: True)
+    monkeypatch.setattr(scheduling, "task", lambda one, _: SimpleNamespace(remote=lambda: one))
+    monkeypatch.setattr(scheduling.ray, "get", lambda one, timeout: cloudpickle.dumps(one))
+    names = "ActorRecord actor_process actor_record create_in drain_deadlines has_job_ended"
+    for name in names.split():
+        sent = scheduling.in_ray(getattr(ray_internals, name))
+        texts = [text for _, text, _ in pickletools.genops(sent) if isinstance(text, str)]
+        assert texts == [old_path, name] and pickle.loads(sent) is getattr(ray_internals, name)
 
 
 def test_log_sync_watchdog_starts_under_the_module_name_that_older_releases_use(
