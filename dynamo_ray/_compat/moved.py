@@ -19,14 +19,15 @@ if TYPE_CHECKING:
 else:
     Loader = object  # importlib.abc takes as long to import as the rest of `import dynamo_ray`
 
-# The old and new names of classes. A module also has such a class under its old name once it has
-# been imported by an old path.
+# The old and new names of classes and functions. A module also has each under its old name once it
+# has been imported by an old path.
 _RENAMED = {
     "Call": "PreparedCall",
     "Charter": "ClusterConfig",
     "Door": "ListenerConfig",
     "Follower": "Autoscaler",
     "Following": "AutoscalingSetting",
+    "FollowingRun": "AutoscalingRun",
     "Healer": "Repairer",
     "HealingError": "RepairError",
     "HealingSchedule": "CheckSchedule",
@@ -38,6 +39,9 @@ _RENAMED = {
     "SpareVotes": "RetainedVotes",
     "Spares": "Candidates",
     "Speculation": "Hedging",
+    "following_plan": "autoscaling_plan",
+    "following_status": "autoscaling_status",
+    "run_following": "run_autoscaling",
 }
 
 

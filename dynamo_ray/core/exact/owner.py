@@ -377,3 +377,6 @@ class ExactOwner:
             else:
                 out.append(effect)
         return out
+
+
+Healing = Repair  # its name in release 0.10
