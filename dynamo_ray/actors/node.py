@@ -161,7 +161,8 @@ class NodeActor(MemberActor):
 
         The node's new membership record replaces its last one, so it must learn its last weight.
         """
-        # Earlier releases let Ray restart such a node on any machine, where its data is missing.
+        # A node without a named machine keeps its data on Ray's head. Earlier releases did not pin
+        # it there, so its disk may look empty only because Ray has restarted it on another machine.
         if own_actor.actor_id() and not self.member.machine:
             await asyncio.to_thread(head.check_node_is_there)
         known = await asyncio.to_thread(rejoining.current_view, self.config.name, self.name)

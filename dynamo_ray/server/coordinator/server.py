@@ -133,8 +133,8 @@ class CoordinatorServer(SlowPath):
         # round-trip times may have changed.
         self._must_rank = True
         self._requests_at_last_tick = 0
-        # The number of ticks that must still run after the last request. The latency estimates age
-        # by ticks, so ticks may not be skipped until the estimates have forgotten all requests.
+        # The number of ticks that must still run after the last request. To find overdue nodes,
+        # hedging keeps the waits of the last KEPT_WAITS ticks. Skipping would leave old ones there.
         self._busy_ticks = 0
         self._check_level()
 
