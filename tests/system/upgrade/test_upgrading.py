@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import signal
+import socket
 import sys
 import time
 from collections.abc import Iterator
@@ -106,6 +107,23 @@ def test_upgrade_from_the_baseline_under_load_loses_and_revives_nothing(
             assert set(result["ordinary"]) == set(result["exact"]) == {"live", "expired", "deleted"}
         assert "already" in installed.dr("upgrade")
         installed.dr("verify")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_first_seen_and_the_redis_port_serve_during_an_upgrade(tmp_path, monkeypatch):
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = str(free.getsockname()[1])
+    monkeypatch.setenv("REDIS_PORT", port)
+    with started(Installed(tmp_path, BASELINE)) as installed, ExitStack() as stack:
+        installed.dr("redis", "--port", port, "--yes")
+        clients = [Working(installed, one, one, "using_add_ons.py") for one in (OLD, NEW)]
+        for client in clients:
+            stack.callback(client.kill)
+        installed.install(NEW)
+        installed.dr("upgrade", "--all", "--yes")
+        assert members_running(installed, NEW) == 6
+        assert all(client.end()["rounds"] > 50 for client in clients)
 
 
 @pytest.mark.slow
