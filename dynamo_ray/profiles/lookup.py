@@ -6,7 +6,6 @@ import json
 import os
 from collections.abc import Iterator
 from contextlib import suppress
-from difflib import get_close_matches
 from pathlib import Path
 
 from dynamo_ray.core.cluster_state import State, advice, refusal
@@ -180,6 +179,8 @@ def nothing_runs() -> str:
 
 
 def similar(name: str, names: list[str]) -> str:
+    from difflib import get_close_matches  # every member imports this module, but none gets here
+
     by_case = {one.lower(): one for one in names}
     # Allow one or two typos, which needs a lower similarity cutoff for short names.
     cutoff = 0.6 if len(name) < 5 else 0.75

@@ -10,9 +10,11 @@ Hinted copies beyond W lie between these two limits, so that they take no room f
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
-from dynamo_ray.core.exact.owner import ExactOwner
-from dynamo_ray.core.replica.replica import Replica
+if TYPE_CHECKING:  # the keeper actor imports this module for its constants, and holds no data
+    from dynamo_ray.core.exact.owner import ExactOwner
+    from dynamo_ray.core.replica.replica import Replica
 
 # Memory overhead per item in bytes, as measured on CPython (the benchmark storage_cost, and tests).
 KEY_OVERHEAD = 140  # in a dict
