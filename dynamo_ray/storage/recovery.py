@@ -169,15 +169,21 @@ class Replay:
             self._damage(
                 REACHED, WHOLE_FILE, "the file that records the log's end is unreadable", NODE
             )
-        elif self.segment < log_end.segment:
-            text = f"log segments {self.segment + 1} to {log_end.segment} are gone from the disk"
+        elif (kept := self._last_kept(log_end.segment)) < log_end.segment:
+            text = f"log segments {kept + 1} to {log_end.segment} are gone from the disk"
             self._damage(segment_path(log_end.segment), WHOLE_FILE, text, NODE)
             # A new segment with a lost one's number would hide the loss from the next recovery.
-            self.segment = log_end.segment
+            self.segment = max(self.segment, log_end.segment)
         elif self.found.position < log_end.position:
             missing = log_end.position - self.found.position
             text = f"the log lacks its last {missing} frames, which existed when it was closed"
             self._damage(segment_path(log_end.segment), WHOLE_FILE, text, NODE)
+
+    def _last_kept(self, recorded: int) -> int:
+        """Return the last segment up to `recorded` that is on disk, or that the snapshot covers."""
+        snapshot = self.found.generation
+        on_disk = (number for number in self._lengths if number <= recorded)
+        return max([snapshot.segment if snapshot else 0, *on_disk])
 
     def _load_snapshot(self) -> None:
         """Load the newest snapshot that has a valid manifest, if there is any."""
@@ -323,13 +329,13 @@ class Replay:
         if self._content(number) is None:
             self._unreadable_segment(number)
             return
-        is_recorded = self._log_end is not None and number <= self._log_end.segment
-        if is_recorded and self._is_unused(number):
+        may_be_recorded = self._log_end is None or number <= self._log_end.segment
+        if may_be_recorded and self._is_unused(number):
             # Once a new segment follows, this file would pass for an interrupted creation.
             self._file_changes.append(partial(quarantine.move, self._disk, path))
         else:
             self.segments.append(Segment(number, self.found.position + 1))
-        if self._log_end is None or is_recorded:
+        if may_be_recorded:
             text = f"log segment {number} has no valid header and no valid frames"
             self._damage(path, WHOLE_FILE, text, NODE)
         elif self._length(number) > SEGMENT_BYTES:

@@ -354,8 +354,10 @@ class Store:
             position = self._ready.rotate()
         self._pending_bytes = self._ready.written
         number = max([0, *list_snapshots(self._disk)]) + 1
+        # An empty segment stays open and takes later frames, so the snapshot does not replace it.
+        ended = self._ready.number - (not self._ready.starts_segment)
         self._snapshot = SnapshotWriter(
-            self._disk, self.owner, self.identity.partitions, number, position, self._ready.number
+            self._disk, self.owner, self.identity.partitions, number, position, ended
         )
         self._snapshot.begin()
         return self._snapshot

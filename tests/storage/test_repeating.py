@@ -5,6 +5,8 @@ tests/sim/test_every_sector.py tries all blocks.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from itertools import product
 from unittest import mock
 
 import pytest
@@ -257,3 +259,60 @@ def test_start_that_begins_a_segment_does_not_hide_the_loss_of_the_last_one() ->
     disk.remove(segment_path(list_segments(disk)[-1]))
     found = directory.start(disk)
     assert found.intact and directory.look(disk.killed()).intact == found.intact
+
+
+def take_snapshot(store: Store, keys: int) -> None:
+    snapshot, records = store.begin_snapshot(), [*map(record, range(keys))]
+    for partition in range(PARTITIONS):
+        snapshot.write(partition, [one for one in records if one.partition == partition])
+    snapshot.finish()
+
+
+def after_steps(durability: str, steps: Iterable[str]) -> MemoryDisk:
+    """Return the disk of a node that has taken these steps, has put one more key, and is killed."""
+    store, keys = started(disk := MemoryDisk(), durability=durability), 0
+    for step in ("put", *steps, "put"):
+        if step == "put":
+            store.append([record(keys)])
+            keys += 1
+        elif step == "snapshot":
+            take_snapshot(store, keys)
+        elif step == "release":
+            store.release_log()
+        else:
+            store.close()
+            store = started(disk, durability=durability)
+    store.sync()
+    return disk.killed()
+
+
+@pytest.mark.parametrize("durability", ["memory", "written"])
+def test_each_recovery_notices_a_lost_last_segment_whatever_came_before(durability) -> None:
+    for steps in product(("put", "snapshot", "release", "restart"), repeat=3):
+        whole = after_steps(durability, steps)
+        assert not looked_at(whole.killed(), durability=durability).suspect, steps
+        last = list_segments(whole)[-1]
+        for is_emptied, has_torn_successor in product((False, True), repeat=2):
+            disk, path = whole.killed(), segment_path(last)
+            disk.truncate(path, 0) if is_emptied else disk.remove(path)
+            if has_torn_successor:
+                disk.write(segment_path(last + 1), [b""])
+            for attempt in 1, 2:
+                case = steps, is_emptied, has_torn_successor, attempt
+                assert looked_at(disk, durability=durability).doubted == EVERY, case
+                disk = disk.killed()
+
+
+def test_start_keeps_the_hole_of_an_emptied_last_segment_if_the_recorded_end_is_lost() -> None:
+    store = started(disk := MemoryDisk(), durability="memory")
+    store.append([record(0)])
+    store.begin_snapshot()  # this ends the segment
+    store.append([record(1)])
+    store.sync()
+    disk = disk.killed()
+    disk.truncate(segment_path(list_segments(disk)[-1]), 0)
+    disk.write("REACHED", [b"x"])
+    store = Store.open(disk, opening(durability="memory"))
+    found = store.recover()
+    store.new_incarnation(2000, RANDOM8)
+    assert result_of(looked_at(disk.killed(), durability="memory")) == result_of(found)

@@ -111,6 +111,7 @@ def test_upgrade_from_the_baseline_under_load_loses_and_revives_nothing(
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
+@pytest.mark.skipif(sys.platform != "linux" or not module(), reason="needs Linux and the C library")
 def test_first_seen_and_the_redis_port_serve_during_an_upgrade(tmp_path, monkeypatch):
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = str(free.getsockname()[1])
