@@ -131,6 +131,7 @@ class Replay:
         self._native = module()
         self._quarantined: set[int] = set()
         self._lost_segment = 0  # one whose frames those of a failed write may stand in for
+        self._with_header: set[int] = set()  # the segments whose header is valid
         self._with_leftovers = 0  # the last segment that has frames beyond its end
         self._last_seen = 0  # the highest position seen in the log, even if the snapshot covers it
 
@@ -180,9 +181,12 @@ class Replay:
             self._damage(segment_path(log_end.segment), WHOLE_FILE, text, NODE)
 
     def _last_kept(self, recorded: int) -> int:
-        """Return the last segment up to `recorded` that is on disk, or that the snapshot covers."""
+        """Return the last segment that is on disk, or that the snapshot covers.
+
+        One after `recorded` counts only with a header, whose position reveals any loss before it.
+        """
         snapshot = self.found.generation
-        on_disk = (number for number in self._lengths if number <= recorded)
+        on_disk = (one for one in self._lengths if one <= recorded or one in self._with_header)
         return max([snapshot.segment if snapshot else 0, *on_disk])
 
     def _load_snapshot(self) -> None:
@@ -258,6 +262,7 @@ class Replay:
 
     def _read_log(self, numbers: list[int]) -> None:
         firsts = [self._first_position(number) for number in numbers]
+        self._with_header = {number for number, first in zip(numbers, firsts, strict=True) if first}
         last = self._last_with_frames(numbers, firsts)
         found = self.found
         # An unreadable segment sets no bound, just as when it has left for the quarantine.

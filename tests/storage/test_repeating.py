@@ -316,3 +316,16 @@ def test_start_keeps_the_hole_of_an_emptied_last_segment_if_the_recorded_end_is_
     found = store.recover()
     store.new_incarnation(2000, RANDOM8)
     assert result_of(looked_at(disk.killed(), durability="memory")) == result_of(found)
+
+
+def test_recorded_segment_that_was_cut_before_its_successor_was_recorded_is_no_loss() -> None:
+    store = started(disk := MemoryDisk())
+    store.append([record(0)])
+    take_snapshot(store, 1)
+    store.release_log()
+    recorded = disk.read("REACHED")
+    started(disk := disk.killed(), durability="memory")  # this begins a segment
+    disk.write("REACHED", [recorded])
+    disk = disk.killed()
+    assert started(disk).cut_log() == 1
+    assert not looked_at(disk.killed()).damages
