@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import IO
 
 from dynamo_ray.core.autoscaling.verdict import Readiness
+from dynamo_ray.process.service_port import is_served, service_port
 from dynamo_ray.profiles.pod import Pod, pods_here
 
 WAIT_S, POLL_S = 7.0, 0.1
@@ -17,7 +18,11 @@ WAIT_S, POLL_S = 7.0, 0.1
 
 def check() -> Readiness:
     """Return whether this pod is ready. Waits up to `WAIT_S` if it must ask the clusters."""
-    return min(map(_check, pods_here()), default=Readiness(False, "Ray does not run here"))
+    verdict = min(map(_check, pods_here()), default=Readiness(False, "Ray does not run here"))
+    # Kubernetes sends a Service's clients only to the pods that are ready.
+    if verdict.is_ready and (port := service_port()) and not is_served(port):
+        return Readiness(False, f"no coordinator listens on port {port} here yet")
+    return verdict
 
 
 def _check(pod: Pod) -> Readiness:

@@ -1,13 +1,18 @@
-"""The choice of the port on which a member listens."""
+"""The choice of the ports on which a member listens."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
 
+from dynamo_ray.process import runtime
+from dynamo_ray.process.service_port import listening_host
 from dynamo_ray.server.member_server import MemberServer
 from dynamo_ray.wire.errors import PortInUseError
 from dynamo_ray.wire.handshake import Identity
+from dynamo_ray.wire.listener import Listener
+
+RETRY_S = 0.5
 
 
 async def listen(
@@ -29,3 +34,11 @@ async def listen(
         f"every port of the range {allowed[0]}-{allowed[-1]} is in use on {host}, and each member"
         " needs one; free a port, or start the cluster with a wider range (--ports)"
     )
+
+
+async def take_service_port(listener: Listener, port: int) -> None:
+    """Listen on the pod's fixed port too, as soon as no other coordinator of the pod does."""
+    while True:
+        with suppress(OSError):
+            return await listener.open_also(listening_host(listener.host), port)
+        await runtime.sleep(RETRY_S)

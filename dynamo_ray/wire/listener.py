@@ -77,6 +77,7 @@ class Listener:
         self._handler = handler
         self._config = config
         self._acceptor = SocketAcceptor(self._on_socket)
+        self._further_acceptor = SocketAcceptor(self._on_socket)
         self._last_warning = ""
         self._shortage, self._shortage_at = "", 0.0
         self._turned_away_at = -math.inf
@@ -109,8 +110,13 @@ class Listener:
                 raise PortInUseError(host, port) from error
             raise
 
+    async def open_also(self, host: str, port: int) -> None:
+        """Accept connections at a further address too. Raises OSError if it is taken."""
+        await self._further_acceptor.open(host, port)
+
     async def close(self, reason: str = "the server is shutting down") -> None:
         self._acceptor.close()
+        self._further_acceptor.close()
         if self._server is not None:
             self._server.close()
         for stranger in tuple(self.strangers):

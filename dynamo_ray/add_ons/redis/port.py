@@ -24,6 +24,7 @@ from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.process import runtime
+from dynamo_ray.process.service_port import listening_host
 from dynamo_ray.server import host
 from dynamo_ray.server.coordinator.service import Answer, Service, ServiceHost
 from dynamo_ray.wire.keys import client_token
@@ -161,7 +162,7 @@ class RedisPort(Service):
         listener = RedisListener(server, own.lock)
         while True:
             try:
-                await listener.open(own.host, port)
+                await listener.open(listening_host(own.host), port)
                 break
             except OSError as error:
                 self._is_taken = error.errno == errno.EADDRINUSE

@@ -58,6 +58,7 @@ from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.versions.context import ContextKeys
 from dynamo_ray.core.versions.expiry import has_absolute_ttl
 from dynamo_ray.process import runtime
+from dynamo_ray.process.service_port import service_port
 from dynamo_ray.server.coordinator.activity_driver import ActivityDriver
 from dynamo_ray.server.coordinator.add_ons import add_ons_of
 from dynamo_ray.server.coordinator.client_metrics import ClientMetrics, fast_path_keys
@@ -69,7 +70,7 @@ from dynamo_ray.server.coordinator.relay import Relay
 from dynamo_ray.server.coordinator.tracing import ask_traced
 from dynamo_ray.server.coordinator.watches import WatchRunner
 from dynamo_ray.server.feature_levels import FeatureNegotiation
-from dynamo_ray.server.listening import listen
+from dynamo_ray.server.listening import listen, take_service_port
 from dynamo_ray.server.member_server import reply_to, wall_ms
 from dynamo_ray.server.missed_reports import report_missed
 from dynamo_ray.wire.connections import Connection
@@ -580,7 +581,7 @@ async def open_coordinator(
     ports: Sequence[int] = (),
 ) -> CoordinatorServer:
     """Start a coordinator and return its server. `zone` and `machine` tell clients its location."""
-    me = runtime.random_bytes(8)
+    me, fixed_port = runtime.random_bytes(8), service_port()
     incarnation = wall_ms().to_bytes(6, "big") + runtime.random_bytes(8)
     server = CoordinatorServer(config, secrets, me, view)
     server.activity.start()
@@ -596,4 +597,6 @@ async def open_coordinator(
         raise
     record = MemberRecord(incarnation, FIRST_REVISION, me, COORDINATOR_ROLE, name, host, port)
     server.join(replace(record, zone=zone, machine=machine))
+    if fixed_port and server.listener is not None:
+        server.spawn(take_service_port(server.listener, fixed_port))
     return server
