@@ -13,7 +13,7 @@ import os
 import re
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import cache, lru_cache, wraps
 from pathlib import Path
 from typing import Any, NamedTuple, ParamSpec, TypeVar
@@ -325,9 +325,71 @@ def kv_list(prefix: str, namespace: bytes) -> list[bytes]:
 # --- Ray nodes and actors ---------------------------------------------------------------------
 
 
+# `ray.nodes()` and the rest of Ray's global state abort the process if the head shuts down during
+# the call. A member must outlive the head, so a worker asks Ray's GCS client, which raises instead.
+
+
+def _gcs() -> Any:
+    return _ray("_private.worker").global_worker.gcs_client
+
+
+def _in_worker(ask: Callable[[], Any]) -> Any:
+    """Return what the GCS client answers to `ask`, or None if Ray's global state must be used."""
+    import asyncio  # Ray has imported it, whereas other users of this module may not need it
+
+    if task_worker() is None or asyncio._get_running_loop():
+        return None
+
+    async def answer() -> Any:  # the client has only an async method for some tables
+        asked = ask()
+        return await asked if hasattr(asked, "__await__") else asked
+
+    # `asyncio.run` would replace the event loop that the thread may have.
+    with suppress(*CHANGED), closing(asyncio.new_event_loop()) as loop:
+        return loop.run_until_complete(answer())
+    return None
+
+
+@_needed_to("list the machines of Ray")
+def nodes() -> list[dict[str, Any]]:
+    """Return `ray.nodes()`. In a worker, its entries have only the fields that we use."""
+    if (rows := _in_worker(lambda: _gcs().get_all_node_info())) is None:
+        return list(_ray().nodes())
+    return [
+        {
+            "NodeID": row.node_id.hex(),
+            "Alive": row.state == row.ALIVE,
+            "NodeManagerAddress": row.node_manager_address,
+            "NodeManagerHostname": row.node_manager_hostname,
+            "NodeManagerPort": row.node_manager_port,
+            "Resources": dict(row.resources_total) if row.state == row.ALIVE else {},
+            "Labels": dict(row.labels),
+        }
+        for row in rows.values()
+    ]
+
+
+def _is_any_draining(node: str) -> bool:
+    """Return whether `node`, or for "" any Ray node, is being drained. In doubt, return True."""
+    with suppress(*CHANGED):  # the oldest releases have no selectors
+        only = {}
+        if node:
+            request = _ray("core.generated.gcs_service_pb2").GetAllNodeInfoRequest
+            only["node_selectors"] = [request.NodeSelector(node_id=bytes.fromhex(node))]
+        rows = (row for row in _gcs().get_all_node_info(**only).values() if row.state == row.ALIVE)
+        return any(row.state_snapshot.state == row.state_snapshot.DRAINING for row in rows)
+    return True
+
+
 @_falls_back({}, "move data off a machine that Ray drains")
-def drain_deadlines() -> Mapping[str, float]:
-    """Return {id of a Ray node that is being drained: Unix time of its end, or 0 if unknown}."""
+def drain_deadlines(node: str = "") -> Mapping[str, float]:
+    """Return {id of a Ray node that is being drained: Unix time of its end, or 0 if unknown}.
+
+    If `node` is given, other Ray nodes may be left out.
+    """
+    # Only the global state has the deadlines, so it is asked only during a drain.
+    if not _is_any_draining(node):
+        return {}
     deadlines = _ray("_private.state").state.get_draining_nodes()
     return {one: deadline_ms / 1000 for one, deadline_ms in deadlines.items()}
 
@@ -335,7 +397,7 @@ def drain_deadlines() -> Mapping[str, float]:
 @_falls_back({}, "tell a machine that was shut down from one that is cut off")
 def shutdowns() -> Mapping[str, tuple[float, str]]:
     """Return {id of a Ray node that was ended on purpose: (Unix time of its end, the reason)}."""
-    rows = _ray("_private.worker").global_worker.gcs_client.get_all_node_info(timeout=10).values()
+    rows = _gcs().get_all_node_info(timeout=10).values()
     kind = _ray("core.generated.common_pb2").NodeDeathInfo
     meant = kind.EXPECTED_TERMINATION, kind.AUTOSCALER_DRAIN_PREEMPTED, kind.AUTOSCALER_DRAIN_IDLE
     return {
@@ -367,13 +429,15 @@ def actor_id(handle: Any) -> str:
 
 
 def _actor_row(actor: str) -> Any:
-    state = _ray("_private.state").state
+    state, wanted = _ray("_private.state").state, _ray().ActorID(bytes.fromhex(actor))
+    if (rows := _in_worker(lambda: _gcs().async_get_all_actor_info(actor_id=wanted))) is not None:
+        return rows.get(wanted)
     if hasattr(state, "_connect_and_get_accessor"):
         accessor = state._connect_and_get_accessor()
     else:  # the oldest releases
         state._check_connected()
         accessor = state.global_state_accessor
-    if not (packed := accessor.get_actor_info(_ray().ActorID(bytes.fromhex(actor)))):
+    if not (packed := accessor.get_actor_info(wanted)):
         return None
     return _ray("core.generated.gcs_pb2").ActorTableData.FromString(packed)
 
@@ -406,6 +470,9 @@ def actor_record(actor: str) -> ActorRecord:
 
 @_falls_back(False)  # `stop` then ends what an interrupted start has left
 def has_job_ended(job: str) -> bool:
+    cheaply = {"skip_submission_job_info_field": True, "skip_is_running_tasks_field": True}
+    if (rows := _in_worker(lambda: _gcs().async_get_all_job_info(**cheaply))) is not None:
+        return any(row.job_id.hex() == job and row.is_dead for row in rows.values())
     return any(one["JobID"] == job and one["IsDead"] for one in _ray("_private.state").jobs())
 
 

@@ -9,6 +9,7 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import ray
@@ -99,6 +100,18 @@ def probe(ray_here):
             ray_internals.tell_ancestors_driver.__wrapped__("hello", 20)
             return current_run().attempt
 
+        def look_without_global_state(self):
+            context, accessor = ray.get_runtime_context(), "_connect_and_get_accessor"
+            state = ray._private.state.state
+            with mock.patch.object(state, accessor, side_effect=AssertionError, create=True):
+                return (
+                    ray_internals.nodes(),
+                    ray_internals.actor_record(context.get_actor_id()).ray_node,
+                    ray_internals.actor_record("0" * 24 + context.get_job_id()).is_dead,
+                    ray_internals.has_job_ended(context.get_job_id()),
+                    ray_internals.drain_deadlines(context.get_node_id()),
+                )
+
     return Probe
 
 
@@ -126,6 +139,19 @@ def test_installed_ray_provides_the_private_apis_that_the_package_uses(ray_here,
     assert strictly("kv_list", "a", b"test") == [b"a"] and strictly("kv_get", "a", b"test") == b"1"
     strictly("kv_del", "a", b"test")
     assert strictly("kv_get", "a", b"test") is None
+
+
+@pytest.mark.ray
+def test_members_avoid_the_calls_that_abort_a_process_when_the_head_shuts_down(probe):
+    actor, here = probe.remote(), ray.get_runtime_context().get_node_id()
+    nodes, *others = ray.get(actor.look_without_global_state.remote(), timeout=120)
+    assert nodes == [{field: one[field] for field in nodes[0]} for one in ray.nodes()]
+    assert others == [here, True, False, {}]
+
+
+def test_only_this_module_calls_ray_nodes():
+    texts = {path.name: path.read_text("utf-8") for path in ROOT.glob("dynamo_ray/**/*.py")}
+    assert not [name for name, text in texts.items() if re.search(r"[^`]ray\.nodes\(", text)]
 
 
 @pytest.mark.ray

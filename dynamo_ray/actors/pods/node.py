@@ -68,9 +68,10 @@ class NodeInPod:
             threading.Thread(target=show_in_home, args=arguments, daemon=True).start()
         if not self._matters:
             return
+        ray_node = context.get_node_id()
         follow_changes(
             None,
-            lambda: ray_internals.drain_deadlines().get(context.get_node_id()),
+            lambda: ray_internals.drain_deadlines(ray_node).get(ray_node),
             lambda deadline_s: hosted.call(hosted.server.health.on_drain, deadline_s),
             lambda error: _log.warning("could not ask Ray for drains, will retry: %r", error),
             lambda: stopping.wait(POLL_S),

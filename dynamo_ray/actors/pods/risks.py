@@ -10,6 +10,7 @@ from pathlib import Path
 
 import ray
 
+from dynamo_ray._compat import ray_internals
 from dynamo_ray.actors.ray_cluster import placement, scheduling
 from dynamo_ray.actors.ray_cluster.placement import TASK_S
 from dynamo_ray.core.membership.machines import RAY_MARKET, is_spot
@@ -87,7 +88,7 @@ def own_disk_warnings(folder: Path) -> tuple[str, list[str]]:
 
 def head_disk_warnings(folder: Path) -> list[str]:
     """Return the warnings for data in `folder` on Ray's head."""
-    nodes = ray.nodes() if ray.is_initialized() else []  # type: ignore[no-untyped-call]
+    nodes = ray_internals.nodes() if ray.is_initialized() else []
     heads = [one["NodeID"] for one in nodes if one["Alive"] and placement.HEAD in one["Resources"]]
     if not heads:
         return []

@@ -11,7 +11,7 @@ from dynamo_ray.errors import DataDirectoryError
 
 
 def _addresses(only_head: bool = False) -> set[str]:
-    nodes = ray.nodes() if ray.is_initialized() else []  # type: ignore[no-untyped-call]
+    nodes = ray_internals.nodes() if ray.is_initialized() else []
     alive = (one for one in nodes if one["Alive"])
     return {one["NodeManagerAddress"] for one in alive if HEAD in one["Resources"] or not only_head}
 

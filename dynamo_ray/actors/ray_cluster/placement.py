@@ -276,8 +276,7 @@ def reachable_among(ids: Collection[str]) -> list[str]:
 
 
 def _alive() -> list[dict[str, Any]]:
-    nodes = ray.nodes()  # type: ignore[no-untyped-call]
-    return [node for node in nodes if node["Alive"]]
+    return [node for node in ray_internals.nodes() if node["Alive"]]
 
 
 def _unresponsive_duplicates() -> dict[str, str]:

@@ -129,7 +129,7 @@ def shutdowns(view: View, absent: Sequence[Member]) -> dict[str, Shutdown]:
     """Return what Ray says of those machines of the `absent` nodes that were ended on purpose."""
     if not absent or not (ended := ray_internals.shutdowns()):
         return {}
-    nodes, found = ray.nodes(), {}  # type: ignore[no-untyped-call]
+    nodes, found = ray_internals.nodes(), {}
     records = view.nodes()
     for member in (one for one in absent if one.node in records):
         # Ray may have dropped the node's actor along with its machine, so only the address is left.
@@ -161,7 +161,7 @@ def machines_for_node(info: ClusterInfo, staying: Sequence[Member]) -> list[Mach
 
 
 def _alive() -> RayNodes:
-    nodes = ray.nodes()  # type: ignore[no-untyped-call]
+    nodes = ray_internals.nodes()
     return {node["NodeID"]: node for node in nodes if node["Alive"]}
 
 

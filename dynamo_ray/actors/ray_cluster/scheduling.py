@@ -84,7 +84,7 @@ def _own_resource(name: str, amount: float) -> dict[str, Any]:
 
 
 def head_id() -> str:
-    nodes = ray.nodes()  # type: ignore[no-untyped-call]
+    nodes = ray_internals.nodes()
     for node in (one for one in nodes if one["Alive"] and HEAD in one["Resources"]):
         return str(node["NodeID"])
     raise StepFailedError("Ray's head runs no task; check that it is up")
