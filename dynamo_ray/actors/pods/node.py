@@ -14,7 +14,7 @@ import ray
 
 from dynamo_ray._compat import ray_internals
 from dynamo_ray.actors.hosting.server_thread import HostedServer
-from dynamo_ray.actors.pods import risks
+from dynamo_ray.actors.pods import profile, risks
 from dynamo_ray.actors.ray_cluster.placement import TASK_S
 from dynamo_ray.core.autoscaling.readiness import keeps_pod_ready
 from dynamo_ray.core.membership.ring import Member
@@ -66,6 +66,9 @@ class NodeInPod:
         if not self._member.machine:
             arguments = hosted.server.config.name, self._folder, stopping
             threading.Thread(target=show_in_home, args=arguments, daemon=True).start()
+        if self._member.machine and self._pod and risks.is_in_kubernetes():
+            kept = hosted, self._folder, self._pod.ray_address, stopping
+            threading.Thread(target=profile.keep, args=kept, daemon=True).start()
         if not self._matters:
             return
         ray_node = context.get_node_id()
