@@ -50,6 +50,7 @@ LAYERS |= {
     WORKER_THREAD: {GREEN},
     "process.subprocesses": {GREEN},
     "process.polling": set(),
+    "process.service_port": set(),
     "process.import_hooks": set(),
     MOUNTS: set(),
     LEASES: {"core", MOUNTS},
@@ -109,6 +110,9 @@ LAYERS |= {
     | PROFILES
     | BASE,
 }
+for layer in "server", "monitor":
+    LAYERS[layer] |= {"process.service_port"}
+LAYERS["cluster"] |= {"process.subprocesses"}
 
 ADD_ONS = {"crdt", "first_seen", "langgraph", "redis"}
 CRDT_FORMAT = {"crdt.logic", "crdt.encoding"}
@@ -129,7 +133,9 @@ LAYERS |= {
     "redis.logic": {"add_ons.keys", "core.client", "core.exact"} | LAYERS["core.exact"],
     "redis": {"redis.logic", "wire", RUNTIME} | BASE,
     "redis.port_setting": {"process.polling", RAY_INTERNALS},
-    "redis.port": {"redis", "redis.port_setting", "server", "wire", RUNTIME} | BASE,
+    "redis.port": {"redis", "redis.port_setting", "server", "wire", RUNTIME}
+    | {"process.service_port"}
+    | BASE,
     "redis.admin.status": BASE,
     "redis.admin": {"redis.admin.status", "redis.port_setting"}
     | {"actors", "admin", "client", "cluster", "profiles", "wire"}

@@ -52,6 +52,7 @@ ALLOWED = {
         "native/build.py",
         "testing/isolation.py",
     ],
+    "the records of another version of Ray": ["cluster/kubernetes/head.py:main"],
     "simulated files": ["sim/virtual/"],
     "no file, but the end of a line of text": ["cli/monitor/screen.py"],
 }

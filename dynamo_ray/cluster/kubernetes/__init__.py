@@ -1,0 +1,1 @@
+"""The programs that the pods of the Helm chart run. core/kubernetes.py makes their decisions."""

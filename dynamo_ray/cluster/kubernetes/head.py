@@ -1,0 +1,202 @@
+"""The command of the head's pod: it runs Ray's head, and makes the store follow the chart's values.
+
+The store serves without this pod. It is needed only to restart members, and for changes.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+import time
+from contextlib import suppress
+from pathlib import Path
+
+from dynamo_ray.admin.status import Status
+from dynamo_ray.cluster.connecting.by_address import arguments_for, status_and_token
+from dynamo_ray.cluster.kubernetes import state
+from dynamo_ray.cluster.kubernetes.api import Api, ApiError, Object
+from dynamo_ray.cluster.kubernetes.ray_start import ray_start
+from dynamo_ray.cluster.kubernetes.steps import Steps
+from dynamo_ray.core.kubernetes import Report, Seen, Step, Values, next_step
+from dynamo_ray.errors import DynamoError
+from dynamo_ray.profiles import files
+from dynamo_ray.wire.keys import read_only_token
+
+DISK = Path("/var/lib/dynamo_ray")
+READY = Path("/tmp/ready")  # the pod's readiness probe looks for this file
+PUBLISH_S = 30.0
+BUSY_S, IDLE_S = 2.0, 5.0  # the pause after a step, and that after finding nothing to do
+_log = logging.getLogger("dynamo_ray.kubernetes")
+
+
+def main(name: str, ports: str, *ray_options: str) -> None:
+    """Run until Ray's head exits. `ports` is the range in which the members listen."""
+    image = state.own_image()
+    _make_private(DISK / name / files.CONFIG_FILE, *files.home().glob("*/*.json"))
+    # Another Ray or Python cannot use this one's records. It begins afresh, and starts the store.
+    gcs = DISK / f"gcs-{image.ray}-{image.python}"
+    for other in DISK.glob("gcs-*"):
+        if other != gcs:
+            shutil.rmtree(other)
+    ray = subprocess.Popen(
+        ray_start(
+            "--head", "--num-cpus=0", "--include-dashboard=false", "--no-monitor", *ray_options
+        ),
+        env=os.environ | {"RAY_gcs_storage": "rocksdb", "RAY_gcs_storage_path": str(gcs)},
+    )
+    signal.signal(signal.SIGTERM, lambda *_: ray.terminate())
+    loop = Reconciler(Api(), name, Steps(name, DISK / name, ports))
+    threading.Thread(target=loop.run, daemon=True).start()
+    sys.exit(ray.wait())
+
+
+def _make_private(*paths: Path) -> None:
+    """Take back the access that Kubernetes gives to a volume's `fsGroup` at some mounts."""
+    for path in paths:
+        with suppress(FileNotFoundError):
+            path.chmod(0o600)
+
+
+class Reconciler:
+    """Compares the store with the chart's values again and again, and takes one step each time."""
+
+    def __init__(self, api: Api, name: str, steps: Steps) -> None:
+        self._api, self._name, self._steps = api, name, steps
+        self._image = state.own_image()
+        self._published = "", 0.0  # the token that was last put into the Secret, and when
+        self._problem = ""  # why the last step failed
+
+    def run(self) -> None:
+        while True:
+            try:
+                is_done = self.take_step() is Step.DONE
+            except Exception as error:  # such as an API server that is down; Ray must go on
+                is_done = False
+                self._note(f"{type(error).__name__}: {error}")
+            time.sleep(IDLE_S if is_done else BUSY_S)
+
+    def take_step(self) -> Step:
+        known, status = state.read(self._api, self._name), self._status()
+        report = self._report(known, status)
+        if report != known.report:
+            self._write(report=report)
+        if (values := known.values) is None:
+            self._note("the chart's hook has not recorded any values; run `helm upgrade`")
+            return Step.WAIT
+        seen = None if status is None else self._seen(status, values, known)
+        step, names = next_step(self._name, values, seen)
+        if step is Step.APPLY_SETTINGS and not self._begin_applying(known):
+            step = Step.WAIT
+        if step is Step.WAIT:
+            self._note("the new settings wait until all pods are up to date and healthy")
+        elif step is Step.DONE:
+            self._note("")
+        else:
+            self._take(step, names, values, len(report.pods))
+        return step
+
+    def _begin_applying(self, known: state.State) -> bool:
+        """Make the hook wait for the members' restarts. Return False if it has come first."""
+        if known.applied == state.APPLYING:
+            return True
+        # The hook writes its values and then looks for this mark, so one of us sees the other.
+        self._write(applied=state.APPLYING)
+        if state.read(self._api, self._name).values == known.values:
+            return True
+        self._write(applied=known.applied)
+        return False
+
+    def _take(self, step: Step, names: list[str], values: Values, with_data: int) -> None:
+        if not self._problem:  # a step that keeps failing is logged only once
+            _log.info("%s", " ".join([step.name.lower().replace("_", " "), *names]))
+        if step is Step.START and not self._steps.has_file():  # it may become another cluster
+            self._write(applied="", memory="")
+        if step is Step.SET_MEMORY:  # this pod may end before it can record the result
+            self._write(memory="")
+        self._note(problem := self._steps.take(step, names, values, with_data))
+        if step is Step.SET_MEMORY and not problem:
+            self._write(memory=values.node_memory)
+        if step is Step.APPLY_SETTINGS:
+            self._write(applied=state.FAILED if problem else self._settings(values))
+
+    def _write(self, **entries: Report | str) -> None:
+        state.write(self._api, self._name, **entries)
+
+    def _status(self) -> Status | None:
+        """Return the store's status, or None if no member answers. This also publishes tokens."""
+        if (profile := files.load_profile(self._name)) is None:
+            return None
+        try:
+            arguments = arguments_for(profile.addresses, profile.token)
+            status, _ = status_and_token(arguments, members_only=True)
+        except DynamoError:  # `start` then finds the members through Ray, and saves their addresses
+            return None
+        self._publish(profile.token)
+        READY.touch()
+        return status
+
+    def _publish(self, token: str) -> None:
+        """Put the tokens into their Secret, also from time to time, in case it has been deleted."""
+        if token == self._published[0] and time.monotonic() - self._published[1] < PUBLISH_S:
+            return
+        tokens = {"token": token, "read-only-token": read_only_token(token)}
+        self._published = token, time.monotonic()
+        try:
+            self._api.patch("secrets", f"{self._name}-tokens", {"stringData": tokens})
+        except ApiError as error:
+            _log.warning("%s", error)
+
+    def _settings(self, values: Values) -> str:
+        settings = values.r, values.durability, values.encrypt, values.redis_port
+        return json.dumps([*settings, self._image.version, self._image.level])
+
+    def _report(self, known: state.State, status: Status | None) -> Report:
+        report = known.report or Report(self._image)
+        report = report._replace(image=self._image, problem=self._problem)
+        if status is None:
+            return report
+        pods = sorted({node.machine for node in status.nodes})
+        digest = known.values.digest if known.values else ""
+        report = report._replace(pods=pods, n=status.n, w=status.w, digest=digest)
+        # Nodes raise their feature level once all of them run the same release.
+        if all(node.version == self._image.version for node in status.nodes):
+            report = report._replace(level=max(report.level, self._image.level))
+        return report
+
+    def _seen(self, status: Status, values: Values, known: state.State) -> Seen:
+        is_applied = known.applied == self._settings(values)
+        has_memory = known.memory == values.node_memory
+        counts = {} if is_applied and has_memory else self._counts_of_pods(values)
+        running = [node for node in status.nodes if node.pid]
+        return Seen(
+            {node.name: node.machine for node in status.nodes},
+            is_healthy=status.healthy,
+            drained=[node.name for node in running if not node.weight],
+            is_moving=any(node.weight and not node.owned for node in running),
+            is_full=any(node.state == "full" for node in running),
+            is_updated=counts.get("replicas") == counts.get("updatedReplicas") == values.replicas,
+            is_ready=counts.get("readyReplicas") == values.replicas,
+            has_memory=has_memory,
+            is_applied=is_applied,
+            is_applying=known.applied == state.APPLYING,
+            has_failed=known.applied == state.FAILED,
+        )
+
+    def _counts_of_pods(self, values: Values) -> Object:
+        """Return the status of the storage pods' StatefulSet, or {} if it has other values."""
+        found = self._api.get("statefulsets", self._name) or {}
+        metadata, status = found.get("metadata", {}), found.get("status", {})
+        has_values = metadata.get("annotations", {}).get(state.DIGEST) == values.digest
+        is_current = status.get("observedGeneration") == metadata.get("generation")
+        return status if has_values and is_current else {}
+
+    def _note(self, problem: str) -> None:
+        if problem != self._problem:
+            _log.info("%s", problem or "the last step has succeeded")
+        self._problem = problem

@@ -1,0 +1,31 @@
+"""The command of a storage pod, which joins Ray as a machine with the pod's name."""
+
+from __future__ import annotations
+
+import os
+import socket
+
+from dynamo_ray.cluster.kubernetes.api import Api
+from dynamo_ray.cluster.kubernetes.ray_start import ray_start
+from dynamo_ray.core.membership.machines import MACHINE, ZONE
+
+ZONE_OF_HOST = "topology.kubernetes.io/zone"
+
+
+def main(host: str, zones: str, *ray_options: str) -> None:
+    """Become `ray start`. `zones` says where the pod's zone comes from: "labels" or "hosts".
+
+    A pod on a host without a zone label gets the host's name as its zone, so that a key's copies
+    lie on different hosts even if pods share one.
+    """
+    labels = (Api().get("nodes", host) or {})["metadata"]["labels"] if zones == "labels" else {}
+    own = {MACHINE: socket.gethostname(), ZONE: zone_of(host, labels)}
+    own["ray.io/market-type"] = "on-demand"  # the pod's disk outlasts any host
+    text = ",".join(f"{label}={value}" for label, value in own.items())
+    command = ray_start("--num-cpus=1", f"--labels={text}", *ray_options)
+    os.execv(command[0], command)
+
+
+def zone_of(host: str, labels: dict[str, str]) -> str:
+    # Ray allows 63 characters in a label, which must begin and end with a letter or digit.
+    return labels.get(ZONE_OF_HOST) or host[:63].strip(".-")

@@ -1,0 +1,230 @@
+"""Decides how a store on Kubernetes follows the values of its Helm chart (deploy/chart).
+
+Before Helm changes any pod, a hook checks the new values with `refusal`, and records them. A loop
+in the head's pod then brings the store to those values, one `next_step` at a time. The hook waits
+until the pods that Helm will delete have no nodes, and until no member is being restarted
+(`awaited`). cluster/kubernetes/ does the I/O for both.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from enum import Enum, auto
+from typing import NamedTuple
+
+JOIN_S = 60.0
+
+
+class Values(NamedTuple):
+    """The chart's values for the store.
+
+    digest   identifies all values, also those of the pods
+    disks    identifies the sizes and classes of the disks
+    """
+
+    replicas: int
+    n: int
+    r: int
+    w: int
+    durability: str
+    node_memory: str
+    encrypt: str
+    redis_port: str
+    digest: str = ""
+    disks: str = ""
+
+    def pods(self, name: str) -> list[str]:
+        """Return the names of the storage pods, which are also their machines' names in Ray."""
+        return [f"{name}-{ordinal}" for ordinal in range(self.replicas)]
+
+
+class Image(NamedTuple):
+    """What a container runs.
+
+    level       the feature level of its dynamo_ray
+    ray_token   a short checksum of Ray's token, or "" if it has none
+    """
+
+    ray: str
+    python: str
+    version: str
+    level: int
+    ray_token: str = ""
+
+
+class Pods(NamedTuple):
+    """The StatefulSet of the storage pods, as it is before Helm changes it."""
+
+    replicas: int
+    disks: str = ""
+
+
+class Report(NamedTuple):
+    """What the head's pod last reported. It stays in Kubernetes after `helm uninstall`.
+
+    image     that of the head's pod
+    pods      the pods that have a node; empty until the store has been created
+    level     the feature level that the nodes' data directories need
+    digest    that of the values which the head had read when it counted `pods`
+    problem   why the store does not match its values yet, or ""
+    """
+
+    image: Image
+    pods: Sequence[str] = ()
+    n: int = 0
+    w: int = 0
+    level: int = 0
+    digest: str = ""
+    problem: str = ""
+
+
+def refusal(
+    name: str, values: Values, image: Image, report: Report | None, pods: Pods | None
+) -> str:
+    """Return why Helm must not apply `values` with this `image`, or "" if it may.
+
+    `pods` is None for an install, which may find the disks and the `report` of an earlier one.
+    """
+    if not max(values.r, values.w) <= values.n <= values.replicas:
+        return (
+            f"r={values.r}, w={values.w}, n={values.n} and replicas={values.replicas} do not fit"
+            " together; choose r and w up to n, and n up to replicas"
+        )
+    if values.encrypt == "secret" and _numbers(image.python) < (3, 13):
+        return f"encryption needs Python 3.13, but the image has {image.python}; use a newer base"
+    reinstall = f"run `helm uninstall {name} --wait`, which keeps all data, and install again"
+    if report is None or not report.pods:
+        # Nothing tells which pods hold data. Nor could an upgrade mend a first install: it waits
+        # for each new pod, and none is ready until all have joined.
+        why = f"the head's pod has reported no store; see its log, or {reinstall}"
+        return "" if pods is None else why
+    if pods is not None and image[:2] != report.image[:2]:
+        return (
+            f"the image has Ray {image.ray} and Python {image.python}, which cannot join pods with"
+            f" Ray {report.image.ray} and Python {report.image.python}; {reinstall}"
+        )
+    if pods is not None and image.ray_token != report.image.ray_token:
+        return f"the Secret with Ray's token is gone or has changed; put it back, or {reinstall}"
+    if pods is not None and pods.disks != values.disks:
+        return "the size and class of a disk cannot change; keep them, and expand the volume claims"
+    afresh = f", or delete the ConfigMap {name}-state if the disks are gone" * (pods is None)
+    if (values.n, values.w) != (report.n, report.w):
+        return (
+            f"the store has n={report.n} and w={report.w}, which cannot change; keep these values,"
+            f" or restore a backup into a new release{afresh}"
+        )
+    if image.level < report.level:
+        return (
+            f"the store's data needs feature level {report.level}, but dynamo-ray {image.version}"
+            f" in the image has only {image.level}; use a newer image{afresh}"
+        )
+    if pods is None and (left_out := surplus(name, values, report.pods)):
+        return (
+            f"the disks of {', '.join(left_out)} hold data, but replicas={values.replicas} leaves"
+            f" them out; install with the earlier number and lower it afterwards{afresh}"
+        )
+    return ""
+
+
+def awaited(name: str, values: Values, pods: Pods, report: Report | None, is_applying: bool) -> str:
+    """Return what Helm must wait for before it changes the pods, or "" if it may go on."""
+    if is_applying:
+        return "the members have restarted with their new settings"
+    if report is None or not report.pods:
+        return "the head's pod reports the store"
+    if left := surplus(name, values, report.pods):
+        return f"{', '.join(left)} hold no data"
+    # Under the earlier values, the head may be giving a node to a pod that has none yet.
+    if values.replicas < pods.replicas and report.digest != values.digest:
+        return "the head's pod has read the new values"
+    return ""
+
+
+def surplus(name: str, values: Values, pods: Sequence[str]) -> list[str]:
+    """Return those of `pods` that Kubernetes deletes under `values`."""
+    return sorted({*pods} - {*values.pods(name)})
+
+
+def _numbers(version: str) -> tuple[int, ...]:
+    return tuple(map(int, version.split(".")[:2]))
+
+
+def may_be_absent(with_data: int, waited_s: float) -> int:
+    """Return how many storage pods may be missing when a head with an empty disk starts the store.
+
+    `start` then looks for the cluster on the pods' disks. If it saw none of them, it would create a
+    new one. But one pod may never come, if it was lost together with the head's host.
+    `with_data` counts the pods that had a node in the last report.
+    """
+    return int(with_data > 2 and waited_s >= JOIN_S)
+
+
+class Seen(NamedTuple):
+    """What the head's pod sees of the running store.
+
+    pods_by_node    the pod of each node
+    drained         the nodes of weight 0, as after an interrupted removal
+    is_moving       whether a node has yet to get partitions, as after an interrupted addition
+    is_full         whether a node has reached the limit of its memory
+    is_updated      whether all storage pods were made from the current values
+    is_ready        whether they are all ready
+    has_memory      whether the nodes have been given the current limit of their memory
+    is_applied      whether the other settings of the current values and image have been applied
+    is_applying     whether the head's pod has ended in the step that applies them
+    has_failed      whether that step has failed
+    """
+
+    pods_by_node: Mapping[str, str]
+    is_healthy: bool = True
+    drained: Sequence[str] = ()
+    is_moving: bool = False
+    is_full: bool = False
+    is_updated: bool = True
+    is_ready: bool = True
+    has_memory: bool = True
+    is_applied: bool = True
+    is_applying: bool = False
+    has_failed: bool = False
+
+
+class Step(Enum):
+    START = auto()
+    SET_MEMORY = auto()
+    ADD_NODE = auto()
+    REFILL_NODE = auto()
+    REMOVE_NODE = auto()
+    FINISH_MOVES = auto()
+    APPLY_SETTINGS = auto()
+    WAIT = auto()
+    DONE = auto()
+
+
+def next_step(name: str, values: Values, seen: Seen | None) -> tuple[Step, list[str]]:
+    """Return what to do next, and with which nodes or pods. `seen` is None if no member answers."""
+    if seen is None:
+        return Step.START, []
+    # A share of the new pods' memory may be too little for the old pods. But no pod becomes ready
+    # while a node is full.
+    if not seen.has_memory and (seen.is_updated or seen.is_full):
+        return Step.SET_MEMORY, []
+    if seen.is_applying:
+        return Step.APPLY_SETTINGS, []
+    pods = [*seen.pods_by_node.values()]
+    leaving = surplus(name, values, pods)
+    # Nodes are added and refilled first, so that a removal always leaves enough for N copies.
+    if missing := [pod for pod in values.pods(name) if pod not in pods]:
+        return Step.ADD_NODE, missing
+    if staying := [node for node in seen.drained if seen.pods_by_node[node] not in leaving]:
+        return Step.REFILL_NODE, staying[:1]
+    if leaving:
+        nodes = [node for node, pod in seen.pods_by_node.items() if pod in leaving]
+        return Step.REMOVE_NODE, sorted(nodes)[-1:]
+    if seen.is_moving:
+        return Step.FINISH_MOVES, []
+    if seen.is_applied:
+        return (Step.DONE if seen.has_memory else Step.WAIT), []
+    # New settings restart the members in turn. While Kubernetes replaces pods too, two owners of a
+    # key could be down at once. A failed attempt may have left a member stopped, which only the
+    # next one starts, so that one does not wait for health.
+    is_safe = seen.is_updated and (seen.has_failed or (seen.is_ready and seen.is_healthy))
+    return (Step.APPLY_SETTINGS if is_safe else Step.WAIT), []
