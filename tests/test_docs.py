@@ -398,7 +398,7 @@ def test_version_matches_changelog_and_deployment_files() -> None:
     heading = re.findall(r"^## (.*)$", PAGES["CHANGELOG.md"], re.MULTILINE)[0]
     date = "unreleased" if ".dev" in version else r"\d{4}-\d\d-\d\d"
     assert re.fullmatch(rf"{re.escape(version)} \({date}\)", heading)
-    for file in ("cluster.yaml", "docs/kuberay.yaml"):
+    for file in ("cluster.yaml", "deploy/kuberay/kuberay.yaml"):
         wheels = re.findall(r"dynamo_ray-([\w.]+)-\S*\.whl", (ROOT / file).read_text("utf-8"))
         assert set(wheels) == {version}, file
 
@@ -524,10 +524,12 @@ def settings_of(command: str) -> set[str]:
     return set(re.findall(r"\bRAY_\w+=\S+", command))
 
 
-# ---- docs/kuberay.yaml
+# ---- deploy/kuberay/kuberay.yaml
 
-KUBERAY = list(yaml.safe_load_all((ROOT / "docs/kuberay.yaml").read_text("utf-8")))
-STORAGE = list(yaml.safe_load_all((ROOT / "docs/kuberay-storage.yaml").read_text("utf-8")))
+KUBERAY = list(yaml.safe_load_all((ROOT / "deploy/kuberay/kuberay.yaml").read_text("utf-8")))
+STORAGE = list(
+    yaml.safe_load_all((ROOT / "deploy/kuberay/kuberay-storage.yaml").read_text("utf-8"))
+)
 RAY_CLUSTER = KUBERAY[-1]["spec"]
 # A valid Kubernetes label name (IsQualifiedName), as KubeRay requires.
 LABEL = re.compile(r"[a-z0-9]([-a-z0-9.]*[a-z0-9])?/[A-Za-z0-9]([-\w.]*[A-Za-z0-9])?")
@@ -564,7 +566,10 @@ def pods() -> Iterator[Any]:
 def test_kuberay_manifest_has_required_settings() -> None:
     head = RAY_CLUSTER["headGroupSpec"]
     assert RAY_CLUSTER["rayVersion"] == pinned_ray()
-    assert f"FROM rayproject/ray:{pinned_ray()}-py" in (ROOT / "docs/kuberay.yaml").read_text()
+    assert (
+        f"FROM rayproject/ray:{pinned_ray()}-py"
+        in (ROOT / "deploy/kuberay/kuberay.yaml").read_text()
+    )
     assert RAY_CLUSTER["gcsFaultToleranceOptions"]["backend"] == "rocksdb"
     assert RAY_CLUSTER["authOptions"]["mode"] == "token"
     assert RAY_CLUSTER["enableInTreeAutoscaling"] is False
@@ -601,7 +606,7 @@ def test_deleting_the_kuberay_manifest_keeps_the_disks_and_the_token() -> None:
 
 
 def test_kuberay_pods_and_the_sidecar_pass_pod_security_restricted() -> None:
-    [block] = [x for _, x in FENCE.findall(PAGES["docs/reference/metrics.md"]) if "*image" in x]
+    [block] = [x for _, x in FENCE.findall(PAGES["docs/operating/kubernetes.md"]) if "*image" in x]
     sidecar = yaml.safe_load(block.replace("*image", "image"))
     for spec in pods():
         for container in spec["containers"] + spec.get("initContainers", []) + sidecar:

@@ -13,7 +13,7 @@ from tests.architecture.modules import ROOT, all_modules
 
 INVARIANTS = ROOT / "docs" / "internals" / "invariants.md"
 TOP_LEVEL = set(
-    "pyproject.toml README.md CHANGELOG.md LICENSE Makefile cluster.yaml constraints.txt"
+    "pyproject.toml README.md CHANGELOG.md LICENSE Makefile cluster.yaml constraints.txt deploy"
     " CONTRIBUTING.md SECURITY.md docs examples dynamo_ray cli tests benchmarks specs".split()
 )
 WITHOUT_SOURCE = {"architecture", "benchmarks", "scenarios", "stored", "support", "system"}

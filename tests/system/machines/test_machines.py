@@ -54,7 +54,9 @@ CONNECTED_S = 2.0
 AFTER_SATURATION_S = 5.0 + CONNECTED_S
 MOVED_S = 300.0
 EQUAL_S = 120.0
-MANIFEST = list(yaml.safe_load_all((ROOT / "docs/kuberay.yaml").read_text("utf-8")))[-1]["spec"]
+MANIFEST = list(yaml.safe_load_all((ROOT / "deploy/kuberay/kuberay.yaml").read_text("utf-8")))[-1][
+    "spec"
+]
 POD_SPEC = MANIFEST["workerGroupSpecs"][0]["template"]["spec"]
 POD, GRACE_S = POD_SPEC["containers"][0], POD_SPEC["terminationGracePeriodSeconds"]
 ONE, TWO, THREE = FILE["provider"]["worker_ips"]

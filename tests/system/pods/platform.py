@@ -1,4 +1,4 @@
-"""Pods on emulated hosts, with the Ray settings and the readiness probe of docs/kuberay.yaml."""
+"""Pods on emulated hosts, with the Ray settings and the readiness probe of deploy/kuberay."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ from dynamo_ray.profiles.pod import pod_of
 from tests.system.machines.hosts import ROOT, Host, child
 from tests.system.machines.running import wait
 
-SPEC = list(yaml.safe_load_all((ROOT / "docs/kuberay.yaml").read_text("utf-8")))[-1]["spec"]
+SPEC = list(yaml.safe_load_all((ROOT / "deploy/kuberay/kuberay.yaml").read_text("utf-8")))[-1][
+    "spec"
+]
 HEAD, WORKER = (
     group["template"]["spec"]["containers"][0]
     for group in (SPEC["headGroupSpec"], SPEC["workerGroupSpecs"][0])

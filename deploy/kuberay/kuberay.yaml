@@ -1,4 +1,4 @@
-# A Ray cluster for dynamo_ray on Kubernetes, by KubeRay 1.7: `kubectl apply -f docs/kuberay.yaml`.
+# A Ray cluster for dynamo_ray on Kubernetes, by KubeRay 1.7: `kubectl apply -f deploy/kuberay/kuberay.yaml`.
 # First apply kuberay-storage.yaml. It has the disks and the token, so that deleting this file keeps them.
 #
 # NOT TRIED ON KUBERNETES. It was checked against the schema of KubeRay 1.7's RayCluster, and the tests
@@ -13,7 +13,7 @@
 # the pods certificates (RayClusterMTLS, which sets RAY_TLS_SERVER_CERT and the like), or `--encrypt
 # secret` with an image that has Python 3.13.
 #
-# For Redis clients, add `--redis-port 6379` and the Service in docs/operating/machines.md. They connect to the
+# For Redis clients, add `--redis-port 6379` and a Service (docs/operating/kubernetes.md). They connect to the
 # workers' pods: port 6379 of the head's pod is Ray's.
 
 # Lets Kubernetes evict one storage pod at a time. Keep minAvailable at their number less one:
