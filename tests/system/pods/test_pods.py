@@ -82,8 +82,9 @@ def test_every_pod_is_replaced_twice_by_one_with_an_empty_disk(platform, labels,
     assert_unnoticed(result)
 
 
-@pytest.mark.parametrize("labels", [[""] * 3, LABELS], ids=["spread", "labels"])
-def test_every_pod_returns_with_its_disk_at_a_new_address(platform, labels):
+def test_every_pod_without_a_label_returns_with_its_disk_at_a_new_address(platform):
+    """Pods with labels are tested on a real Kubernetes, in tests/system/kubernetes."""
+
     # Kubernetes gives the head's Service an address that moves to each new pod of the head.
     def new_head(old=None):
         storage = {"RAY_gcs_storage": "rocksdb", "RAY_gcs_storage_path": "/var/lib/dynamo_ray/gcs"}
@@ -93,13 +94,13 @@ def test_every_pod_returns_with_its_disk_at_a_new_address(platform, labels):
         head.start().joined()
 
     new_head()
-    pods = [pod.ready() for pod in [platform.worker(label) for label in labels]]
-    assert "ends with its pod" not in platform.store(START if labels[0] else f"{START} --spread")
+    pods = [pod.ready() for pod in [platform.worker() for _ in range(3)]]
+    assert "ends with its pod" not in platform.store(f"{START} --spread")
     with platform.load(20_000) as result:
         for _ in range(2):
-            for at, label in enumerate(labels):
+            for at in range(3):
                 pods[at].delete()
-                pods[at] = platform.worker(label, disk_of=pods[at]).ready()
+                pods[at] = platform.worker(disk_of=pods[at]).ready()
             platform.head.delete()
             new_head(platform.head)
         platform.store("backup create /tmp/backups -c carts")
@@ -110,7 +111,7 @@ def test_every_pod_returns_with_its_disk_at_a_new_address(platform, labels):
     for pod in pods:
         pod.ended()
     # The slowest kind of cold start: each pod begins only when the one before it is ready.
-    pods = [platform.worker(labels[at], disk_of=pod).ready() for at, pod in enumerate(pods)]
+    pods = [platform.worker(disk_of=pod).ready() for pod in pods]
     assert platform.used() == addresses(pods)
     assert [one["name"] for one in platform.status()["nodes"]] == ["n1", "n2", "n3"]
     assert "x7." in platform.store("get x7 --exact -c carts")
@@ -120,12 +121,12 @@ def test_every_pod_returns_with_its_disk_at_a_new_address(platform, labels):
     for pod in (*pods, platform.head):
         pod.delete()
     new_head()
-    for pod in [platform.worker(labels[at], disk_of=pod) for at, pod in enumerate(pods)]:
+    for pod in [platform.worker(disk_of=pod) for pod in pods]:
         pod.ready()
     assert "restored from the nodes' disks" in platform.store(START)
     assert platform.store("token -c carts") == token
     assert "x7." in platform.store("get x7 --exact -c carts")
-    assert platform.status()["following"]["max_machines"] == (0 if labels[0] else 3)
+    assert platform.status()["following"]["max_machines"] == 3
 
 
 def test_nodes_at_new_addresses_find_each_other_without_a_restart_of_a_coordinator(platform):
