@@ -1,6 +1,7 @@
 """Tests of the loop in the head's pod, with a made-up store and an API server in memory."""
 
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -95,3 +96,16 @@ def test_no_member_restarts_if_the_hook_has_just_let_another_upgrade_pass(store)
 def test_lost_report_is_written_again_before_there_are_values(store):
     store.api["configmaps", "carts-state"] = {}
     assert store.settle() == [] and len(state.read(store.api, "carts").report.pods) == 3
+
+
+@pytest.mark.parametrize(
+    ("changed", "step"),
+    [(SECOND, Step.APPLY_SETTINGS), (FIRST._replace(node_memory="60%"), Step.SET_MEMORY)],
+)
+def test_step_in_which_the_pod_has_ended_is_taken_again_after_a_rollback(store, changed, step):
+    store.roll_out(changed)
+    with mock.patch.object(store, "take", side_effect=SystemExit), pytest.raises(SystemExit):
+        store.loop.take_step()
+    store.is_healthy = False
+    store.roll_out(FIRST)
+    assert store.settle() == [(step, "first")]
