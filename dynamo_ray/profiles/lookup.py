@@ -10,6 +10,7 @@ from pathlib import Path
 
 from dynamo_ray.core.cluster_state import State, advice, refusal
 from dynamo_ray.errors import ClusterNotFoundError, DataDirectoryError
+from dynamo_ray.process import service_port
 from dynamo_ray.profiles.files import (
     CONFIG_FILE,
     NAME_PATTERN,
@@ -169,6 +170,8 @@ def nothing_runs() -> str:
     for name in stopped:
         if host := other_machine(name):
             return runs_on(name, host)
+    if not stopped and os.environ.get(service_port.VARIABLE):
+        return "the storage node of this pod has not started yet; wait, or use another pod"
     if not stopped:
         return (
             "no cluster is known here; create one with `dynamo-ray start`, or connect to a remote"

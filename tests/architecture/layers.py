@@ -110,7 +110,7 @@ LAYERS |= {
     | PROFILES
     | BASE,
 }
-for layer in "server", "monitor":
+for layer in "server", "monitor", "profiles":
     LAYERS[layer] |= {"process.service_port"}
 LAYERS["cluster"] |= {"process.subprocesses"}
 

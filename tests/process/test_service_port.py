@@ -8,6 +8,7 @@ import dynamo_ray
 from dynamo_ray.core.autoscaling.verdict import Readiness
 from dynamo_ray.monitor import ready
 from dynamo_ray.process.service_port import is_served, service_port
+from dynamo_ray.profiles import lookup
 from tests.support.loopback import Threaded
 from tests.system.machines.running import wait
 
@@ -45,3 +46,8 @@ def test_variable_that_is_no_port_is_refused(monkeypatch, text):
     monkeypatch.setenv(VARIABLE, text)
     with pytest.raises(ValueError, match=VARIABLE):
         service_port()
+
+
+def test_pod_without_a_node_does_not_advise_to_create_a_cluster(port, tmp_path, monkeypatch):
+    monkeypatch.setenv("DYNAMO_RAY_HOME", str(tmp_path))
+    assert "has not started yet" in lookup.nothing_runs()
