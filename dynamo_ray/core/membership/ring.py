@@ -21,10 +21,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from fractions import Fraction
 from functools import cached_property, lru_cache
-from hashlib import blake2b
 from math import isfinite
 from typing import NamedTuple
 
+from dynamo_ray.core.hashing import blake2b
 from dynamo_ray.core.membership.candidates import CandidateOrder, Candidates
 from dynamo_ray.core.membership.claim import Path, initial_layout
 from dynamo_ray.core.membership.rebalance import HOLE, rebalance_slots
@@ -33,14 +33,6 @@ try:  # Python's built-in MD5 takes half as long as OpenSSL's for a key. Not eve
     from _md5 import md5  # type: ignore[import-not-found]  # private, so without a stub
 except ImportError:  # pragma: no cover
     from hashlib import md5
-
-try:
-    blake2b(digest_size=8)
-except (TypeError, ValueError) as error:
-    raise ImportError(
-        "dynamo_ray needs BLAKE2b with a custom digest size, which this Python does not allow"
-        " (FIPS mode?); use another build of Python, such as that of python.org or conda-forge"
-    ) from error
 
 NodeId = bytes
 NODE_ID_BYTES = 8

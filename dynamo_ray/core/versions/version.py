@@ -19,10 +19,10 @@ import struct
 from collections.abc import Collection, Iterable
 from enum import IntEnum
 from functools import lru_cache
-from hashlib import blake2b
 from itertools import pairwise
 from typing import NamedTuple
 
+from dynamo_ray.core.hashing import blake2b
 from dynamo_ray.core.values import value
 from dynamo_ray.core.versions.clock import EMPTY, WRITER_BYTES, Clock, Dot
 from dynamo_ray.core.versions.clock import clock as compact
