@@ -164,7 +164,7 @@ def test_machine_counts_as_lost_only_if_it_is_dead_or_unreachable_even_from_the_
         {"NodeID": m.name, "Alive": m.name != "n5", "Labels": {MACHINE: m.machine}} for m in members
     ]
     found = [Machine("m1", "z0", "", ray_nodes=("n1",))]
-    monkeypatch.setattr(presence, "ray", SimpleNamespace(nodes=lambda: nodes))
+    monkeypatch.setattr("ray.nodes", lambda: nodes)
     monkeypatch.setattr(presence, "draining_nodes", lambda: {"n2"})
     monkeypatch.setattr(fleet.cluster_info, "known_machines", lambda _: found)
     monkeypatch.setattr(presence, "probe_from_head", lambda _, ids: {i: i == "n3" for i in ids})
@@ -189,8 +189,9 @@ class SpreadRay:
             if name != "n4":
                 model.add(disk)
                 self.join(name, f"host-{name}", disk)
+        monkeypatch.setattr("ray.nodes", lambda: self.nodes)
         fakes = {
-            "ray": SimpleNamespace(nodes=lambda: self.nodes, cancel=lambda *_, **__: None),
+            "ray": SimpleNamespace(cancel=lambda *_, **__: None),
             "draining_nodes": set,
             "time": SimpleNamespace(monotonic=lambda: model.now, time=lambda: model.now),
             "_disks": {},

@@ -63,6 +63,7 @@ def play(monkeypatch: pytest.MonkeyPatch) -> Any:
     def begin(silent: set[str], lost: frozenset[str] = frozenset()) -> FakeRay:
         fake = FakeRay(silent, lost)
         monkeypatch.setattr(placement, "ray", fake)
+        monkeypatch.setattr("ray.nodes", lambda: fake.nodes())
         monkeypatch.setattr(placement, "_run_probes", fake.answering)
         monkeypatch.setattr(placement.socket, "create_connection", fake.connect)
         return fake
