@@ -39,7 +39,7 @@ class Values(NamedTuple):
 
 
 class Image(NamedTuple):
-    """What a container runs.
+    """The software in a container, and the Ray token that it was given.
 
     level       the feature level of its dynamo_ray
     ray_token   a short checksum of Ray's token, or "" if it has none
@@ -60,7 +60,7 @@ class Pods(NamedTuple):
 
 
 class Report(NamedTuple):
-    """What the head's pod last reported. It stays in Kubernetes after `helm uninstall`.
+    """The last report of the head's pod. It stays in Kubernetes after `helm uninstall`.
 
     image     that of the head's pod
     pods      the pods that have a node; empty until the store has been created
@@ -160,7 +160,7 @@ def may_be_absent(with_data: int, waited_s: float) -> int:
 
 
 class Seen(NamedTuple):
-    """What the head's pod sees of the running store.
+    """The state of the running store, as the head's pod sees it.
 
     pods_by_node    the pod of each node
     drained         the nodes of weight 0, as after an interrupted removal
