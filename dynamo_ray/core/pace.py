@@ -76,8 +76,8 @@ class IdleTime:
         return 1.0 if self.share >= 1 else self.share / 2
 
     @property
-    def copying_share(self) -> float:
-        """The share of snapshots and backups, in which the nodes of a machine take turns."""
+    def snapshot_share(self) -> float:
+        """The share of a snapshot. The nodes of a machine divide `lesser_share` among them."""
         if self.share >= 1:
             return 1.0
         return max(MIN_SHARE / 2, self.lesser_share / self.nodes_on_host)

@@ -272,7 +272,7 @@ def test_backup_and_restore_wait_for_pauses_but_clients_do_not(
             await client.put_many({f"k{i}": b"v" for i in range(100)}, w=3)
             began_s = runtime.monotonic()
             where = await back_up(cluster, tmp_path / "backups")
-            assert runtime.monotonic() - began_s > 0.5 * (SMALL.partitions - 1)
+            assert runtime.monotonic() - began_s > 0.5 * SMALL.partitions
             restoring = asyncio.create_task(restored(cluster, where))
             await asyncio.sleep(0.75 * SMALL.partitions)
             await asyncio.wait_for(client.put("new", b"v", w=3), 0.1)

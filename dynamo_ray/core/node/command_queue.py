@@ -3,9 +3,9 @@
 A node takes one step at a time: it serves a slice of the work, or sorts some keys for it. Requests
 wait before they are validated, so their epochs and deadlines are checked when they take effect.
 
-A node has three of these queues. That of backups, and that of restores, scans and `verify`, pause
-after a step, so that they get only the time that clients leave (core/pace.py). That of the members'
-batches, pages and blocks does not: a client waits for them, or their sender has paced them.
+A node has two of these queues. That of backups, restores, scans and `verify` pauses after a step,
+so that they get only the time that clients leave (core/pace.py). That of the members' batches,
+pages and blocks does not: a client waits for them, or their sender has paced them.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ T = TypeVar("T")
 
 
 class CommandQueue(Generic[T]):
-    def __init__(self, index: KeyIndex, idle_time: IdleTime, of_backups: bool = False) -> None:
-        self._index, self._idle_time, self._of_backups = index, idle_time, of_backups
+    def __init__(self, index: KeyIndex, idle_time: IdleTime) -> None:
+        self._index, self._idle_time = index, idle_time
         self._waiting: deque[tuple[T, int | None, float]] = deque()
 
     @classmethod
-    def of(cls, node: Node, of_backups: bool = False) -> CommandQueue[T]:
-        return cls(node.replica.key_index, node.background.idle_time, of_backups)
+    def of(cls, node: Node) -> CommandQueue[T]:
+        return cls(node.replica.key_index, node.background.idle_time)
 
     @classmethod
     def without_pauses(cls, node: Node) -> CommandQueue[T]:
@@ -56,7 +56,5 @@ class CommandQueue(Generic[T]):
     def pause_s(self, began_s: float, now_s: float) -> float:
         """Return how long to pause after a step that began at `began_s`."""
         waited_s = now_s - self._waiting[0][2] if self._waiting else 0.0
-        idle = self._idle_time
-        share = idle.copying_share if self._of_backups else idle.lesser_share
-        wanted_s = pause_after(now_s - began_s, share)
+        wanted_s = pause_after(now_s - began_s, self._idle_time.lesser_share)
         return max(0.0, min(wanted_s, MAX_DELAY_S - waited_s))

@@ -68,4 +68,4 @@ class SnapshotPace:
 
     def pause_s(self, took_s: float) -> float:
         idle = self._idle_time
-        return pause_after(took_s, idle.lesser_share if self._is_outrun else idle.copying_share)
+        return pause_after(took_s, idle.lesser_share if self._is_outrun else idle.snapshot_share)

@@ -42,11 +42,6 @@ def gives_way(connection: Any, kind: int) -> bool:
     return kind in (SCAN, COPY, LIST, PEEK, *_READ_ONLY)
 
 
-def is_of_backup(connection: Any, kind: int, fields: list[Any]) -> bool:
-    # Backups of earlier releases do not identify themselves, so other scans do, by a prefix.
-    return kind == COPY and len(fields) < 4 and connection.role != PEER
-
-
 def is_bulk(kind: int, fields: list[Any]) -> bool:
     """Return whether a member's request is a slice of bulk work, which small requests may pass."""
     if kind in (Mint.KIND, Merge.KIND, Fetch.KIND):

@@ -91,7 +91,6 @@ from dynamo_ray.server.node.requests import (
     check_envelope,
     gives_way,
     is_bulk,
-    is_of_backup,
     parse_listing,
     partition_to_sort,
 )
@@ -159,7 +158,6 @@ class NodeServer(MemberServer):
         self._features = NodeFeatureNegotiation(self, self.log, self.start_voting)
         self._backups = BackupDriver(self, self.log)
         self._commands = SliceDriver(self, CommandQueue[Slice].of(self.node))
-        self._backup_pages = SliceDriver(self, CommandQueue[Slice].of(self.node, of_backups=True))
         self._bulk = SliceDriver(self, CommandQueue[Slice].without_pauses(self.node))
         self.health = HealthDriver(self, self.node, self._name, is_new_cluster)
         self._usage = UsageDriver(self, self.node, self.health, self._bulk)
@@ -200,8 +198,7 @@ class NodeServer(MemberServer):
     def on_message(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
         serve = partial(self._on_request, connection, call, kind, fields)
         if gives_way(connection, kind) and not self._closing:
-            queue = self._backup_pages if is_of_backup(connection, kind, fields) else self._commands
-            queue.add(serve, partition_to_sort(kind, fields, self.ring.partitions))
+            self._commands.add(serve, partition_to_sort(kind, fields, self.ring.partitions))
         elif is_bulk(kind, fields) and not self._closing:
             self._bulk.add(serve)
         else:
@@ -286,7 +283,8 @@ class NodeServer(MemberServer):
         if isinstance(asked, Refused):
             reply_to(connection, call, Refused.KIND, to_fields(asked))
             return
-        if is_of_backup(connection, kind, fields):
+        # Backups of earlier releases do not identify themselves, so other scans do, by a prefix.
+        if kind == COPY and len(fields) < 4 and connection.role != PEER:
             connection = BackupConnection(connection, self._backups)
         to = (connection, call)
         if kind not in (LIST, PEEK) or not isinstance(asked, Copy):
@@ -445,7 +443,7 @@ class NodeServer(MemberServer):
 
     def wake_at(self) -> float:
         drivers = self.disk_check, self.health, self.housekeeping, self._features, self._backups
-        is_idle = all([one.is_idle for one in (*drivers, self._commands, self._backup_pages)])
+        is_idle = all([one.is_idle for one in drivers]) and self._commands.is_idle
         if not (is_idle and self.node.is_view_saved) or self.log.is_syncing or self._unreachable():
             return 0.0
         at = min(super().wake_at(), max(0, self.node.wake_ms) / 1000)

@@ -15,12 +15,6 @@ from tests.core.replica.replicas import OWNED
 from tests.core.replica.test_key_index import native
 
 
-def test_backup_gets_its_part_of_the_spare_time_of_the_machine():
-    queue = CommandQueue(KeyIndex([{}]), idle_time := IdleTime(), of_backups=True)
-    idle_time.share, idle_time.nodes_on_host = 0.8, 2
-    assert queue.pause_s(0, 0.01) == pytest.approx(0.04)
-
-
 def test_pause_follows_the_spare_time_but_lets_no_request_time_out():
     queue = CommandQueue(KeyIndex([{}]), idle_time := IdleTime())
     assert queue.pause_s(0, 0.01) == 0
