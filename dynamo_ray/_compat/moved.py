@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec
-from types import CodeType, ModuleType
+from types import CodeType, FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -87,12 +87,48 @@ class Moved(Loader):
 
     def exec_module(self, module: ModuleType) -> None:
         assert module.__spec__ is not None
-        sys.modules[module.__name__] = moved = import_module(module.__spec__.loader_state)
-        if any(path.startswith(f"{module.__name__}.") for path in MOVED):
-            keep_submodules(module.__name__)
-        for old, new in _RENAMED.items():
-            if new in vars(moved):
-                vars(moved).setdefault(old, vars(moved)[new])
+        _register(module.__name__, import_module(module.__spec__.loader_state))
+
+
+def _register(path: str, module: ModuleType) -> None:
+    """Make `module` the one that its earlier `path` imports."""
+    sys.modules[path] = module
+    if any(one.startswith(f"{path}.") for one in MOVED):
+        keep_submodules(path)
+    for old, new in _RENAMED.items():
+        if new in vars(module):
+            vars(module).setdefault(old, vars(module)[new])
+
+
+def keep_pickled_path(path: str) -> None:
+    """Make pickles name the classes and functions of a moved module by its earlier `path`.
+
+    During an upgrade, a program and its Ray workers may have different releases. A module whose
+    objects pass between them calls this in its last line.
+    """
+    module = _register_with_packages(path)
+    _rename(module, module.__name__, path)
+
+
+def _rename(holder: ModuleType | type, new: str, old: str) -> None:
+    for one in vars(holder).values():
+        if isinstance(one, type | FunctionType) and one.__module__ == new:
+            one.__module__ = old
+            if isinstance(one, type):
+                _rename(one, new, old)
+
+
+def _register_with_packages(path: str) -> ModuleType:
+    # cloudpickle names only a module that is imported. An import of the earlier path could deadlock
+    # with another thread's, which waits for the module that is calling.
+    module = sys.modules[_new_path(path) or path]
+    _register(path, module)
+    package, _, name = path.rpartition(".")
+    if _new_path(package):
+        _register_with_packages(package)
+    if package in sys.modules:
+        setattr(sys.modules[package], name, module)
+    return module
 
 
 def keep_submodules(package: str) -> None:

@@ -97,6 +97,8 @@ def layers(module: Module) -> Complaints:
     allowed = {None, module.layer, *LAYERS[module.layer], *REGISTRATIONS.get(module.path, ())}
     if module.path.endswith(("__init__.py", "dynamo_ray/langgraph.py")):
         allowed.add("_compat.moved")
+    if re.search("/(add_ons|ray_data)/(?!.*/logic/)", module.path):  # for `keep_pickled_path`
+        allowed.add("_compat.moved")
     for line, name in module.imports:
         if layer_of(name) not in allowed:
             yield line, f"{module.layer} may not import {layer_of(name)} ({name})"

@@ -15,6 +15,7 @@ from contextlib import AbstractAsyncContextManager, suppress
 from contextvars import copy_context
 from typing import Any, TypeVar
 
+from dynamo_ray._compat.moved import keep_pickled_path
 from dynamo_ray.add_ons.langgraph.threads.paging import batches
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.blocking.client import Client
@@ -369,3 +370,6 @@ def connection_to(client: Client | AsyncClient) -> ExactConnection:
         f"client must be a Client or an AsyncClient, not {type(client).__name__};"
         " pass the result of dynamo_ray.connect or of await dynamo_ray.connect_async"
     )
+
+
+keep_pickled_path("dynamo_ray.langgraph.connection")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dynamo_ray._compat.moved import keep_pickled_path
 from dynamo_ray.errors import DynamoError
 
 
@@ -29,3 +30,6 @@ class TurnLostError(ThreadConflictError):
 
 class UnreadableDataError(DynamoError):
     """Stored data is incomplete, or has a format that this release does not know."""
+
+
+keep_pickled_path("dynamo_ray.langgraph.errors")

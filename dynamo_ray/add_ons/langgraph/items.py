@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from langgraph.store.base import Item, PutOp, SearchItem
 
+from dynamo_ray._compat.moved import keep_pickled_path
 from dynamo_ray.add_ons.langgraph import item_values, layout
 from dynamo_ray.add_ons.langgraph.connection import ExactConnection, new_backoff
 from dynamo_ray.add_ons.langgraph.errors import UnreadableDataError
@@ -221,3 +222,6 @@ def _encode(key: bytes, op: PutOp, old: Stored | None) -> tuple[bytes, dict[byte
 def _json(fields: dict[str, Any], **more: Any) -> bytes:
     text = json.dumps(fields | more, ensure_ascii=False, separators=(",", ":"))
     return text.encode("utf-8", "surrogatepass")
+
+
+keep_pickled_path("dynamo_ray.langgraph.items")

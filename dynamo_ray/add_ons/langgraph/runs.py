@@ -23,6 +23,7 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from langchain_core.runnables import RunnableConfig
 
+from dynamo_ray._compat.moved import keep_pickled_path
 from dynamo_ray.add_ons.langgraph.admission import Refusal
 from dynamo_ray.add_ons.langgraph.chains import Chain, running_nodes, starting_graph
 from dynamo_ray.add_ons.langgraph.errors import ThreadMovedOnError
@@ -233,3 +234,6 @@ def _read_of(thread: Thread) -> Read | None:
         if (run := read.run) is not None and run.thread.is_same(thread):
             return read
     return None
+
+
+keep_pickled_path("dynamo_ray.langgraph.runs")

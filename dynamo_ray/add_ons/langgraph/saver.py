@@ -22,6 +22,7 @@ from langgraph.checkpoint.base import (
 )
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
+from dynamo_ray._compat.moved import keep_pickled_path
 from dynamo_ray.add_ons.langgraph import activity, admission
 from dynamo_ray.add_ons.langgraph.activity import Activity
 from dynamo_ray.add_ons.langgraph.admission import ERROR, NULL_TASK, PUSH, RESUME, Refusal
@@ -500,3 +501,6 @@ def _ids(name: str, ids: Sequence[Any]) -> list[str]:
 def _check_lifetime(ttl_s: Any) -> None:
     if not isinstance(ttl_s, int | float) or not 0 < ttl_s < math.inf:
         raise BadRequestError(f"ttl_s must be a positive number of seconds, not {ttl_s!r}")
+
+
+keep_pickled_path("dynamo_ray.langgraph.saver")

@@ -21,6 +21,7 @@ from langgraph.store.base import (
     validate_op_namespace,
 )
 
+from dynamo_ray._compat.moved import keep_pickled_path
 from dynamo_ray.add_ons.langgraph import layout, matching
 from dynamo_ray.add_ons.langgraph.activity import POLL_S
 from dynamo_ray.add_ons.langgraph.connection import CALL_KEYS, connection_to
@@ -183,3 +184,6 @@ def _end_of_page(op: SearchOp | ListNamespacesOp) -> int:
     if op.limit < 0 or op.offset < 0:
         raise BadRequestError(f"limit and offset must be 0 or more, not {op.limit} and {op.offset}")
     return op.offset + op.limit
+
+
+keep_pickled_path("dynamo_ray.langgraph.store")

@@ -16,6 +16,7 @@ from types import FrameType
 from typing import Any
 from weakref import WeakValueDictionary
 
+from dynamo_ray._compat.moved import keep_pickled_path
 from dynamo_ray.add_ons.keys import TURN_TAG
 from dynamo_ray.add_ons.langgraph.activity import Activity
 from dynamo_ray.add_ons.langgraph.admission import end_epoch
@@ -210,3 +211,6 @@ def _calling_generators() -> Iterator[FrameType]:
             is_in_task = True
         elif is_in_task:  # the event loop, which all tasks share
             return
+
+
+keep_pickled_path("dynamo_ray.langgraph.turn")

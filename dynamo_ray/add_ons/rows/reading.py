@@ -12,6 +12,7 @@ from typing import Any
 
 import pyarrow as pa
 
+from dynamo_ray._compat.moved import keep_pickled_path
 from dynamo_ray.add_ons.rows.arrays import MISMATCH, typed_array
 from dynamo_ray.add_ons.rows.column_types import (
     BYTES,
@@ -200,3 +201,6 @@ def _from_text(kind: ColumnType, cell: Any) -> Any:
         with suppress(ValueError):
             return _DECODER.decode(cell.lower() if kind[0] == "bool" else cell)
     return cell or None
+
+
+keep_pickled_path("dynamo_ray.rows.reading")

@@ -19,7 +19,7 @@ from dynamo_ray._compat import ray_internals
 from dynamo_ray.actors.ray_cluster import scheduling
 from dynamo_ray.actors.upgrading import release_check
 from tests.support.loopback import Threaded
-from tests.system.upgrade.releases import COMMITS, HERE, release, sources
+from tests.system.upgrade.releases import BASELINE, COMMITS, HERE, release, sources
 
 PREVIOUS = COMMITS["0.7.0.dev0"]
 # What earlier releases name in Ray tasks, in the results of those, and in subprocesses.
@@ -119,3 +119,38 @@ def test_objects_that_the_previous_release_pickled_still_work(tmp_path: Path) ->
     assert objects["cluster"].charter == config and objects["status"].nodes[0].name == "n1"
     assert [str(error) == text for error, text in objects["errors"]] == [True] * 4
     assert all(getattr(dynamo_ray, name) == one for name, one in objects["public"].items())
+
+
+@pytest.mark.extended
+def test_last_release_can_unpickle_the_public_names_of_this_one(tmp_path: Path) -> None:
+    import dynamo_ray.langgraph
+
+    environment = release(sources(BASELINE, tmp_path / "old"))
+    listing = "import dynamo_ray as a, dynamo_ray.langgraph as b; print(*a.__all__, *b.__all__)"
+    options = {"env": environment, "cwd": tmp_path, "timeout": 60}
+    names = subprocess.check_output([sys.executable, "-c", listing], text=True, **options).split()
+    public = [
+        getattr(dynamo_ray.langgraph, name, None) or getattr(dynamo_ray, name) for name in names
+    ]
+    sent = cloudpickle.dumps([*filter(callable, public)])
+    loading = "import pickle, sys; pickle.load(sys.stdin.buffer)"
+    subprocess.run([sys.executable, "-c", loading], input=sent, check=True, **options)
+
+
+@pytest.mark.ray
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "program, workers", [(None, BASELINE), (BASELINE, None)], ids=["old workers", "old program"]
+)
+def test_add_ons_work_in_tasks_of_another_release(
+    program: str | None, workers: str | None, tmp_path: Path
+) -> None:
+    with Threaded(tmp_path / "data") as served:
+        environment = release(
+            sources(program, tmp_path / "program"),
+            ADDRESSES=served.address[0],
+            TOKEN=served.cluster.token,
+            WORKERS_PATH=str(sources(workers, tmp_path / "workers")),
+        )
+        command = [sys.executable, str(HERE / "using_tasks.py")]
+        subprocess.run(command, env=environment, cwd=tmp_path, timeout=400, check=True)

@@ -7,6 +7,7 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any, NamedTuple, TypeVar
 
+from dynamo_ray._compat.moved import keep_pickled_path
 from dynamo_ray.add_ons.langgraph.connection import ExactConnection, new_backoff
 from dynamo_ray.add_ons.langgraph.errors import ThreadBusyError
 from dynamo_ray.add_ons.langgraph.layout import ThreadKeys, heads_prefix
@@ -237,3 +238,6 @@ class Attempts:
             raise ThreadBusyError(
                 self._thread_id, "is being changed without a pause; try again when it is idle"
             )
+
+
+keep_pickled_path("dynamo_ray.langgraph.threads.thread")
