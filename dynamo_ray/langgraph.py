@@ -1,6 +1,11 @@
 """A checkpointer and a store for LangGraph, on exact keys. See docs/using/langgraph.md."""
 
 from dynamo_ray._compat.moved import keep_submodules
+
+# This comes first, because another thread may unpickle a saver during the slow imports below.
+keep_submodules(__name__)
+# ruff: noqa: E402
+
 from dynamo_ray.add_ons.langgraph.errors import (
     ThreadBusyError,
     ThreadConflictError,
@@ -22,5 +27,3 @@ __all__ = [
     "TurnLostError",
     "UnreadableDataError",
 ]
-
-keep_submodules(__name__)

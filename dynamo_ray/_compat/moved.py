@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Sequence
+from functools import partial
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec
@@ -68,6 +69,24 @@ def _new_path(path: str) -> str | None:
     return f"{new_package}.{name}" if new_package else None
 
 
+def _spec_of(path: str) -> ModuleSpec | None:
+    """Find a module without importing its packages.
+
+    An import hook runs under Python's global import lock, where an import could deadlock.
+    """
+    if new := _new_path(path):
+        return _spec_of(new)
+    if path in sys.modules:
+        return sys.modules[path].__spec__
+    package = path.rpartition(".")[0]
+    if package in sys.modules:
+        folders = getattr(sys.modules[package], "__path__", None)
+    else:
+        above = _spec_of(package) if package else None
+        folders = above.submodule_search_locations if above else None
+    return PathFinder.find_spec(path, folders) if folders else None
+
+
 class Moved(Loader):
     """An import hook that redirects a module's path in earlier releases to its current path."""
 
@@ -75,19 +94,25 @@ class Moved(Loader):
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         new = _new_path(name)
-        return ModuleSpec(name, self, loader_state=new) if new and find_spec(new) else None
+        return ModuleSpec(name, self, loader_state=new) if new and _spec_of(new) else None
 
     def get_code(self, name: str) -> CodeType:
         """Return code that runs a moved module, since older releases call `python -m OLD_PATH`."""
         run = f"import runpy; runpy.run_module({_new_path(name)!r}, run_name='__main__')"
         return compile(run, name, "exec")
 
-    def create_module(self, spec: ModuleSpec) -> None:
-        return None
+    def create_module(self, spec: ModuleSpec) -> ModuleType:
+        """Import the moved module, and return a placeholder that forwards to it.
+
+        Other threads can find the placeholder in sys.modules, until `exec_module` replaces it.
+        """
+        moved, placeholder = import_module(spec.loader_state), ModuleType(spec.name)
+        vars(placeholder).update(__path__=[], __getattr__=partial(getattr, moved))
+        return placeholder
 
     def exec_module(self, module: ModuleType) -> None:
         assert module.__spec__ is not None
-        _register(module.__name__, import_module(module.__spec__.loader_state))
+        _register(module.__name__, sys.modules[module.__spec__.loader_state])
 
 
 def _register(path: str, module: ModuleType) -> None:

@@ -87,3 +87,37 @@ def test_classes_that_were_called_spare_keep_their_old_names() -> None:
 
     names = [kind.__name__ for kind in (SpareVotes, SpareOrder, Spares, SpareCapacity)]
     assert names == ["RetainedVotes", "CandidateOrder", "Candidates", "IdleTime"]
+
+
+TWO_THREADS = """
+import pickle, sys
+from concurrent.futures import ThreadPoolExecutor, wait
+
+pause_in, first, second = sys.argv[1:]
+threads, other = ThreadPoolExecutor(1), []
+
+def load(name):
+    return pickle.loads(b"cdynamo_ray.%s\\n." % name.replace(":", "\\n").encode())
+
+def interleave(event, arguments):
+    if event == "exec" and not other and arguments[0].co_filename.endswith(pause_in):
+        other.append(threads.submit(load, second))
+        wait(other, 0.5)
+
+sys.addaudithook(interleave)
+print(load(first).__name__, other[0].result().__name__)
+"""
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    "pause_in, first, second",
+    [
+        ("crdt/__init__.py", "crdt.blocking_types:SharedSet", "crdt.async_types:AsyncSharedSet"),
+        ("langgraph/errors.py", "langgraph.saver:DynamoRaySaver", "langgraph.store:DynamoRayStore"),
+    ],
+)
+def test_thread_can_unpickle_while_another_imports_the_same_old_package(pause_in, first, second):
+    command = [sys.executable, "-c", TWO_THREADS, pause_in, first, second]
+    loaded = subprocess.check_output(command, text=True, timeout=120).split()
+    assert loaded == [one.partition(":")[2] for one in (first, second)]

@@ -97,7 +97,7 @@ def layers(module: Module) -> Complaints:
     allowed = {None, module.layer, *LAYERS[module.layer], *REGISTRATIONS.get(module.path, ())}
     if module.path.endswith(("__init__.py", "dynamo_ray/langgraph.py")):
         allowed.add("_compat.moved")
-    if re.search("/(add_ons|ray_data)/(?!.*/logic/)", module.path):  # for `keep_pickled_path`
+    if re.search("/(add_ons|ray_data|admin)/(?!.*/logic/)", module.path):  # keep_pickled_path
         allowed.add("_compat.moved")
     for line, name in module.imports:
         if layer_of(name) not in allowed:

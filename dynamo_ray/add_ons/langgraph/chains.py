@@ -16,6 +16,8 @@ from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.runnables.config import var_child_runnable_config
 from langchain_core.tracers.context import register_configure_hook
 
+from dynamo_ray._compat.moved import keep_pickled_path
+
 NODE_TAG, NAMESPACE, PATH = "graph:step:", "langgraph_checkpoint_ns", "langgraph_path"
 
 
@@ -103,3 +105,6 @@ def _graph_of_task(metadata: dict[str, Any]) -> Chain | None:
     if caller == metadata.get(NAMESPACE):  # something within the task, which has its metadata
         return None
     return next((node.graph for node in _nodes.get() if node.namespace == caller), None)
+
+
+keep_pickled_path("dynamo_ray.langgraph.chains")

@@ -124,6 +124,9 @@ def test_objects_that_the_previous_release_pickled_still_work(tmp_path: Path) ->
 @pytest.mark.extended
 def test_last_release_can_unpickle_the_public_names_of_this_one(tmp_path: Path) -> None:
     import dynamo_ray.langgraph
+    from dynamo_ray.add_ons.first_seen.ray_task import TaskRun
+    from dynamo_ray.add_ons.langgraph.chains import WATCHER
+    from dynamo_ray.admin.autoscaling_status import FollowingStatus
 
     environment = release(sources(BASELINE, tmp_path / "old"))
     listing = "import dynamo_ray as a, dynamo_ray.langgraph as b; print(*a.__all__, *b.__all__)"
@@ -132,7 +135,9 @@ def test_last_release_can_unpickle_the_public_names_of_this_one(tmp_path: Path) 
     public = [
         getattr(dynamo_ray.langgraph, name, None) or getattr(dynamo_ray, name) for name in names
     ]
-    sent = cloudpickle.dumps([*filter(callable, public)])
+    # These are parts of a status, of a graph's config, and of a call of `first_seen` in a task.
+    parts = [FollowingStatus(), WATCHER, TaskRun(b"id", 0, b""), dynamo_ray.ExactKeys.first_seen]
+    sent = cloudpickle.dumps([*filter(callable, public), *parts])
     loading = "import pickle, sys; pickle.load(sys.stdin.buffer)"
     subprocess.run([sys.executable, "-c", loading], input=sent, check=True, **options)
 
