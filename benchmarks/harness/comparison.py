@@ -16,6 +16,7 @@ from typing import Any
 import uvloop
 
 from benchmarks.harness import report, workloads
+from benchmarks.harness.arguments import parser_for
 from benchmarks.harness.ray_cluster import own_ray
 
 
@@ -68,8 +69,8 @@ def machine() -> dict[str, Any]:
     }
 
 
-def options_of(argv: Sequence[str] | None) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description="Compare the latency and throughput of stores.")
+def options_of(argv: Sequence[str] | None, method: str | None) -> argparse.Namespace:
+    parser = parser_for(method)
     parser.add_argument("--rounds", type=int, default=5, help="number of rounds (default 5)")
     parser.add_argument(
         "--seconds", type=float, default=0.4, help="time limit per measurement (default 0.4)"

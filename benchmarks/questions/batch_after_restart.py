@@ -8,7 +8,6 @@ before. All options are the defaults, and a failed write ends the benchmark.
 
 from __future__ import annotations
 
-import argparse
 import os
 import signal
 import time
@@ -16,6 +15,7 @@ from collections.abc import Sequence
 from statistics import median
 
 import dynamo_ray
+from benchmarks.harness.arguments import parser_for
 from benchmarks.harness.ray_cluster import own_ray
 from benchmarks.harness.retries import until
 
@@ -53,7 +53,7 @@ def slowdown(cluster: dynamo_ray.Cluster, keys: Sequence[str], node: int) -> flo
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = parser_for(__doc__)
     parser.add_argument("--keys", type=int, default=30_000, help="the size of the batch")
     parser.add_argument("--restarts", type=int, default=6, help="the number of measurements")
     options = parser.parse_args()

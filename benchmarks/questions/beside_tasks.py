@@ -7,11 +7,15 @@ latency  An actor gets a key and puts it with its context every 5 ms, timed from
 idle     The CPU time of three nodes, two coordinators and the keeper actor, beside that of as many
          actors as there are members, which do nothing.
 restart  The time from SIGKILL until the members are up again.
+
+Ray runs with its default priorities and its memory monitor. The latency is measured without tasks,
+with a task on each core, and with a task of four threads on each core. A restart is timed for an
+empty node, for all members, and for all members and the keeper actor. Most of that time is the
+start of Python, so it depends on the number of cores.
 """
 
 from __future__ import annotations
 
-import argparse
 import hashlib
 import os
 import signal
@@ -21,6 +25,7 @@ from contextlib import ExitStack
 from statistics import median, quantiles
 
 import dynamo_ray
+from benchmarks.harness.arguments import parser_for
 from benchmarks.harness.processes import taken_s
 from benchmarks.harness.ray_cluster import own_ray
 from benchmarks.harness.retries import until
@@ -138,9 +143,7 @@ def restart(rounds: int) -> None:
 
 def main() -> None:
     sections = {one.__name__: one for one in (idle, latency, restart)}
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = parser_for(__doc__)
     parser.add_argument("sections", nargs="*", help="by default, all")
     parser.add_argument("--rounds", type=int, default=3, help="the number of measurements")
     options = parser.parse_args()

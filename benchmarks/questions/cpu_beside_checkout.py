@@ -9,7 +9,6 @@ difference between those two (the column "again") shows the noise.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import gc
 from collections.abc import Mapping, Sequence
@@ -20,6 +19,7 @@ from time import perf_counter
 import uvloop
 
 from benchmarks.harness import child_nodes, workloads
+from benchmarks.harness.arguments import parser_for
 from benchmarks.harness.child_nodes import ROOT, load
 from benchmarks.harness.cpu_cases import CASES, Case
 from benchmarks.harness.report import spread
@@ -90,7 +90,7 @@ def told(taken: Rounds) -> list[str]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = parser_for(__doc__)
     parser.add_argument("--than", type=Path, required=True, help="the checkout to compare with")
     parser.add_argument("--keys", type=int, default=10_000)
     parser.add_argument("--rounds", type=int, default=15)

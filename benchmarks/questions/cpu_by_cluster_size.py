@@ -10,11 +10,13 @@ Each cluster has as many coordinators and clients as nodes. The clients share on
 coordinators a second, and the nodes a third. The members therefore run their background work ten
 times less often than usual, and its CPU time is subtracted. The CPU usage of an idle node is
 measured separately, with the default intervals.
+
+A single put can seem to cost more in a large cluster. The coordinators share a process here and
+read the nodes' clocks late, so the nodes drop some mints.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import gc
 import sys
@@ -24,6 +26,7 @@ from statistics import median
 import uvloop
 
 from benchmarks.harness import workloads
+from benchmarks.harness.arguments import parser_for
 from benchmarks.harness.child_nodes import (
     SERVE,
     load,
@@ -121,7 +124,7 @@ def _cell(rounds: Sequence[Taken]) -> str:
 def main() -> None:
     if SERVE in sys.argv or COORDINATE in sys.argv:  # cpu_beside_checkout starts members this way
         return run_child()
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = parser_for(__doc__)
     parser.add_argument("--nodes", type=int, nargs="+", default=SIZES)
     parser.add_argument("--keys", type=int, default=10_000)
     parser.add_argument("--rounds", type=int, default=9)

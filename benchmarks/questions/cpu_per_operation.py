@@ -5,11 +5,13 @@
 Two clusters take turns in each round, one of them with DYNAMO_RAY_NATIVE=0. With --encryption, they
 run with and without TLS instead. Each cluster has three nodes in a child process and a client with
 an embedded coordinator. The CPU time of an idle cluster is subtracted.
+
+The cluster holds keys of 16 bytes, with values of 100 bytes, and anti-entropy is off. Figures are
+medians of the rounds, and ratios are computed within a round.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import gc
 import os
@@ -23,6 +25,7 @@ from typing import Any
 import uvloop
 
 from benchmarks.harness import workloads
+from benchmarks.harness.arguments import parser_for
 from benchmarks.harness.certificates import encryption
 from benchmarks.harness.child_nodes import SERVE, Apart, load, run_members, serve
 from benchmarks.harness.cpu_cases import CASES, ONCE_S, Case
@@ -114,7 +117,7 @@ def main() -> None:
     if SERVE in sys.argv:
         run_members(serve(cpu_time))
         return
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = parser_for(__doc__)
     parser.add_argument("--keys", type=int, default=10_000)
     parser.add_argument("--rounds", type=int, default=9)
     parser.add_argument("--encryption", action="store_true", help="measure the cost of TLS")

@@ -3,7 +3,21 @@
     python -m benchmarks exact_key_speed [the options of speed_beside_peers]
 
 Exact keys always wait for fsync. For a fair comparison, the cluster therefore uses durability
-`synced`, and Redis uses `appendfsync always`. `make bench` runs this after the main benchmark.
+`synced`, and Redis uses `appendfsync always` and `WAIT 1`. The cluster has three nodes and one
+coordinator, and is called with asyncio. Each store starts with 10,000 keys of 16 bytes, with values
+of 100 bytes. The stores take turns in each round, and the strict requests run twice to show the
+noise. At the end, each counter must equal the number of its additions.
+
+etcd is measured if it is on the PATH, with three members and default settings. Its client pipelines
+gRPC calls to the leader on one connection, and uses little CPU time. In both etcd and dynamo_ray,
+gets are linearizable, and a put of a new key is conditional. The servers' CPU time excludes the
+client. For dynamo_ray, it covers the nodes and the coordinator.
+
+An exact key that 64 or more clients have written within a minute is served in Python, which the row
+"exact key, 64 clients" shows.
+
+Redis guarantees less than exact keys: a promoted replica may lack acknowledged writes, and a
+retried `INCR` counts twice.
 """
 
 from __future__ import annotations
@@ -263,7 +277,7 @@ async def run(
 
 def main(argv: Sequence[str] | None = None) -> list[dict[str, Any]]:
     """Run the exact-key benchmark, print the results, and return them."""
-    options = comparison.options_of(argv)
+    options = comparison.options_of(argv, __doc__)
     strict = Strict()
     others = [StrictAgain(strict), Exact(strict), ExactApart(strict), Etcd(), RedisSynced()]
     chosen = [strict, *(one for one in others if comparison.wanted(one.name, options.only))]

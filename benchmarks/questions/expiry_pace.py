@@ -11,7 +11,6 @@ lifetime lasts at most 60 s, to fit in memory. A failed write ends the benchmark
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import itertools
 import sys
@@ -21,6 +20,7 @@ from typing import Any, NamedTuple
 
 import uvloop
 
+from benchmarks.harness.arguments import parser_for
 from benchmarks.harness.child_nodes import SERVE, Apart, run_members, serve
 from benchmarks.harness.processes import resident_bytes
 from dynamo_ray.core.settings import Settings
@@ -106,7 +106,7 @@ def main(argv: Sequence[str]) -> None:
     if SERVE in argv:
         run_members(serve(_answer))
         return
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = parser_for(__doc__)
     parser.add_argument("--seconds", type=float, default=240, help="run time for each lifetime")
     parser.add_argument("--ttl", type=float, action="append", help="a lifetime in seconds")
     options = parser.parse_args(argv)

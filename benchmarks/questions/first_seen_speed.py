@@ -8,7 +8,6 @@ was sent before. The contestants take turns in each round, and every answer is c
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Sequence
@@ -19,6 +18,7 @@ from typing import Any
 import ray
 
 import dynamo_ray
+from benchmarks.harness.arguments import parser_for
 from benchmarks.harness.ray_cluster import own_ray
 from benchmarks.harness.ray_contestants import Store
 from dynamo_ray.wire.event_loop import new_event_loop
@@ -130,7 +130,7 @@ async def run(seconds: float, rounds: int, preload: int) -> None:
 
 
 def main(argv: Sequence[str]) -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = parser_for(__doc__)
     parser.add_argument("--seconds", type=float, default=2, help="the length of each turn")
     parser.add_argument("--rounds", type=int, default=5, help="the number of turns of each")
     parser.add_argument("--preload", type=int, default=5_000_000, help="the keys sent beforehand")

@@ -10,13 +10,13 @@ size of an exchange between members that already agree. It uses the servers' rea
 
 from __future__ import annotations
 
-import argparse
 import math
 import random
 from statistics import median
 
 import msgpack
 
+from benchmarks.harness.arguments import parser_for
 from dynamo_ray.core.membership.gossip import FAN_OUT, BucketEntries, Gossip, News
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, Slot, View, merge_views
 
@@ -77,7 +77,7 @@ def rounds(view: View, chance: random.Random, fan_out: int, loss: float) -> tupl
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = parser_for(__doc__)
     parser.add_argument("--seeds", type=int, default=5)
     parser.add_argument("--loss", type=float, default=0.1, help="fraction of messages to drop")
     options = parser.parse_args()

@@ -6,9 +6,12 @@
 The same graphs run on each checkpointer in turn, in every round. The cluster has three nodes on
 this machine. PostgreSQL is one server, started here if `initdb` is on the PATH. All have their
 default settings, and sync a write to disk before they acknowledge it.
+
+dynamo_ray keeps three copies of each checkpoint, and the others keep one. LangGraph's in-memory
+checkpointer runs too, and shows the time that LangGraph itself takes. A ratio is the time of
+dynamo_ray divided by that of the other checkpointer.
 """
 
-import argparse
 import operator
 import os
 import shutil
@@ -29,6 +32,7 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import END, START, StateGraph
 
 import dynamo_ray
+from benchmarks.harness.arguments import parser_for
 from dynamo_ray.langgraph import DynamoRaySaver
 
 STEPS, READS, MESSAGE_BYTES = 100, 50, 1000
@@ -144,7 +148,7 @@ def report(rounds: dict[str, list[dict[str, float]]]) -> None:
 
 
 def main(argv: Sequence[str]) -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = parser_for(__doc__)
     parser.add_argument("--rounds", type=int, default=9, help="after one round to warm up")
     options = parser.parse_args(argv)
     with ExitStack() as stack:

@@ -9,11 +9,13 @@ other programs on the machine do not affect it.
 
 With --clients, clients put and get continuously, and the output shows how much the moves slow them
 down. Latency is measured in CPU time of this process, as if all members shared one core.
+
+All members update their views at once after a membership change, which lengthens the tail latency
+on one core.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import gc
 import os
@@ -24,6 +26,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from benchmarks.harness.arguments import parser_for
 from benchmarks.harness.child_nodes import run_members
 from benchmarks.harness.ray_cluster import is_quiet, load
 from benchmarks.harness.report import percentile, spread
@@ -205,7 +208,7 @@ async def measure(keys: Sequence[str], value: bytes, clients: int) -> dict[str, 
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = parser_for(__doc__)
     parser.add_argument("--keys", type=int, default=40_000)
     parser.add_argument("--value-bytes", type=int, default=1_000)
     parser.add_argument("--rounds", type=int, default=5)

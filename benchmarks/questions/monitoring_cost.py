@@ -8,7 +8,6 @@ subtracted. The history is synthetic: every metric of every member changes rando
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
@@ -19,6 +18,7 @@ from typing import Any
 import uvloop
 
 from benchmarks.harness import workloads
+from benchmarks.harness.arguments import parser_for
 from benchmarks.harness.child_nodes import load
 from benchmarks.harness.processes import resident_bytes
 from benchmarks.harness.timed_cluster import CALM, IDLE_S, Cluster, Taken, during
@@ -125,7 +125,7 @@ def _of_client(rounds: Sequence[Taken]) -> float:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = parser_for(__doc__)
     parser.add_argument("--nodes", type=int, default=12)
     parser.add_argument("--keys", type=int, default=1_000)
     parser.add_argument("--rounds", type=int, default=9)

@@ -1,8 +1,15 @@
-"""Compares the size and CPU time of the objects codec with those of bare bytes and of pickle."""
+"""Compares the size and CPU time of the objects codec with those of bare bytes and of pickle.
+
+    python -m benchmarks object_codec_cost
+
+An array of 1 MB is compared with its bare bytes, which take one copy to encode or decode. A dict
+and a dataclass with 768 floats and a time are compared with pickle. The codec and its baseline take
+turns for 21 rounds of 100 calls, and the figures are the medians. The control compares the baseline
+with itself, to show the noise.
+"""
 
 from __future__ import annotations
 
-import argparse
 import pickle
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -12,6 +19,7 @@ from typing import Any
 
 import numpy as np
 
+from benchmarks.harness.arguments import parser_for
 from dynamo_ray import Codec, codec
 
 ROUNDS, CALLS = 21, 100
@@ -47,7 +55,7 @@ def compare(label: str, value: Any, ours: Codec[Any], baseline: Codec[Any]) -> N
 
 
 def main() -> None:
-    argparse.ArgumentParser(description=__doc__).parse_args()
+    parser_for(__doc__).parse_args()
     array = np.arange(250_000, dtype="float32")
     features = Features(array[:768], datetime.now(UTC))
     print("| value | baseline | size | encode | decode |\n|---|---|---|---|---|")

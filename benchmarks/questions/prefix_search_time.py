@@ -5,6 +5,9 @@
 
 Redis has no prefix search, so two workarounds are measured: SCAN MATCH, which reads all keys, and
 ZRANGEBYLEX on a sorted set of the keys that the application must maintain.
+
+The first search in dynamo_ray takes longer than later ones, because the nodes then build their
+index of keys.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ from statistics import median
 from typing import Any
 
 from benchmarks.harness import comparison
+from benchmarks.harness.arguments import parser_for
 from benchmarks.harness.ray_contestants import Store
 from benchmarks.harness.workloads import Missing
 from benchmarks.peers import redis_servers
@@ -171,7 +175,7 @@ async def run(options: argparse.Namespace) -> list[dict[str, Any]]:
 
 
 def main(argv: Sequence[str] | None = None) -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else "")
+    parser = parser_for(__doc__)
     parser.add_argument("--keys", type=int, default=KEYS, help="number of keys")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--only", action="append", default=[], help="filter stores by name")

@@ -4,11 +4,13 @@
 
 Each flush gets a new cluster. With --beside, the dynamo_ray of that interpreter takes turns with
 this one. CPU time is that of all members and of Ray.
+
+The cache's keys have a TTL, and the other client writes keys with `SET` throughout the flush. A
+flush is limited by the CPU, so it takes longer where other programs compete for the cores.
 """
 
 from __future__ import annotations
 
-import argparse
 import sys
 import time
 from collections.abc import Sequence
@@ -22,6 +24,7 @@ from typing import NamedTuple
 import redis
 
 import dynamo_ray
+from benchmarks.harness.arguments import parser_for
 from benchmarks.harness.checkout import worker_of
 from benchmarks.harness.processes import family, free_port, taken_s
 from benchmarks.harness.ray_cluster import own_ray
@@ -88,7 +91,7 @@ def work(pipe: Connection) -> None:
 
 
 def main(argv: Sequence[str] | None = None) -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = parser_for(__doc__)
     parser.add_argument("--keys", type=int, nargs="+", default=[10_000, 100_000])
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--nodes", type=int, default=3)

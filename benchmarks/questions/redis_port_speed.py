@@ -3,11 +3,14 @@
     python -m benchmarks redis_port_speed [--rounds 5] [--seconds 1.5]
 
 The servers take turns in each round. `redis-server` and `redis-benchmark` must be on the PATH.
+
+`redis-benchmark` uses 50 connections, unless a row says otherwise, and the figures are requests a
+second. Redis does not wait for its replicas here, whereas a write to dynamo_ray is on two disks
+before the reply. So Redis also runs with `appendfsync always`, which is the closer comparison.
 """
 
 from __future__ import annotations
 
-import argparse
 import csv
 import shutil
 import subprocess
@@ -22,6 +25,7 @@ from typing import NamedTuple
 import redis
 
 import dynamo_ray
+from benchmarks.harness.arguments import parser_for
 from benchmarks.harness.processes import free_port
 from benchmarks.harness.report import spread
 from benchmarks.peers.redis_servers import RedisServers, wait_for_replicas
@@ -115,7 +119,7 @@ def compare(servers: dict[str, Server], case: Case, rounds: int, seconds: float)
 
 
 def main(argv: Sequence[str] | None = None) -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = parser_for(__doc__)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=1.5, help="of each run, about")
     options = parser.parse_args(argv)

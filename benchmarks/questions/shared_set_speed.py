@@ -8,7 +8,6 @@ one call at a time, on three storage nodes. The figures are means, so that they 
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import json
 import sys
@@ -18,6 +17,7 @@ from pathlib import Path
 from statistics import fmean, median
 from typing import Protocol, TypeVar
 
+from benchmarks.harness.arguments import parser_for
 from benchmarks.harness.ray_cluster import own_ray
 from benchmarks.harness.ray_contestants import Store
 from dynamo_ray import AsyncClient, last_write_wins
@@ -187,7 +187,7 @@ async def run(sizes: Sequence[int], rounds: int) -> dict[int, dict[str, Rounds]]
 
 
 def main(argv: Sequence[str] | None = None) -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else "")
+    parser = parser_for(__doc__)
     parser.add_argument("--sizes", type=int, nargs="+", default=SIZES, help="numbers of items")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--json", type=Path, help="also save the results to this JSON file")

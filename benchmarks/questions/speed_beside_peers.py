@@ -2,9 +2,29 @@
 
     python -m benchmarks speed_beside_peers [--only NAME] [--workload NAME] [--json FILE]
 
-The baselines send the same messages as dynamo_ray and do nothing else. The other peers are dict
-actors on Ray, and Redis. The wire floor runs twice to show the noise. Use `main(extra=[...])` to
-add other stores.
+The wire floor, or wire baseline, consists of Python actors that send the same data over the same
+hops as dynamo_ray, but only update a dict. It has no versions, log or failure handling, and runs
+twice to show the noise. The "Ray floor" does the same with actor calls, and the C relay only
+forwards bytes over those hops.
+
+Each store holds 10,000 keys of 16 bytes, with values of 100 bytes. dynamo_ray has three nodes and
+one coordinator, and its puts have no context. Redis has a master and two replicas with `appendonly
+yes`, and each write includes `WAIT 1`. Redis reads one copy, whereas dynamo_ray asks three and
+signs a context. With 64 calls in flight, redis-py limits Redis, so the fair comparison is with
+Valkey GLIDE, which multiplexes calls. GLIDE's puts wait for no replica.
+
+Each client uses its fastest interface, and Ray's workers run at normal priority. In each round, the
+stores take turns, and a different one goes first. Ratios are computed within a round, and figures
+are medians of the rounds. CPU time is that of the client and all servers, less their idle use.
+
+Idle stores use CPU time too, so compare only a few at once on a small machine. These stores run
+only if `--only` matches them, and `--only ""` matches all:
+
+- the Ray floor, and three dict actors;
+- Redis without hiredis, with pipelined SETs, and through GLIDE;
+- dynamo_ray with asyncio, with durability `memory` or `synced`, and on 5 nodes.
+
+Use `main(extra=[...])` to add other stores.
 """
 
 from __future__ import annotations
@@ -55,7 +75,7 @@ def main(
     argv: Sequence[str] | None = None, extra: Sequence[workloads.Contestant] = ()
 ) -> list[dict[str, Any]]:
     """Run the benchmark, print the results, and return them. `extra` adds more contestants."""
-    options = options_of(argv)
+    options = options_of(argv, __doc__)
     # The baseline always runs, because every ratio is relative to it.
     chosen = [
         contestant

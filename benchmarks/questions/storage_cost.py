@@ -5,6 +5,18 @@
 
 The parts are memory, writes, snapshot, recovery, durability and holds (event loop stalls). Each
 baseline runs twice, and the row "again" shows the noise.
+
+Keys have 16 bytes, and values 100 bytes. The parts measure the following:
+
+- `memory` is what a key takes beyond its key and value, with and without the fast path, and for an
+  exact key.
+- `writes` is the size of the log and the snapshots as a multiple of the values' bytes, for single
+  puts and for batches.
+- `snapshot` is the speed of a snapshot, and the latency of requests while it runs.
+- `recovery` is the number of records that a node loads in a second, compared with a plain read by
+  pyarrow.
+- `durability` is the latency of puts at each level, compared with `written`.
+- `holds` is the time for which a snapshot blocks requests, by the number of keys in a partition.
 """
 
 from __future__ import annotations
@@ -32,6 +44,7 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks.harness import report, workloads
+from benchmarks.harness.arguments import parser_for
 from benchmarks.harness.child_nodes import Alone, load
 from benchmarks.harness.comparison import machine, say
 from benchmarks.harness.processes import resident_bytes
@@ -492,7 +505,7 @@ def plain_table(title: str, rows: Rows) -> Table:
 
 
 def options_of(argv: Sequence[str] | None) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description="Benchmark the storage of one node.")
+    parser = parser_for(__doc__)
     parts = ("memory", "writes", "snapshot", "recovery", "durability", "holds")
     parser.add_argument(
         "--part", action="append", choices=parts, help="run only this part; repeatable"

@@ -3,8 +3,14 @@
     python -m benchmarks thread_and_task_speed [--threads 1 2 4 16] [--seconds 1] [--tasks 100]
         [--rounds 5]
 
-Threads share one client, and each gets a key and puts it with its context. Redis is called through
-redis-py's pool of connections. Each task makes one get, and is timed from the driver.
+Threads share one client, as in a web server, and each gets a key and puts it with its context.
+Redis is called through redis-py's pool of connections. With one or two threads, the members take
+most of the CPU time, because each request wakes a coordinator and three nodes. With more threads,
+they handle several requests each time they wake.
+
+Each task makes one get, and is timed from the driver. A task that is passed a client, or connects
+by name, is compared with one that asks a dict in an actor, and with one that does nothing. A
+worker's first task takes longer, because it opens the connections that later tasks reuse.
 """
 
 from __future__ import annotations
@@ -24,6 +30,7 @@ from typing import Any
 import ray
 
 import dynamo_ray
+from benchmarks.harness.arguments import parser_for
 from benchmarks.harness.ray_cluster import own_ray
 from benchmarks.harness.workloads import VALUE_BYTES, Missing
 from benchmarks.peers import dict_actors, redis_servers
@@ -142,7 +149,7 @@ def compare_tasks(client: dynamo_ray.Client, options: argparse.Namespace) -> Non
 
 
 def main(argv: Sequence[str]) -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = parser_for(__doc__)
     parser.add_argument("--threads", type=int, nargs="+", default=[1, 2, 4, 16])
     parser.add_argument("--seconds", type=float, default=1, help="the length of the threads' turn")
     parser.add_argument("--tasks", type=int, default=100, help="the number of tasks in a turn")

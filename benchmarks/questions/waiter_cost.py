@@ -9,7 +9,6 @@ processes, while each waiter waits for a key of its own, or reads it once a seco
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import gc
 import sys
@@ -19,6 +18,7 @@ from statistics import median, quantiles
 from time import perf_counter, process_time
 from typing import Any
 
+from benchmarks.harness.arguments import parser_for
 from benchmarks.harness.child_nodes import SERVE, Apart, run_members, serve
 from benchmarks.harness.processes import resident_bytes
 from dynamo_ray.client.exact.api import AsyncExactKeys
@@ -115,7 +115,7 @@ def main(argv: Sequence[str]) -> None:
     if SERVE in argv:
         run_members(serve(_answer))
         return
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = parser_for(__doc__)
     parser.add_argument("--waiters", type=int, default=10_000, help="the number of idle waiters")
     parser.add_argument("--seconds", type=float, default=10, help="the length of each idle period")
     parser.add_argument("--writes", type=int, default=500, help="the number of wake-ups to time")

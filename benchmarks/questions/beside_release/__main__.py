@@ -2,18 +2,29 @@
 
     python -m benchmarks beside_release OLD [NEW] [--minutes 15]
 
-OLD and NEW are commits or tags from 0.8.0 on. Each turn starts a new Ray and a new cluster, so only
-one release runs at a time. A row is marked if it is worse by more than its noise, which comes from
-the spread of the rounds. The exit code is then 1.
+OLD and NEW are commits or tags from 0.8.0 on. Both are installed as wheels with the same
+dependencies. They take turns for as many rounds as fit into `--minutes`, from four to twelve, and
+only one runs at a time.
+
+Each turn starts a new Ray and a new cluster, as the README does, and stores 100,000 keys. It times
+single calls, batches and a node's restart. It also measures the tail latency of gets and puts on
+the schedule of `latency_across_failure`: on a healthy cluster, while another process repeats
+snapshots or backups, while a node hangs, and after a kill. The rows for `start`, idle CPU time and
+memory without keys cover all processes, including Ray's.
+
+A row's ratio is the geometric mean of the rounds' ratios. Its noise is the ratio that chance
+exceeds once in a thousand runs, by Student's t on the spread of those rounds. A row whose ratio
+exceeds its noise is marked, and the exit code is then 1. Tails are noisy, so an unmarked tail can
+still have grown by as much as its noise.
 """
 
 from __future__ import annotations
 
-import argparse
 import sys
 from collections.abc import Callable, Sequence
 from time import perf_counter
 
+from benchmarks.harness.arguments import parser_for
 from benchmarks.harness.checkout import worker_of
 from benchmarks.harness.comparison import say
 from benchmarks.questions.beside_release.installing import full_name, installed
@@ -50,9 +61,7 @@ def take_turns(
 
 
 def main(argv: Sequence[str] | None = None) -> None:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = parser_for(__doc__)
     parser.add_argument("old", metavar="OLD", help="the earlier release")
     parser.add_argument("new", metavar="NEW", nargs="?", help="by default, this checkout's files")
     parser.add_argument("--minutes", type=float, default=15, help="the time for everything")

@@ -11,17 +11,39 @@ of the client and the servers together. The fast path's shares are those of the 
 coordinators and of the requests at the nodes, in an extra turn after the rounds. The nodes' share
 covers only ordinary keys.
 
-The section `options` tries every option of every call on three nodes, in turns of a fixed number of
-calls. Each cell has the time and the CPU time, as ratios to the same call without the option.
+The baseline is a blind put, which has no context, or a healthy cluster. A cluster has five nodes,
+but three in the sections `exact`, `large` and `options`, and seven in the section `seven`. Single
+rounds can differ widely from the medians.
+
+In the sections `hung`, `dead` and `seven`, measurements start 2 s after the fault begins. In
+`seven`, two nodes are down. The gets of a key with two owners down are served in Python instead of
+C. The section `hot` compares keys that follow Zipf's law, with the exponent 0.99, with uniform
+keys. Half of its calls are reads.
+
+The section `large` gives its times as multiples of those of Redis with a blocking client. It also
+counts how often all processes together send the value. Unlike Redis, dynamo_ray checksums each
+message and log record, and hashes a put's value.
+
+The section `options` tries every option of the calls, of `with_options` and of `connect`, on three
+nodes, in turns of a fixed number of calls. Each cell has the time and the CPU time, as ratios to
+the same call without the option. These options have a cost of their own:
+
+- `r=3` and `w=3` wait for the slowest owner.
+- With `context` and `contexts`, the coordinator verifies each signature.
+- With `ttl_s` on a shared value, each change reads and rewrites the value.
+- A `codec` converts and checks each value.
+- OpenTelemetry's SDK records a span for each operation.
+- With `trace`, each call is a request of its own, is served in Python, and waits for all nodes.
+- With `transport="ray"`, each request is a call of a Ray actor.
 """
 
 from __future__ import annotations
 
-import argparse
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 
+from benchmarks.harness.arguments import parser_for
 from benchmarks.harness.checkout import Ask, worker_of
 from benchmarks.harness.workloads import Missing
 from benchmarks.questions.call_cost.loads import Turn
@@ -74,9 +96,7 @@ def walk_options(workers: Sequence[Ask], only: str, rounds: int) -> Iterator[str
 
 
 def main(argv: Sequence[str] | None = None) -> None:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = parser_for(__doc__)
     parser.add_argument("sections", nargs="*", metavar="SECTION", help=", ".join(NAMES))
     parser.add_argument("--against", metavar="PYTHON", help="another checkout's interpreter")
     parser.add_argument("--only", default="", metavar="TEXT", help="rows that contain it")

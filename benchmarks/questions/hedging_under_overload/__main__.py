@@ -3,21 +3,32 @@
     python -m benchmarks hedging_under_overload [--against ../other/.venv/bin/python]
         [--nodes 5] [--rounds 5] [--seconds 20]
 
-Several client processes saturate the nodes: steadily, beside CPU hogs, and in bursts. Right after
-each turn, a light load shows whether the latency has recovered. With `--against`, the clusters of
-both checkouts get their load at once. The loads "full key" press one key against its limit of
-siblings, one checkout at a time, and time other keys meanwhile.
-benchmarks/README.md has the method.
+Two client processes for each core keep 16 calls in flight each. A call is a get and a put with its
+context, or an exact put. A second load adds two CPU hogs for each core. A third keeps 64 calls in
+flight in each process for 0.5 s in every 2.5 s, so that the estimate of lateness is always behind.
+
+Each key has one writer, so a get that sees siblings shows a needless hedge or a retry. Hedged puts
+are those of the metric `dynamo_speculative_mints_total`. The latency afterwards is that of the
+schedule of `latency_across_failure`, in the first second after a turn. Compare it with the row "no
+load".
+
+With `--against`, the clusters of both checkouts get their load at once, because the machine's speed
+varies by more than hedging costs.
+
+In the loads "full key", 60 tasks of one client put values of 1 KB into a new key without a pause,
+and go on when it has reached `limits.siblings`. Their context is `CONCURRENT` or an old one.
+Another client gets and puts other keys 50 times a second, timed from the scheduled start. A hedge
+while the key fills can delay those other keys. These loads run on one checkout at a time.
 """
 
 from __future__ import annotations
 
-import argparse
 import sys
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack
 
+from benchmarks.harness.arguments import parser_for
 from benchmarks.harness.checkout import Ask, worker_of
 from benchmarks.questions.hedging_under_overload.loads import LOADS, Load, Turn
 from benchmarks.questions.hedging_under_overload.table import table
@@ -47,9 +58,7 @@ def measure(
 
 
 def main(argv: Sequence[str] | None = None) -> None:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = parser_for(__doc__)
     parser.add_argument("--against", metavar="PYTHON", help="another checkout's interpreter")
     parser.add_argument("--only", default="", metavar="TEXT", help="the loads that contain it")
     parser.add_argument("--nodes", type=int, default=5)

@@ -1,20 +1,49 @@
-"""Times a get and then a put with its context beside Redis, while one server dies, hangs or stalls.
+"""Times gets and puts compared with Redis, while one server dies, hangs or stalls.
 
     python -m benchmarks latency_across_failure [--exact] [--only "node hung"] [--svg FILE]
-        [--rounds 3] [--headline]
+        [--rounds 3] [--headline] [--hangs COUNT]
 
-With `--exact`, it compares gets and puts of exact keys with etcd instead. With `--hangs COUNT`,
-it reports the worst of many hung nodes, and the pace meanwhile. `--headline` prints the README's
-table, for which each store holds a million keys.
+One blocking client gets a key every 2 ms, and puts it with its context 1 ms later. Each call is
+timed from its scheduled start, so a pause also counts for the calls that queue behind it. Each
+store holds 10,000 keys of 16 bytes, with values of 100 bytes. Each round starts new servers, and
+has a healthy run and a run with each fault. Only one store runs at a time, and its servers are
+healthy again before each run. In a run of 8 s, these are the faults:
 
-Each round starts new servers, and has a healthy run and a run with each fault. A killed server gets
-SIGKILL a quarter of the way through a run, and stays dead. The other faults use SIGSTOP and
-SIGCONT. benchmarks/README.md has the method.
+- A killed server gets SIGKILL after 2 s, and stays dead. That closes its connections, which
+  dynamo_ray notices at once.
+- A hung server gets SIGSTOP after 2 s, and SIGCONT 3 s later. The hung coordinator is the one that
+  the client uses.
+- A server that "pauses 100 ms a second" or "runs 10 ms in 50" gets these two signals throughout the
+  run.
+
+Percentiles are those of all rounds together. The ratio to the healthy run uses the higher 99.9th
+percentile, that of the gets or that of the puts. Lost puts and siblings are counted by reading the
+keys back. `--svg` draws the round with the median longest pause.
+
+dynamo_ray has five nodes. Redis has a master, two replicas, and three Sentinels with
+`down-after-milliseconds 600`. Its puts wait for one replica, and its client repeats a call that
+fails or takes 2 s. Redis loses puts only in some runs with a hung master. Where processes share few
+cores, Redis has an advantage while its master lives, because a call passes through fewer of them.
+
+With `--headline`, each store holds a million keys, and gets time to finish its snapshots. The
+medians are those of a get and a put with its context, without pauses. With 64 calls in flight, puts
+have no context, and Redis is called through Valkey GLIDE, which waits for no replica. The tails
+come from the schedule above.
+
+With `--exact`, exact keys on three nodes are compared with three members of etcd. Gets and puts
+then alternate 5 ms apart. etcd's election timeout is lowered from 1 s to 600 ms, to match
+dynamo_ray's failure detector. After an error, or 600 ms without an answer, etcd's client looks for
+the leader every 10 ms and repeats the call.
+
+One hang says little, so `--hangs COUNT` hangs the nodes in turn, COUNT times under each of three
+loads. These are the schedule above, the same while another process takes half a core, and one
+caller at full speed. The pace is that caller's throughput in its worst quarter of a second, divided
+by its throughput just before the hang. After a hang, the node's backlog, its hints and anti-entropy
+compete with the caller for the cores.
 """
 
 from __future__ import annotations
 
-import argparse
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
@@ -22,6 +51,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+from benchmarks.harness.arguments import parser_for
 from benchmarks.harness.faults import (
     HUNG,
     KILLED,
@@ -86,9 +116,7 @@ def _for_headline(name: str, seconds: float) -> dict[str, Any]:
 
 
 def main(argv: Sequence[str] | None = None) -> None:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = parser_for(__doc__)
     parser.add_argument("--exact", action="store_true", help="compare exact keys with etcd")
     parser.add_argument(
         "--only", nargs="+", default=[""], metavar="TEXT", help="the rows that contain a TEXT"

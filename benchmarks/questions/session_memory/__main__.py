@@ -3,8 +3,24 @@
     python -m benchmarks session_memory expire|delete|faults [--seconds N] [--life N] [--rate N]
     python -m benchmarks session_memory removal|freeing|restarts|draw
 
-Three nodes with default settings run on Ray, and one Redis server gets the same sessions. The exit
-code is 1 if a live session is missing, or if a deleted, expired or overwritten one is back.
+Three nodes with default settings run on Ray. In the sections `expire`, `delete` and `faults`, one
+Redis server without a log gets the same sessions, with keys of 36 bytes and values of 200 bytes.
+Memory is a process's resident size, less its size when empty.
+
+- `expire` follows the memory while sessions expire. A tenth of them is renewed once, by a get and a
+  put with its context.
+- `delete` does the same while sessions are deleted.
+- `faults` runs an hour of both kinds, which live for 30 minutes, with three kills, a backup and a
+  merging restore. Redis can hold more keys than a node, because it finds expired ones by sampling.
+  The nodes keep the tombstones of the backup's sessions that have no TTL.
+- `removal` counts the keys that are written and removed in a second, at full speed.
+- `freeing` measures a node's memory after nine keys in ten are deleted.
+- `restarts` measures a key's size after 100 restarts of its first owner, in the simulator.
+
+The first three save each sample to `--json FILE` and draw it in `--svg FILE`. They read every
+session after a restore and at the end. The exit code is 1 if a live session is missing, or if a
+deleted, expired or overwritten one is back. A session whose write failed and was repeated is
+checked only for being missing.
 """
 
 from __future__ import annotations
@@ -17,7 +33,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import dynamo_ray
-from benchmarks.harness.arguments import count
+from benchmarks.harness.arguments import count, parser_for
 from benchmarks.harness.ray_cluster import own_ray
 from benchmarks.harness.retries import patiently
 from benchmarks.questions.session_memory import freeing, removal, restarts
@@ -86,7 +102,7 @@ def draw(options: argparse.Namespace) -> None:
 
 
 def main(argv: Sequence[str]) -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = parser_for(__doc__)
     sections = parser.add_subparsers(dest="section", required=True)
     for name, (text, seconds, life_s) in WORKLOADS.items():
         one = sections.add_parser(name, help=text)

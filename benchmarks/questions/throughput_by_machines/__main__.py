@@ -3,7 +3,37 @@
     python -m benchmarks throughput_by_machines [SECTION ...] [--machines 3,6,12]
 
 The real servers and clients run in virtual time, each on a virtual core of its own. The figures
-show how a cluster scales, and are no forecast of its speed. benchmarks/README.md has the method.
+show how a cluster scales, and are no forecast of its speed.
+
+Each machine has a node, a coordinator and four clients with 16 callers each, and adds 1,000 keys
+with values of 100 bytes. There are three zones, and a round trip takes 0.1 ms. Unless a section
+says otherwise, a caller gets a key, all equally likely, and puts it with its context. Those are two
+operations. Throughput grows less than the number of machines, because each socket write carries
+fewer operations in a larger cluster.
+
+Each system call, function call and byte costs a fixed virtual time, its price, which was fitted to
+measurements. The committed prices make runs repeatable, and `--prices FILE` fits new ones if that
+file is missing. The section `silent` and those listed after it use real CPU time instead, so
+compare their figures only within a run.
+
+The model omits Ray, TLS, garbage collection, worker threads and bandwidth. A figure at full load
+covers at least `--seconds` of virtual time, `--operations` operations, and ten operations for each
+caller. The default of 0.1 s includes a tick of every member and a due share of the heartbeats,
+whose phases differ between machines. It includes no snapshot and no anti-entropy.
+
+Some sections need more explanation:
+
+- `zipf` uses the exponent 0.99.
+- `hints` can be faster with full hints, because fewer copies are then written.
+- `silent` covers the 1.5 s after the machine falls silent.
+- `clients` runs 400 clients of 100 nodes, and extrapolates to 50,000.
+- `upgrade` restarts no large cluster. It calculates the time for machines without data, from the
+  product's groups and from restarts and polls of five nodes on Ray. Without zones, it takes longer,
+  because only three coordinators restart together.
+- `real` runs processes on loopback sockets, and measures the busiest member's CPU time per
+  operation of the cluster. Its control has as many processes, in independent clusters of three.
+  Real processes on two cores gain less than the model, and throughput with a core for each process
+  has never been measured.
 """
 
 from __future__ import annotations
@@ -14,7 +44,7 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
 
-from benchmarks.harness.arguments import count
+from benchmarks.harness.arguments import count, parser_for
 from benchmarks.questions.throughput_by_machines.clients import clients
 from benchmarks.questions.throughput_by_machines.fitting import fit_prices
 from benchmarks.questions.throughput_by_machines.large import large
@@ -82,11 +112,7 @@ def main(argv: Sequence[str] | None = None) -> None:
 
 def _options(argv: Sequence[str] | None) -> argparse.Namespace:
     listed = "\n".join(f"  {name:9}{section.__doc__}" for name, section in SECTIONS.items())
-    parser = argparse.ArgumentParser(
-        description=__doc__,
-        epilog=f"sections (by default {', '.join(DEFAULT_SECTIONS)}):\n{listed}",
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
+    parser = parser_for(__doc__, f"sections (by default {', '.join(DEFAULT_SECTIONS)}):\n{listed}")
     add = parser.add_argument
     add("sections", nargs="*", metavar="SECTION", default=DEFAULT_SECTIONS)
     add("--machines", type=sizes, default=(), metavar="N,N", help="instead of a section's sizes")
