@@ -9,7 +9,7 @@ cell stays empty: the p99.9 of 300 calls would only be their maximum.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import median, quantiles
@@ -178,6 +178,22 @@ def _cells(line: dict[str, Any]) -> list[str]:
     cells.append(f"{min(spread):.2f} … {max(spread):.2f}" if spread else "–")
     cells.append(f"{line['calls']:,}")
     return cells
+
+
+def find(lines: Sequence[dict[str, Any]], workload: str, contestant: str, name: str) -> Figure:
+    """Return a figure from the rows of `summarise`. It has no value if it was not measured."""
+    for line in lines:
+        if (line["workload"], line["contestant"]) == (workload, contestant):
+            return Figure(**line["figures"][name])
+    return Figure(None, None, pooled=False)
+
+
+def markdown(heads: Sequence[str], rows: Iterable[Sequence[str]]) -> list[str]:
+    """Return the lines of a table in Markdown."""
+    head, *body = (
+        "|" + "".join(f" {cell} |" if cell else " |" for cell in cells) for cells in (heads, *rows)
+    )
+    return [head, "|---" * len(heads) + "|", *body]
 
 
 def number(value: float | None) -> str:

@@ -29,7 +29,7 @@ from benchmarks.harness.arguments import parser_for
 from benchmarks.harness.certificates import encryption
 from benchmarks.harness.child_nodes import SERVE, Apart, load, run_members, serve
 from benchmarks.harness.cpu_cases import CASES, ONCE_S, Case
-from benchmarks.harness.report import spread
+from benchmarks.harness.report import markdown, number, spread, times
 from benchmarks.harness.timed_cluster import cpu_time
 from dynamo_ray.core.settings import Settings, Times
 from dynamo_ray.native import ENVIRONMENT
@@ -37,7 +37,7 @@ from dynamo_ray.wire.tls.encryption import ENVIRONMENT as ENCRYPT
 
 IDLE_S = 0.5
 # The two clusters to compare, and the environment variables to start each with.
-IMPLEMENTATIONS = {"Python": {ENVIRONMENT: "0"}, "native": {ENVIRONMENT: "1"}}
+IMPLEMENTATIONS = {"plain Python": {ENVIRONMENT: "0"}, "C extension": {ENVIRONMENT: "1"}}
 Arms = dict[str, dict[str, str]]
 
 
@@ -113,6 +113,17 @@ def told(taken: Taken) -> list[str]:
     return lines
 
 
+def summary(taken: Taken) -> list[str]:
+    """Return the table of benchmarks/README.md, with the CPU time of all processes together."""
+    rows = []
+    for case, arms in taken.items():
+        sums = [[sum(one) for one in rounds] for rounds in arms.values()]
+        ratio = median(b / a for a, b in zip(*sums, strict=True))
+        cells = (f"{number(median(one))} µs" for one in sums)
+        rows.append([case.name, *cells, f"{times(ratio)} ×"])
+    return markdown(["operation", *taken[CASES[0]], "ratio"], rows)
+
+
 def main() -> None:
     if SERVE in sys.argv:
         run_members(serve(cpu_time))
@@ -126,7 +137,7 @@ def main() -> None:
         arms = {"in the clear": {ENCRYPT: ""}, "by TLS": {ENCRYPT: how}} if how else IMPLEMENTATIONS
         taken = uvloop.run(compare(arms, options.keys, options.rounds))
     print("CPU time in µs: nodes + client and coordinator = sum")
-    print("\n".join(told(taken)))
+    print(*told(taken), "", *summary(taken), sep="\n")
 
 
 if __name__ == "__main__":

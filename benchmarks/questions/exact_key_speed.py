@@ -252,6 +252,36 @@ def beside_etcd(results: Mapping[tuple[str, str], Sequence[report.Round]]) -> It
         yield f"exact key ÷ etcd, {workload.name}: {', '.join(cells)}"
 
 
+def summary(lines: Sequence[dict[str, Any]]) -> list[str]:
+    """Return the table of benchmarks/README.md. Redis' gets are among its headline figures."""
+    writers = Exact.name, Etcd.name, RedisSynced.name
+    readers, apart = (Exact.name, Etcd.name, ""), (ExactApart.name, "", RedisSynced.name)
+    rows = []
+    for label, workload, name, stores in (
+        ("median get, ms", "get, one at a time", "p50_ms", readers),
+        ("median put, ms", "put, one at a time", "p50_ms", writers),
+        ("median put of a new key, ms", "put new, one at a time", "p50_ms", writers),
+        ("median increment, ms", "add, one at a time", "p50_ms", writers),
+        ("gets a second", "get, 64 in flight", "keys_per_s", readers),
+        ("puts a second", "put, 64 in flight", "keys_per_s", writers),
+        (
+            "servers' CPU time for each of those puts, µs",
+            "put, 64 in flight",
+            "servers_us",
+            writers,
+        ),
+        (
+            "increments of one counter a second, 64 clients",
+            "add, 64 in flight",
+            "keys_per_s",
+            apart,
+        ),
+    ):
+        values = (report.find(lines, workload, store, name).value for store in stores)
+        rows.append([label, *(report.number(one) if one else "" for one in values)])
+    return report.markdown(["", "exact keys", "etcd", "Redis"], rows)
+
+
 async def run(
     contestants: Sequence[workloads.Contestant], options: argparse.Namespace, baseline: str
 ) -> tuple[list[dict[str, Any]], list[str]]:
@@ -281,7 +311,9 @@ def main(argv: Sequence[str] | None = None) -> list[dict[str, Any]]:
     strict = Strict()
     others = [StrictAgain(strict), Exact(strict), ExactApart(strict), Etcd(), RedisSynced()]
     chosen = [strict, *(one for one in others if comparison.wanted(one.name, options.only))]
-    return comparison.told(run(chosen, options, strict.name), options, strict.name)
+    lines = comparison.told(run(chosen, options, strict.name), options, strict.name)
+    print("", *summary(lines), sep="\n")
+    return lines
 
 
 if __name__ == "__main__":

@@ -40,6 +40,39 @@ from benchmarks.harness.ray_contestants import BlockingStore, Store
 from benchmarks.peers import baselines, dict_actors, redis_servers, relay
 
 BASELINE = baselines.WireFloor().name
+# Idle stores disturb the others, so these run only if `--only` matches them.
+ON_REQUEST = {
+    "Ray floor",
+    "three dict actors",
+    "Redis",
+    "Redis, pipelined SET",
+    "Redis, GLIDE",
+    "dynamo_ray, asyncio",
+    "dynamo_ray, memory",
+    "dynamo_ray, synced",
+    "dynamo_ray, 5 nodes",
+}
+# The table of benchmarks/README.md: the label of each store, and the figure of each column.
+ROWS = {
+    BASELINE: "wire baseline",
+    "C relay": "C relay",
+    "one dict actor": "a dict in one actor",
+    "dynamo_ray": "dynamo_ray",
+    "dynamo_ray, encrypted": "dynamo_ray with TLS",
+    "dynamo_ray, client coordinates": 'with `coordination="client"`',
+    "Redis, hiredis": "Redis with two replicas",
+}
+RATIOS = {
+    "median get": ("get, one at a time", "p50_ms"),
+    "median put": ("put, one at a time", "p50_ms"),
+    "gets a second": ("get, 64 in flight", "keys_per_s"),
+    "puts a second": ("put, 64 in flight", "keys_per_s"),
+}
+BATCHES = {
+    "keys a second, batched gets": "get_many, 1,000 keys",
+    "keys a second, batched puts": "put_many, 1,000 keys",
+}
+ONLY_BATCHES = {"dynamo_ray, client coordinates", "Redis, hiredis"}  # the headline has the rest
 
 
 def floors_and_peers() -> list[workloads.Contestant]:
@@ -71,18 +104,32 @@ async def run(
     return report.ordered(lines, [w.name for w in chosen], [c.name for c in started]), skipped
 
 
+def summary(lines: Sequence[dict[str, Any]]) -> list[str]:
+    """Return the table of benchmarks/README.md, with the stores that have run."""
+    rows, measured = [], {line["contestant"] for line in lines}
+    for name in filter(measured.__contains__, ROWS):
+        ratios = (report.find(lines, load, name, what).ratio for load, what in RATIOS.values())
+        rates = (report.find(lines, load, name, "keys_per_s").value for load in BATCHES.values())
+        has_ratios = name not in ONLY_BATCHES
+        cells = [f"{report.times(one)} ×" if one and has_ratios else "" for one in ratios]
+        rows.append([ROWS[name], *cells, *(report.number(one) if one else "" for one in rates)])
+    return report.markdown(["store", *RATIOS, *BATCHES], rows)
+
+
+def is_chosen(name: str, only: Sequence[str]) -> bool:
+    # The baseline always runs, because every ratio is relative to it.
+    return name == BASELINE or (wanted(name, only) if only else name not in ON_REQUEST)
+
+
 def main(
     argv: Sequence[str] | None = None, extra: Sequence[workloads.Contestant] = ()
 ) -> list[dict[str, Any]]:
     """Run the benchmark, print the results, and return them. `extra` adds more contestants."""
     options = options_of(argv, __doc__)
-    # The baseline always runs, because every ratio is relative to it.
-    chosen = [
-        contestant
-        for contestant in [*floors_and_peers(), *extra]
-        if contestant.name == BASELINE or wanted(contestant.name, options.only)
-    ]
-    return told(run(chosen, options), options, BASELINE)
+    chosen = [one for one in [*floors_and_peers(), *extra] if is_chosen(one.name, options.only)]
+    lines = told(run(chosen, options), options, BASELINE)
+    print("", *summary(lines), sep="\n")
+    return lines
 
 
 def stores() -> list[Store]:

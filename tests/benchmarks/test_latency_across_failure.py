@@ -222,8 +222,9 @@ def test_headline_has_a_column_for_each_store_with_the_median_round_and_the_high
     faults = {Fault("node", KILLED): runs(0.07, 0.05), Fault("node", HUNG): runs(0.02, 0.03)}
     speeds = [Speed(1e-4 * times, 2e-4 * times, 3e4 / times, 1e4 / times) for times in (1, 2, 9)]
     head, _, *rows = headline_table(
-        {"ours": Results({None: runs(0.004, 0.005)} | faults, [], speeds)}
+        {"ours": Results({None: runs(0.004, 0.005)} | faults, [], speeds)}, seconds=8
     )
     assert head == "| from one Python client | ours |"
+    assert rows[-1].startswith("| the same if it hangs for 3 s |")
     cells = [row.split(" | ")[1].removesuffix(" |") for row in rows]
     assert cells == ["200 µs; 400 µs", "15,000; 5,000", "5.00 ms", "70.0 ms", "30.0 ms"]

@@ -70,7 +70,7 @@ from benchmarks.questions.latency_across_failure.hangs import hang_table, measur
 from benchmarks.questions.latency_across_failure.picture import is_drawn, svg_of
 from benchmarks.questions.latency_across_failure.rounds import Starter, measure_round
 from benchmarks.questions.latency_across_failure.sentinel import watched_redis
-from benchmarks.questions.latency_across_failure.table import Results, table
+from benchmarks.questions.latency_across_failure.table import Results, summary, table
 
 ALL, TOTAL = (KILLED, HUNG, PAUSING, THROTTLED), (KILLED, HUNG)
 # For each store, the kinds of fault by role.
@@ -156,9 +156,11 @@ def main(argv: Sequence[str] | None = None) -> None:
                 measure_round(
                     start, faults[name], options.seconds, results[name], options.exact, **more
                 )
-    if options.headline:
-        print(*headline.headline_table(results), "", sep="\n")
     print(*table(results), sep="\n")
+    if options.headline:
+        print("", *headline.headline_table(results, options.seconds), sep="\n")
+    elif not options.exact:
+        print("", *summary(results), sep="\n")
     results.pop(headline.CLIENT_COORDINATES, None)  # the picture has two colours
     if options.svg:
         options.svg.write_text(svg_of(results, options.seconds), "utf-8")

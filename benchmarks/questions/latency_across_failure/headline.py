@@ -12,8 +12,8 @@ from typing import Any
 import uvloop
 
 import dynamo_ray
-from benchmarks.harness.faults import HUNG, KILLED
-from benchmarks.harness.report import number
+from benchmarks.harness.faults import HUNG, KILLED, Fault
+from benchmarks.harness.report import markdown, number
 from benchmarks.harness.retries import until
 from benchmarks.harness.schedule import RECOVER_S
 from benchmarks.harness.scheduled_stores import Dynamo
@@ -30,12 +30,13 @@ FAULTS = {
     CLIENT_COORDINATES: {"node": (KILLED, HUNG)},
     "Redis": {"master": (KILLED, HUNG)},
 }
+HEADS = {"Redis": "Redis with two replicas"}
 IN_FLIGHT = 64
 QUIET_CORES = 0.5
 TAILS = {
     None: "99.9th percentile, healthy",
     KILLED: "the same if a node, or the master, is killed",
-    HUNG: "the same if it hangs",
+    HUNG: "the same if it hangs for {hang_s:g} s",
 }
 
 
@@ -97,12 +98,10 @@ async def _concurrent_calls(store: Servers, how: str) -> AsyncIterator[tuple[Any
         await other.close()
 
 
-def headline_table(stores: Mapping[str, Results]) -> list[str]:
+def headline_table(stores: Mapping[str, Results], seconds: float) -> list[str]:
     """Return a table with a column for each store. Speeds are the medians of the rounds."""
     speeds = [Speed(*map(median, zip(*results.speeds, strict=True))) for results in stores.values()]
     rows = {
-        "from one Python client": list(stores),
-        "---": ["---"] * len(stores),
         "median get; put": [
             f"{number(1e6 * one.get_s)} µs; {number(1e6 * one.put_s)} µs" for one in speeds
         ],
@@ -110,8 +109,11 @@ def headline_table(stores: Mapping[str, Results]) -> list[str]:
             f"{number(one.gets_per_s)}; {number(one.puts_per_s)}" for one in speeds
         ],
     }
+    began_s, ended_s = Fault("node", HUNG).span_s(seconds)
     for results in stores.values():
         by_kind = {fault and fault.kind: runs for fault, runs in results.runs.items()}
-        for kind, row in TAILS.items():
+        for kind, text in TAILS.items():
+            row = text.format(hang_s=ended_s - began_s)
             rows.setdefault(row, []).append(f"{number(1000 * (tail_s(by_kind[kind]) or 0))} ms")
-    return [f"| {' | '.join([row, *cells])} |" for row, cells in rows.items()]
+    heads = ["from one Python client", *(HEADS.get(name, name) for name in stores)]
+    return markdown(heads, ([row, *cells] for row, cells in rows.items()))

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import median
 from typing import NamedTuple
 
-from benchmarks.harness.faults import Fault
-from benchmarks.harness.report import number, percentile, times
+from benchmarks.harness.faults import HUNG, KILLED, Fault
+from benchmarks.harness.report import markdown, number, percentile, times
 from benchmarks.harness.schedule import Run
 from benchmarks.harness.workloads import KEYS_PER_CALL
 
@@ -16,11 +16,12 @@ HEADS = (
     "",
     "get p50 / p99.9, ms",
     "put p50 / p99.9, ms",
-    "p99.9 beside healthy",
+    "p99.9 ÷ healthy",
     "failed",
     "puts lost",
     "keys with siblings",
 )
+IN_HEADLINE = {Fault(role, kind) for role in ("node", "master") for kind in (KILLED, HUNG)}
 
 
 class Speed(NamedTuple):
@@ -43,18 +44,29 @@ class Results:
 
 def table(stores: Mapping[str, Results]) -> list[str]:
     """Return the table's lines, then each row's pause in each round, and the batched gets."""
-    lines = [_line(HEADS), "|---" * len(HEADS) + "|"]
+    rows = []
     pauses, batches = ["", "Longest pause in each round, ms:"], []
     for name, results in stores.items():
         for fault, runs in results.runs.items():
             row = f"{name}, {fault or 'healthy'}"
-            lines.append(_line([row, *_cells(runs, results.runs[None])]))
+            rows.append([row, *_cells(runs, results.runs[None])])
             pauses.append(f"- {row}: {'; '.join(_ms(run.longest_pause_s) for run in runs)}")
         if results.batches_s:
             batches.append(f"- {name}: {_ms(median(results.batches_s))}")
     if batches:
         batches[:0] = "", f"Median get of {KEYS_PER_CALL:,} keys, ms:"
-    return lines + pauses + batches
+    return markdown(HEADS, rows) + pauses + batches
+
+
+def summary(stores: Mapping[str, Results]) -> list[str]:
+    """Return the table of benchmarks/README.md, which has the faults that the headline lacks."""
+    rows = [
+        [f"{name}, {fault}", *_cells(runs, results.runs[None])[2:5]]
+        for name, results in stores.items()
+        for fault, runs in results.runs.items()
+        if fault and fault not in IN_HEADLINE
+    ]
+    return markdown(["fault", *HEADS[3:6]], rows) if rows else []
 
 
 def _cells(runs: Sequence[Run], healthy: Sequence[Run]) -> list[str]:
@@ -77,10 +89,6 @@ def _pooled(runs: Sequence[Run]) -> tuple[list[float], list[float]]:
 def tail_s(runs: Sequence[Run]) -> float | None:
     """Return the 99.9th percentile of the gets or of the puts, whichever is higher."""
     return max(filter(None, (percentile(its, 999) for its in _pooled(runs))), default=None)
-
-
-def _line(cells: Iterable[str]) -> str:
-    return "|" + "".join(f" {cell} |" if cell else " |" for cell in cells)
 
 
 def _ms(seconds: float | None) -> str:

@@ -24,9 +24,10 @@ from collections.abc import Sequence
 
 from benchmarks.harness.arguments import count, parser_for
 from benchmarks.harness.ray_cluster import own_ray
+from benchmarks.harness.report import markdown
 from benchmarks.questions.recovery_time.keyspace import redis_fill_s
 from benchmarks.questions.recovery_time.steps import Recoveries
-from benchmarks.questions.recovery_time.table import HEAD, Stopwatch
+from benchmarks.questions.recovery_time.table import CLIENT_HEADS, HEADS, Stopwatch
 
 
 def main(argv: Sequence[str]) -> None:
@@ -36,10 +37,8 @@ def main(argv: Sequence[str]) -> None:
     parser.add_argument("--exact", action="store_true", help="use exact keys")
     options = parser.parse_args(argv)
     redis_s = redis_fill_s(options.keys)
-    print(
-        f"Redis fills a replica with {options.keys:,} keys in {redis_s:.1f} s.\n\n{HEAD}",
-        flush=True,
-    )
+    print(f"Redis fills a replica with {options.keys:,} keys in {redis_s:.1f} s.\n")
+    print(*markdown(HEADS + CLIENT_HEADS if options.pairs else HEADS, []), sep="\n", flush=True)
     with own_ray() as folder:
         Recoveries(folder, options.keys, options.exact, options.pairs, Stopwatch(redis_s)).run()
 

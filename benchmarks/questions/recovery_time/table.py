@@ -11,9 +11,8 @@ from pathlib import Path
 from benchmarks.harness.processes import resident_bytes
 from benchmarks.questions.recovery_time.client import Pairs, SteadyClient
 
-HEAD = """\
-| recovery | seconds | ÷ Redis | extra memory | pairs a second | p99 | failed |
-|---|---|---|---|---|---|---|"""
+HEADS = "recovery", "seconds", "÷ Redis", "extra memory"
+CLIENT_HEADS = "pairs a second", "p99", "failed"
 
 
 class Stopwatch:
@@ -46,7 +45,7 @@ class Stopwatch:
 def row_of(name: str, took_s: float, redis_s: float, extra: int, pairs: Pairs | None) -> str:
     cells = [name, f"{took_s:.1f}", f"{took_s / redis_s:.2f}", f"{max(0, extra) / 1e6:.0f} MB"]
     if pairs is None:
-        return f"| {' | '.join(cells)} | | | |"
+        return f"| {' | '.join(cells)} |"
     latencies_s = sorted(pairs.latencies_s)
     pace = (len(latencies_s) - pairs.failed) / pairs.seconds
     p99_ms = latencies_s[int(0.99 * len(latencies_s))] * 1000

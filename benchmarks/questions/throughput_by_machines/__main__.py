@@ -61,6 +61,7 @@ from benchmarks.questions.throughput_by_machines.throughput import (
     grown,
     hints,
     hot,
+    summary,
     two,
     unzoned,
     zipf,
@@ -104,6 +105,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     if options.svg:
         options.svg.write_text(svg_of({name: results[name] for name in LINES if name in results}))
     if len(points := results.get("curve", {})) > 1:
+        print("", *summary(points), sep="\n")
         print(
             f"\nIn the model, from {min(points)} to {max(points)} machines, the smallest gain per"
             f" doubling is {min(gains(points)):.2f}"

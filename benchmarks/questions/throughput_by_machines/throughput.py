@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 
+from benchmarks.harness.report import markdown, number
 from benchmarks.questions.throughput_by_machines.cluster import Cluster
 from benchmarks.questions.throughput_by_machines.cores import new_model
 from benchmarks.questions.throughput_by_machines.load import (
@@ -160,6 +161,17 @@ def gains(points: Curve) -> list[float]:
         (points[large].per_s / points[small].per_s) ** (1 / math.log2(large / small))
         for small, large in pairwise(points)
     ]
+
+
+def summary(points: Curve) -> list[str]:
+    """Return the table of benchmarks/README.md."""
+    shown_gains = ["", *(f"{gain:.2f} ×" for gain in gains(points))]
+    rows = (
+        [str(machines), number(one.per_s), gain, f"{one.latencies.percentile_ms(99.9):.1f} ms"]
+        for (machines, one), gain in zip(points.items(), shown_gains, strict=True)
+    )
+    heads = "machines", "operations a second", "gain per doubling", "99.9th percentile"
+    return markdown(heads, rows)
 
 
 def _curve(sizes: Sequence[int], measure: Callable[[int], Throughput]) -> Curve:
