@@ -26,7 +26,7 @@ from datetime import UTC, datetime
 from decimal import Decimal
 from functools import reduce
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 import requests
 from fastapi import FastAPI, HTTPException
@@ -54,7 +54,7 @@ class Product:
 
 
 class Json(Generic[T]):
-    """A codec that reads the rows of `dynamo-ray load` into a class. See docs/using/codecs.md."""
+    """A codec that reads the rows of `dynamo-ray load` into a class (docs/reference/values.md)."""
 
     def __init__(self, kind: type[T]) -> None:
         self.adapter = TypeAdapter(kind)
@@ -103,6 +103,15 @@ def highest(siblings: Sequence[dynamo_ray.Sibling[Counter[str]]]) -> Counter[str
     return reduce(Counter.__or__, (one.value for one in siblings))
 
 
+class UnknownOrder(NamedTuple):
+    """An order whose put has timed out. It was to replace this `version` of the exact `key`."""
+
+    key: str
+    version: int
+    items: Counter[str]
+    hour: int
+
+
 class Sales:
     """Counts what one replica sells in each hour, under a key that no other replica writes."""
 
@@ -110,6 +119,7 @@ class Sales:
         self.counts = store.with_options(resolver=highest)
         self.hour, self.key, self.totals = 0, "", Counter[str]()
         self.unsaved: dict[str, Counter[str]] = {}
+        self.unknown: dict[int, UnknownOrder] = {}  # by the order's number
         self.retries = asyncio.create_task(self.keep_saving())
 
     def count(self, items: Counter[str]) -> None:
@@ -117,6 +127,16 @@ class Sales:
             self.hour, self.totals = hour, Counter()
             self.key = f"sales:{hour}:{secrets.token_hex(8)}"
         self.unsaved[self.key] = self.totals = self.totals + items
+
+    async def count_late_orders(self) -> None:
+        """Count the orders that were stored although their puts timed out."""
+        for number, order in list(self.unknown.items()):
+            found = await self.counts.exact.get(order.key)
+            # While the key has its old version, the put may still take effect.
+            if found.version != order.version or this_hour() > order.hour + 1:
+                is_stored = any(one["number"] == number for one in found.value or ())
+                if self.unknown.pop(number, None) and is_stored:
+                    self.count(order.items)
 
     async def save(self) -> None:
         try:
@@ -132,6 +152,8 @@ class Sales:
     async def keep_saving(self) -> None:
         while True:
             await asyncio.sleep(RETRY_S)
+            with suppress(dynamo_ray.DynamoError):  # the next round reads them again
+                await self.count_late_orders()
             await self.save()
 
 
@@ -204,8 +226,12 @@ class Shop:
             # One conditional write places the order and uses up its clicks, so a checkout that is
             # repeated after a time-out cannot order them again.
             orders = [*orders, order | {"clicks": clicks}]
-            await self.store.exact.put(key, orders, if_version=found.version)
-            self.sales.count(items)  # not after a time-out, so the list can miss an order
+            try:
+                await self.store.exact.put(key, orders, if_version=found.version)
+            except dynamo_ray.OperationTimeoutError:
+                self.sales.unknown[number] = UnknownOrder(key, found.version, items, this_hour())
+                raise
+            self.sales.count(items)
         await self.sales.save()
         return number
 

@@ -147,6 +147,10 @@ def test_checkout_that_is_repeated_after_a_time_out_orders_once(
             if is_late:
                 with pytest.raises(dynamo_ray.ConditionFailedError):
                     await delayed[0]
+            while one.sales.unknown or one.sales.unsaved:
+                await asyncio.sleep(0.2)
+            example.publish_bestsellers(store)
+            assert await one.bestsellers() == {PEN: 1, BOOK: 1}
 
     asyncio.run(go_shopping())
     expected = [{"pen": 1, "book": 1}] if is_late else [{"pen": 1}, {"book": 1}]
