@@ -9,7 +9,7 @@
 #
 # Then start the store on the head. With --follow-machines, a machine that joins Ray gets a node,
 # one that Ray drains is emptied, and one that is gone for five minutes is replaced
-# (docs/operating/running.md):
+# (docs/reference/ray.md):
 #
 #   dynamo-ray start carts --data-dir /var/lib/dynamo_ray/carts --ray-address 192.0.2.10:6379 \
 #     --follow-machines on

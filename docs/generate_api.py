@@ -119,9 +119,16 @@ def describe(name: str, thing: Any) -> Iterator[str]:
     if inspect.isclass(thing) and not issubclass(thing, Exception):
         twin = name.removeprefix("Async")
         told = members(getattr(dynamo_ray, twin)) if twin != name else {}
+        own = members(thing)
+        same = [one for one in told if own.get(one) == (f"async {told[one][0]}", told[one][1])]
         if told:
             yield f"Members without a description work as in [`{twin}`](#{twin.lower()})."
-        for member, (head, text) in members(thing).items():
+        if same:
+            listed = ", ".join(f"`{one}`" for one in same)
+            yield f"These are coroutines with the same signatures as there: {listed}."
+        for member, (head, text) in own.items():
+            if member in same:
+                continue
             yield f"- `{head}`"
             if text != told.get(member, ("", ""))[1]:
                 yield "\n".join(f"  {line}".rstrip() for line in text.splitlines())

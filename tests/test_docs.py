@@ -255,7 +255,7 @@ def test_commands_shown_in_docs_exist_with_their_options() -> None:
 
 SYNONYMS = {
     "stand-in": r"fallback (node|replica)",
-    "live page": r"(live|web) dashboard|monitoring page",
+    "dashboard": r"(live|monitoring) page",
     "C extension": r"\bC library",
 }
 
@@ -420,7 +420,9 @@ def test_python_blocks_compile(page: str) -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("page", ["docs/using/codecs.md", "docs/internals/simulator.md"])
+@pytest.mark.parametrize(
+    "page", ["docs/using/codecs.md", "docs/reference/values.md", "docs/internals/simulator.md"]
+)
 def test_snippets_that_need_no_cluster_run_as_printed(page: str) -> None:
     exec(compile(program(page), page, "exec"), {})
 
@@ -606,7 +608,7 @@ def test_deleting_the_kuberay_manifest_keeps_the_disks_and_the_token() -> None:
 
 
 def test_kuberay_pods_and_the_sidecar_pass_pod_security_restricted() -> None:
-    [block] = [x for _, x in FENCE.findall(PAGES["docs/operating/kubernetes.md"]) if "*image" in x]
+    [block] = [x for _, x in FENCE.findall(PAGES["docs/reference/kuberay.md"]) if "*image" in x]
     sidecar = yaml.safe_load(block.replace("*image", "image"))
     for spec in pods():
         for container in spec["containers"] + spec.get("initContainers", []) + sidecar:

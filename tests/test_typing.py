@@ -16,6 +16,7 @@ PAGES = (
     "docs/using/datasets.md",
     "docs/using/exact.md",
     "docs/using/shared.md",
+    "docs/reference/values.md",
 )
 RUN = re.compile(r"^<!-- run -->\n```python\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 

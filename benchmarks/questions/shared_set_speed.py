@@ -93,7 +93,7 @@ class JsonList:
 
 
 class KeyPerItem:
-    """A set stored as one key per item, as docs/using/shared.md recommends for large sets."""
+    """A set stored as one key per item, as docs/reference/values.md describes for large sets."""
 
     name = "key per item"
 

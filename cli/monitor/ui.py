@@ -37,7 +37,7 @@ async def ui(
     ),
     opens: bool = flag("Open the page in your browser.", "--open"),
 ) -> None:
-    """Serve the cluster's live page, which is read-only, and print its URL."""
+    """Serve the cluster's dashboard, which is read-only, and print its URL."""
     place = parse_listen(listen) if listen is not None else None
     token = await monitor_token(target)  # the printed link contains it
     async with connected(target, members_only=True) as connection:
@@ -47,7 +47,7 @@ async def ui(
         asyncio.get_running_loop().add_signal_handler(number, ended.set)
     async with AsyncExitStack() as stack:
         service = await start_server(stack, opener(target), place, token)
-        render.log(f"the live page of {name}, until you press Ctrl-C:")
+        render.log(f"the dashboard of {name}, until you press Ctrl-C:")
         print(service.link, flush=True)
         if opens and not _open_in_browser(service.link):
             render.log("cannot open a browser here; open the URL above yourself")

@@ -9,11 +9,11 @@
 #
 # Replace: the image, the zones, the market types (`on-demand` or `spot`) and the sizes.
 #
-# To encrypt all connections of the store (docs/operating/encryption.md), add `--encrypt ray` where KubeRay gives
+# To encrypt all connections of the store (docs/operating/security.md), add `--encrypt ray` where KubeRay gives
 # the pods certificates (RayClusterMTLS, which sets RAY_TLS_SERVER_CERT and the like), or `--encrypt
 # secret` with an image that has Python 3.13.
 #
-# For Redis clients, add `--redis-port 6379` and a Service (docs/operating/kubernetes.md). They connect to the
+# For Redis clients, add `--redis-port 6379` and a Service (docs/reference/kuberay.md). They connect to the
 # workers' pods: port 6379 of the head's pod is Ray's.
 
 # Lets Kubernetes evict one storage pod at a time. Keep minAvailable at their number less one:

@@ -112,7 +112,7 @@ class Cluster(NodeChanges, ClusterAddOns):
 
         The old tokens work until `revoke_old_secret`; until then, another call makes no further
         secret. Clients that found the cluster by name or through a handle follow by themselves.
-        After an interruption, repeat the call. See docs/operating/tokens.md.
+        After an interruption, repeat the call. See docs/operating/security.md.
 
         Raises TimeoutError if a member is not up, and BadRequestError if its release is too old.
         """

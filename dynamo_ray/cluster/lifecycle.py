@@ -132,7 +132,7 @@ def start(
       machine of the Ray cluster gets one node by default, with that machine's zone and address.
       Otherwise all copies share one machine.
     - `spread` also moves a cluster that began on this machine to several, and with `exist_ok` one
-      that is running (docs/operating/growing.md). The cluster serves meanwhile, and the call
+      that is running (docs/operating/nodes.md). The cluster serves meanwhile, and the call
       returns when the data has moved. After an interruption or an error, repeat it.
     - A cluster created with `spread` keeps its number of machines: if one leaves Ray, another takes
       its place (docs/operating/nodes.md). With `max_machines`, it also grows up to that number.
@@ -146,7 +146,7 @@ def start(
 
     - `host` is the address at which members listen. The default is 127.0.0.1 in a local Ray
       cluster, and the address of Ray's head in one that other machines can join.
-    - `encrypt` turns on TLS for all connections (docs/operating/encryption.md). It is "secret" for
+    - `encrypt` turns on TLS for all connections (docs/operating/security.md). It is "secret" for
       a key derived from the cluster's secret (Python 3.13 or later), "ray" for Ray's certificates,
       the path of a folder with certificates, or "off".
     - `ports` limits the members to a range of ports, such as "7400-7499", for a firewall. With

@@ -228,7 +228,7 @@ def decode(data: bytes, finds_unset: bool = False) -> Any:
     if data.startswith((b"{", b"[")):
         raise ValueError(
             'the value has another format, probably JSON; read it with codec="json", or write it'
-            " with this codec; docs/using/codecs.md shows how to read JSON into a class"
+            " with this codec; docs/reference/values.md shows how to read JSON into a class"
         )
     if len(data) < _HEADER.size or not data.startswith(MAGIC):
         raise ValueError("the value has another format; read it with the codec that wrote it")

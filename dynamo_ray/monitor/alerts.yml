@@ -41,14 +41,14 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "No metrics received{{ with $labels.cluster }} from cluster {{ . }}{{ end }}: `dynamo-ray metrics` is not running, cannot reach any member, or has a revoked token"
-          runbook: "docs/operating/troubleshooting.md, section Metrics: check /healthz first, then `dynamo-ray status`."
+          runbook: "docs/reference/messages.md, section Metrics: check /healthz first, then `dynamo-ray status`."
       - alert: DynamoFilesLost
         expr: dynamo_files_lost == 1
         for: 30s  # a node replaces a lost snapshot by itself
         labels: {severity: page}
         annotations:
           summary: "Files of {{ $labels.member }} of cluster {{ $labels.cluster }} are gone, so a restart would lose its data"
-          runbook: "docs/operating/monitoring.md, section Lost files: stop no node, and run `dynamo-ray backup create` now."
+          runbook: "docs/operating/troubleshooting.md, section Lost files: stop no node, and run `dynamo-ray backup create` now."
   - name: dynamo_ray_ticket
     rules:
       - alert: DynamoSnapshotsFail
@@ -57,14 +57,14 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "The snapshots of {{ $labels.member }} of cluster {{ $labels.cluster }} keep failing, so its log grows"
-          runbook: "docs/operating/monitoring.md, section Failing snapshots: `dynamo-ray status` shows the error."
+          runbook: "docs/operating/troubleshooting.md, section Failing snapshots: `dynamo-ray status` shows the error."
       - alert: DynamoDiskWritesFail
         expr: max_over_time(dynamo_disk_writes_failing[1m]) == 1
         for: 5m
         labels: {severity: ticket}
         annotations:
           summary: "Writes of {{ $labels.member }} of cluster {{ $labels.cluster }} to its disk keep failing (kind: {{ $labels.kind }})"
-          runbook: "docs/operating/monitoring.md, section Failing snapshots: `dynamo-ray status` shows the error."
+          runbook: "docs/operating/troubleshooting.md, section Failing snapshots: `dynamo-ray status` shows the error."
       - alert: DynamoSyncLags
         # The age falls with each fsync, so the window bridges those.
         expr: max_over_time(dynamo_unsynced_age_seconds[2m]) > 2 * dynamo_sync_interval_seconds + 1
@@ -79,7 +79,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "Cluster {{ $labels.cluster }}: the p99 latency of {{ $labels.op }} requests is {{ $value | humanizeDuration }}"
-          runbook: "docs/reference/metrics.md, section Dashboard: check whether one node or its disk is slow, or all members are busy. `dynamo-ray activity` shows who calls, and the slow calls."
+          runbook: "docs/reference/metrics.md, section Grafana: check whether one node or its disk is slow, or all members are busy. `dynamo-ray activity` shows who calls, and the slow calls."
       - alert: DynamoDegraded
         expr: dynamo_healthy == 0
         for: 15m
@@ -101,7 +101,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.member }} of cluster {{ $labels.cluster }} is much slower than the other members (cause: {{ $labels.cause }})"
-          runbook: "docs/operating/monitoring.md, section Slow members: `dynamo-ray status` says what to check."
+          runbook: "docs/operating/troubleshooting.md, section Slow members: `dynamo-ray status` says what to check."
       - alert: DynamoMemberRestarts
         expr: resets(dynamo_loop_busy_seconds_total[1h]) > 3
         labels: {severity: ticket}
@@ -116,14 +116,14 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $value }} hints are pending for {{ $labels.owner }} of cluster {{ $labels.cluster }}, although that node is up"
-          runbook: "docs/operating/repair.md, section Replica repair."
+          runbook: "docs/operating/troubleshooting.md, section Replica repair."
       - alert: DynamoDoubtStays
         expr: dynamo_doubted_partitions > 0
         for: 1h
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.member }} of cluster {{ $labels.cluster }} has {{ $value }} partitions that may be incomplete"
-          runbook: "docs/operating/repair.md, section Damaged disks: the node rebuilds them from their other owners, which must be up."
+          runbook: "docs/operating/troubleshooting.md, section Damaged disks: the node rebuilds them from their other owners, which must be up."
       - alert: DynamoCopiesNotCompared
         # A node reports no age before it has made all comparisons once.
         expr: >-
@@ -133,7 +133,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.member }} of cluster {{ $labels.cluster }} has not compared all copies for over an hour"
-          runbook: "docs/operating/repair.md, section Replica repair."
+          runbook: "docs/operating/troubleshooting.md, section Replica repair."
       - alert: DynamoMemberBusy
         expr: rate(dynamo_loop_busy_seconds_total[5m]) - rate(dynamo_loop_starved_seconds_total[5m]) > 0.8
         for: 10m
@@ -147,14 +147,14 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.member }} of cluster {{ $labels.cluster }} waits for a processor for {{ $value | humanizePercentage }} of the time"
-          runbook: "docs/operating/running.md, section Beside other work: programs outside Ray use the CPU, or `RAY_worker_niceness=0` gives tasks the members' priority."
+          runbook: "docs/reference/ray.md, section Beside other work: programs outside Ray use the CPU, or `RAY_worker_niceness=0` gives tasks the members' priority."
       - alert: DynamoNoRoomForNewData
         expr: dynamo_disk_free_bytes < dynamo_disk_reserve_bytes or dynamo_memory_used_bytes >= dynamo_memory_bound_bytes
         for: 5m
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.member }} of cluster {{ $labels.cluster }} refuses new data because its memory or disk is full"
-          runbook: "docs/operating/monitoring.md, section Memory and disk: `dynamo-ray status` shows how much to free, and `dynamo-ray usage` which keys take it."
+          runbook: "docs/operating/troubleshooting.md, section Memory is full: `dynamo-ray status` shows how much to free, and `dynamo-ray usage` which keys take it."
       - alert: DynamoNodeReadOnly
         # A node whose appends fail may be up again between them, so count its refusals.
         expr: >-
@@ -164,28 +164,28 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.member }} of cluster {{ $labels.cluster }} refuses writes although its disk has free space"
-          runbook: "docs/operating/monitoring.md, section A disk is full: `dynamo-ray status` shows whether to free more space or to check the disk."
+          runbook: "docs/operating/troubleshooting.md, section A disk is full: `dynamo-ray status` shows whether to free more space or to check the disk."
       - alert: DynamoDiskFullSoon
         expr: predict_linear(dynamo_disk_free_bytes[1h], 4 * 3600) < dynamo_disk_reserve_bytes
         for: 30m
         labels: {severity: ticket}
         annotations:
           summary: "The disk of {{ $labels.member }} of cluster {{ $labels.cluster }} will be full within four hours"
-          runbook: "docs/operating/monitoring.md, section A disk is full."
+          runbook: "docs/operating/troubleshooting.md, section A disk is full."
       - alert: DynamoMemoryNearlyFull
         expr: dynamo_memory_used_bytes > 0.8 * dynamo_memory_bound_bytes
         for: 1m
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.member }} of cluster {{ $labels.cluster }} has more than 80 % of its memory in use"
-          runbook: "docs/operating/monitoring.md, section Memory is full: nothing is evicted, and `dynamo-ray status` says how to make room. `dynamo-ray usage` shows what takes it."
+          runbook: "docs/operating/troubleshooting.md, section Memory is full: nothing is evicted, and `dynamo-ray status` says how to make room. `dynamo-ray usage` shows what takes it."
       - alert: DynamoMemoryFullSoon
         expr: predict_linear(dynamo_memory_used_bytes[10m], 3600) > dynamo_memory_bound_bytes and dynamo_memory_used_bytes > 0.5 * dynamo_memory_bound_bytes
         for: 2m
         labels: {severity: ticket}
         annotations:
           summary: "The memory of {{ $labels.member }} of cluster {{ $labels.cluster }} will be full within an hour"
-          runbook: "docs/operating/monitoring.md, section Memory is full: nothing is evicted, and `dynamo-ray status` says how to make room. `dynamo-ray usage` shows what takes it."
+          runbook: "docs/operating/troubleshooting.md, section Memory is full: nothing is evicted, and `dynamo-ray status` says how to make room. `dynamo-ray usage` shows what takes it."
       - alert: DynamoTombstonesWait
         expr: dynamo_tombstones_waiting * on (cluster) group_left min by (cluster) (dynamo_memory_left_seconds)
         for: 5m
@@ -205,18 +205,18 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "The certificate of {{ $labels.member }} of cluster {{ $labels.cluster }} expires in {{ $value | humanizeDuration }}"
-          runbook: "docs/operating/encryption.md, section Renewal."
+          runbook: "docs/operating/security.md, section Renewal."
       - alert: DynamoRedisPortProblem
         expr: dynamo_redis_problems > 0
         for: 2m
         labels: {severity: ticket}
         annotations:
           summary: "The Redis port of cluster {{ $labels.cluster }} is not served as configured"
-          runbook: "docs/operating/troubleshooting.md, section Redis port: `dynamo-ray redis` shows the cause."
+          runbook: "docs/reference/messages.md, section Redis port: `dynamo-ray redis` shows the cause."
       - alert: DynamoVersionsDiffer
         expr: count by (cluster) (count by (cluster, version) (dynamo_build_info)) > 1
         for: 1h
         labels: {severity: ticket}
         annotations:
           summary: "The members of cluster {{ $labels.cluster }} run {{ $value }} different releases; finish the upgrade"
-          runbook: "docs/operating/troubleshooting.md, section Upgrades."
+          runbook: "docs/reference/messages.md, section Upgrades."

@@ -85,7 +85,7 @@ def test_warning_of_a_slow_disk(check: Check, capsys: pytest.CaptureFixture[str]
     nodes = node("n1", fsync_ms=1.2), node("n2", fsync_ms=750.0), node("n3", fsync_ms=1.2)
     [warning] = [text for text in warnings_of(sample(1, *nodes).status, {}) if "slow" in text]
     render.warn(warning)
-    check("operating/monitoring.md", "slow", capsys.readouterr().out)
+    check("operating/troubleshooting.md", "slow", capsys.readouterr().out)
 
 
 @pytest.mark.extended

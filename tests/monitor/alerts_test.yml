@@ -83,7 +83,7 @@ tests:
           - exp_labels: {cluster: c, severity: page}
             exp_annotations:
               summary: "No metrics received from cluster c: `dynamo-ray metrics` is not running, cannot reach any member, or has a revoked token"
-              runbook: "docs/operating/troubleshooting.md, section Metrics: check /healthz first, then `dynamo-ray status`."
+              runbook: "docs/reference/messages.md, section Metrics: check /healthz first, then `dynamo-ray status`."
   - name: one coordinator stops, and later the other
     interval: 15s
     input_series:
@@ -109,7 +109,7 @@ tests:
           - exp_labels: {severity: page}
             exp_annotations:
               summary: "No metrics received: `dynamo-ray metrics` is not running, cannot reach any member, or has a revoked token"
-              runbook: "docs/operating/troubleshooting.md, section Metrics: check /healthz first, then `dynamo-ray status`."
+              runbook: "docs/reference/messages.md, section Metrics: check /healthz first, then `dynamo-ray status`."
   - name: alerts that are not urgent
     interval: 1m
     input_series:
@@ -137,28 +137,28 @@ tests:
           - exp_labels: {cluster: c, member: n2, severity: ticket}
             exp_annotations:
               summary: "n2 of cluster c waits for a processor for 50% of the time"
-              runbook: "docs/operating/running.md, section Beside other work: programs outside Ray use the CPU, or `RAY_worker_niceness=0` gives tasks the members' priority."
+              runbook: "docs/reference/ray.md, section Beside other work: programs outside Ray use the CPU, or `RAY_worker_niceness=0` gives tasks the members' priority."
       - eval_time: 30m
         alertname: DynamoHintsStay
         exp_alerts:
           - exp_labels: {cluster: c, owner: n2, severity: ticket}
             exp_annotations:
               summary: "9 hints are pending for n2 of cluster c, although that node is up"
-              runbook: "docs/operating/repair.md, section Replica repair."
+              runbook: "docs/operating/troubleshooting.md, section Replica repair."
       - eval_time: 100m
         alertname: DynamoDiskFullSoon
         exp_alerts:
           - exp_labels: {cluster: c, member: n1, severity: ticket}
             exp_annotations:
               summary: "The disk of n1 of cluster c will be full within four hours"
-              runbook: "docs/operating/monitoring.md, section A disk is full."
+              runbook: "docs/operating/troubleshooting.md, section A disk is full."
       - eval_time: 100m
         alertname: DynamoVersionsDiffer
         exp_alerts:
           - exp_labels: {cluster: c, severity: ticket}
             exp_annotations:
               summary: "The members of cluster c run 2 different releases; finish the upgrade"
-              runbook: "docs/operating/troubleshooting.md, section Upgrades."
+              runbook: "docs/reference/messages.md, section Upgrades."
   - name: the clock of m2, with two members, falls behind
     interval: 1m
     input_series:
@@ -186,7 +186,7 @@ tests:
           - exp_labels: {cluster: c, member: n2, cause: disk, severity: ticket}
             exp_annotations:
               summary: "n2 of cluster c is much slower than the other members (cause: disk)"
-              runbook: "docs/operating/monitoring.md, section Slow members: `dynamo-ray status` says what to check."
+              runbook: "docs/operating/troubleshooting.md, section Slow members: `dynamo-ray status` says what to check."
   - name: tombstones wait for n3 from the tenth minute
     interval: 1m
     input_series:
@@ -216,14 +216,14 @@ tests:
           - exp_labels: {cluster: c, member: n1, severity: ticket}
             exp_annotations:
               summary: "The memory of n1 of cluster c will be full within an hour"
-              runbook: "docs/operating/monitoring.md, section Memory is full: nothing is evicted, and `dynamo-ray status` says how to make room. `dynamo-ray usage` shows what takes it."
+              runbook: "docs/operating/troubleshooting.md, section Memory is full: nothing is evicted, and `dynamo-ray status` says how to make room. `dynamo-ray usage` shows what takes it."
       - eval_time: 22m
         alertname: DynamoMemoryNearlyFull
         exp_alerts:
           - exp_labels: {cluster: c, member: n1, severity: ticket}
             exp_annotations:
               summary: "n1 of cluster c has more than 80 % of its memory in use"
-              runbook: "docs/operating/monitoring.md, section Memory is full: nothing is evicted, and `dynamo-ray status` says how to make room. `dynamo-ray usage` shows what takes it."
+              runbook: "docs/operating/troubleshooting.md, section Memory is full: nothing is evicted, and `dynamo-ray status` says how to make room. `dynamo-ray usage` shows what takes it."
   - name: the comparisons of n1 fail, n2 has not compared for long, n3 is well, n4 has just joined
     interval: 1m
     input_series:
@@ -242,11 +242,11 @@ tests:
           - exp_labels: {cluster: c, member: n1, severity: ticket}
             exp_annotations:
               summary: "n1 of cluster c has not compared all copies for over an hour"
-              runbook: "docs/operating/repair.md, section Replica repair."
+              runbook: "docs/operating/troubleshooting.md, section Replica repair."
           - exp_labels: {cluster: c, member: n2, severity: ticket}
             exp_annotations:
               summary: "n2 of cluster c has not compared all copies for over an hour"
-              runbook: "docs/operating/repair.md, section Replica repair."
+              runbook: "docs/operating/troubleshooting.md, section Replica repair."
   - name: the appends of n1 keep failing, the disk of n2 is full, one append of n3 fails
     interval: 1m
     input_series:
@@ -264,7 +264,7 @@ tests:
           - exp_labels: {cluster: c, member: n1, reason: read_only, severity: ticket}
             exp_annotations:
               summary: "n1 of cluster c refuses writes although its disk has free space"
-              runbook: "docs/operating/monitoring.md, section A disk is full: `dynamo-ray status` shows whether to free more space or to check the disk."
+              runbook: "docs/operating/troubleshooting.md, section A disk is full: `dynamo-ray status` shows whether to free more space or to check the disk."
   - name: cluster c stays degraded, cluster d recovers
     interval: 1m
     input_series:
@@ -308,11 +308,11 @@ tests:
           - exp_labels: {cluster: c, member: n1, severity: page}
             exp_annotations:
               summary: "Files of n1 of cluster c are gone, so a restart would lose its data"
-              runbook: "docs/operating/monitoring.md, section Lost files: stop no node, and run `dynamo-ray backup create` now."
+              runbook: "docs/operating/troubleshooting.md, section Lost files: stop no node, and run `dynamo-ray backup create` now."
       - eval_time: 4m
         alertname: DynamoSnapshotsFail
         exp_alerts:
           - exp_labels: {cluster: c, member: n2, log: exact, severity: ticket}
             exp_annotations:
               summary: "The snapshots of n2 of cluster c keep failing, so its log grows"
-              runbook: "docs/operating/monitoring.md, section Failing snapshots: `dynamo-ray status` shows the error."
+              runbook: "docs/operating/troubleshooting.md, section Failing snapshots: `dynamo-ray status` shows the error."

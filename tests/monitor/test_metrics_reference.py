@@ -28,8 +28,8 @@ def test_metrics_page_lists_all_exported_metrics() -> None:
 
 
 def test_sidecar_can_ask_ray_has_its_own_port_and_passes_restricted_pod_security() -> None:
-    section = (PAGE.parents[1] / "operating/kubernetes.md").read_text("utf-8")
-    section = section.partition("### Metrics")[2].replace("*image", "image")
+    section = (PAGE.parents[1] / "reference/kuberay.md").read_text("utf-8")
+    section = section.partition("## Metrics")[2].replace("*image", "image")
     (sidecar,), monitor = map(yaml.safe_load, re.findall(r"```yaml\n(.*?)```", section, re.S))
     *_, cluster = yaml.safe_load_all((PAGE.parents[2] / "deploy/kuberay/kuberay.yaml").read_text())
     env = {one["name"]: one.get("value") or one["valueFrom"] for one in sidecar["env"]}

@@ -32,7 +32,7 @@ def blocks(text: str) -> str:
 EXAMPLES = {
     "README.md": blocks(README),
     # This test cannot add siblings to encoded objects, or in other processes.
-    "guide.md": blocks(PAGES["docs/using/guide.md"].partition("## Codecs")[0]),
+    "guide.md": blocks(PAGES["docs/using/guide.md"].partition("## Inside Ray")[0]),
     "docstring": "import dynamo_ray\n"
     + textwrap.dedent("".join(re.findall(r"^    .*\n", dynamo_ray.__doc__ or "", re.MULTILINE))),
     **{path.name: path.read_text("utf-8") for path in sorted(ROOT.glob("examples/0[123]_*.py"))},

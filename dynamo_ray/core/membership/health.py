@@ -110,7 +110,7 @@ def _decay(name: str, status: Mapping[str, Any]) -> Iterator[Problem]:
         text = (
             f"{name} has data that a restart would lose, because {lost}; stop no node, run"
             " `dynamo-ray backup create` now, and then see 'Lost files' in"
-            " docs/operating/monitoring.md"
+            " docs/operating/troubleshooting.md"
         )
         yield Problem(name, "lost files", text)
     for kind, error in status.get("failing_writes", {}).items():

@@ -72,7 +72,7 @@ def items_kept(value: SharedCalls) -> Iterator[str]:
 
     This checks the promises `never-lost` and `fresh-reads`. A removal undoes only the additions
     that it finds, and a set's lifetime counts from its last change
-    (docs/using/shared.md#lifetimes).
+    (docs/reference/values.md#ttls).
     """
     limits = value.limits
     for read in value.reads:
@@ -102,7 +102,7 @@ def items_expire(value: SharedCalls) -> Iterator[str]:
     """Report the items that are read after their shared value has expired.
 
     This checks the promise `timely-expiry`. The whole value expires at once, and its lifetime
-    counts from its last change (docs/using/shared.md#lifetimes).
+    counts from its last change (docs/reference/values.md#ttls).
     """
     for read, item, additions in value.shown():
         if additions and all(value.expiry[one] < read.began for one in additions):

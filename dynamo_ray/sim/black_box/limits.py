@@ -12,7 +12,9 @@ from itertools import chain
 from dynamo_ray.sim.black_box.calls import FOREVER, OK, SECOND, BackedUp, Call, Change, Get, Put
 
 NOTICE_US = 2 * SECOND  # an idle node ticks once a second, and two ticks date the end of a copy
-HEDGE_US = 10_000  # the shortest wait before a call is hedged (docs/using/guide.md#slow-members)
+HEDGE_US = (
+    10_000  # the shortest wait before a call is hedged (docs/reference/connections.md#slow-members)
+)
 MISDATED = "the value may expire early"
 SPARED = "may remain beside a write that may have replaced it"
 EVERY_MEMBER = "every member"

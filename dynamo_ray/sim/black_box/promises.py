@@ -17,7 +17,7 @@ def one_holder(calls: Calls) -> Iterator[str]:
     """Report the locks that were granted while another caller still held them.
 
     This checks the promise `linearizable-keys`. A caller waits until a lock is free
-    (docs/using/exact.md#locks), and a lease never expires early (docs/using/exact.md#leases).
+    (docs/using/exact.md#locks), and a lease never expires early (docs/reference/exact.md#leases).
     """
     for locks in by_key(one for one in calls.locks if one.held_until).values():
         for first in locks:
@@ -31,7 +31,7 @@ def fencing_rises(calls: Calls) -> Iterator[str]:
 
     This checks the promise `linearizable-keys`. The number rises with every change, including
     deletes and expiries (docs/using/exact.md#fencing), and a restore does not lower it
-    (docs/operating/backup.md#exact-keys).
+    (docs/reference/backups.md#exact-keys).
     """
     for locks in by_key(one for one in calls.locks if one.outcome == OK).values():
         for at, second in enumerate(locks):

@@ -203,7 +203,7 @@ def test_python_and_redis_clients_share_keys_and_lifetimes(tmp_path):
 
 
 def test_documentation_lists_exactly_the_supported_commands():
-    text = (ROOT / "docs/using/redis.md").read_text("utf-8")
+    text = (ROOT / "docs/reference/redis.md").read_text("utf-8")
     table = text.partition("## Commands")[2].partition("\n\n|")[2].partition("\n\n")[0]
     cells = [row.split("|")[2] for row in table.splitlines()[2:]]
     assert {name.encode() for name in re.findall(r"`([A-Z_]+)`", " ".join(cells))} == set(COMMANDS)

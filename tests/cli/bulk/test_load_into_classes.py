@@ -1,4 +1,4 @@
-"""Reads what `load` has stored with the codec `Json`, as docs/using/codecs.md prints it."""
+"""Reads what `load` has stored with the codec `Json`, as docs/reference/values.md prints it."""
 
 import json
 import pickle
@@ -40,7 +40,7 @@ class Model(BaseModel):
 @pytest.fixture(scope="module")
 def codec_of():
     names = {"__name__": "__main__"}
-    exec(program("docs/using/codecs.md"), names)
+    exec(program("docs/reference/values.md"), names)
     return names["Json"]
 
 
@@ -62,7 +62,7 @@ def load(dr, carts, tmp_path):
 def test_loaded_row_is_read_into_a_class(load, codec_of, name, kind):
     client = load(name, FILES[name])
     assert client.with_options(codec=codec_of(kind)).get("007").value == kind(**FIELDS)
-    with pytest.raises(dynamo_ray.DecodeError, match=r"JSON.*docs/using/codecs\.md"):
+    with pytest.raises(dynamo_ray.DecodeError, match=r"JSON.*docs/reference/values\.md"):
         _ = client.with_options(codec=kind).get("007").value
 
 
