@@ -1,4 +1,8 @@
-"""The CSV form of a dump, whose rows survive a spreadsheet and the loss of their header."""
+"""The CSV form of a dump, whose rows survive a spreadsheet and the loss of their header.
+
+Filters drop the header, so `load` recognises a row by its shape, as it goes by field names in other
+formats. The cell FORMAT tells rows with added apostrophes from those of earlier releases.
+"""
 
 from __future__ import annotations
 

@@ -7,6 +7,9 @@ The two processes exchange lines of a word and numbers over a socket:
 
 - to the supervisor: `lease TERM_AT KILL_AT`, and `signal NUMBER HAS_REACHED_GROUP`;
 - from it: `started`, `failed ERRNO`, `exited CODE`, `expired`, and `ended` when nothing is left.
+
+A killed or suspended process cannot end its job. So this one runs in its own session, is the job's
+parent, and adopts its orphans. Each of the two processes ends the job if the other dies.
 """
 
 from __future__ import annotations

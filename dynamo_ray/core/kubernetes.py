@@ -4,6 +4,9 @@ Before Helm changes any pod, a hook checks the new values with `refusal`, and re
 in the head's pod then brings the store to those values, one `next_step` at a time. The hook waits
 until the pods that Helm will delete have no nodes, and until no member is being restarted
 (`awaited`). cluster/kubernetes/ does the I/O for both.
+
+New settings restart the members in turn, so that step never runs while Kubernetes replaces pods.
+The loop waits for the rollout, and the hook waits for the loop's mark in the ConfigMap.
 """
 
 from __future__ import annotations

@@ -1,6 +1,22 @@
 """When a member's answer is late, which members are slow, and how many requests may be hedged.
 
 Clients judge coordinators with this, and coordinators judge nodes. Times are monotonic, in seconds.
+
+docs/internals/resends.md has the main rules. These complete them:
+
+- A member's *distance* is its quickest ping; for a node, since its last start. The distance
+  outlasts a suspicion, or the first ping on a congested link would excuse every delay.
+- If answers are rare, the usual time comes from the last five instead of the last second.
+- A sudden load delays all members before any answer shows it. So while most nodes owe an answer,
+  their waits so far count as answers. A client also allows a ping `load_s` for its keys in
+  progress.
+- A node is *congested*, and so slow, while its last two pings exceed CONGESTED_S + 2 × the slowest
+  of the median node's last ten. After a start or a suspicion, the first ping decides alone.
+  Congestion causes no suspicion, so writes that cannot be hedged would otherwise keep timing out.
+  The rule also avoids a node that is that far away, and, until its restart, one whose route has
+  become longer.
+- Against the budget of hedges, a batch counts once for each key at a client, and once for each of
+  its parts at a coordinator, because Python handles each of them.
 """
 
 from __future__ import annotations

@@ -5,6 +5,24 @@ the time. Otherwise the share falls as the node's event loop gets busy, or waits
 
 For a request to another node, the wait for the reply counts as work, so a busy peer gets fewer
 requests. Requests are also limited in bytes per second.
+
+Each kind of work uses the share as follows:
+
+- A snapshot runs all the time without clients. Otherwise the nodes of a machine divide half of the
+  share, but each gets at least 10 %. A snapshot gets the whole half while the log grows half as
+  fast as the snapshot, and all the time if the disk is nearly full.
+- A node's anti-entropy, rebuild and backlog of hints together have a request in flight for the
+  node's share. One block of hints per tick is exempt. With clients, comparisons begin 0.7 s after a
+  node's return, when most hints have arrived. Those with one peer take 2 to 8 s, and longer as the
+  share falls.
+- The repair and rebuild of exact keys get that share again, and the first claim on
+  `limits.repair_bytes`.
+- All backups, restores, scans and `verify` at a node together get half of its share. Their pauses
+  delay a request by at most half a second, so that the node is not taken for dead.
+- All transfers from or to one machine together have a request in flight for the share. At most
+  MAX_WAIT_MS of each wait count, because a busy machine has lowered the share already.
+- No share limits an operator's repair, a rebuild or transfer of an idle node, or a transfer that
+  blocks writes or cannot keep up with them.
 """
 
 from __future__ import annotations

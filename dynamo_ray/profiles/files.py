@@ -338,6 +338,9 @@ def _save_in_place(path: Path, profile: Profile) -> bool:
     """Save a profile on a full disk, in the block of the record that it succeeds, if there is one.
 
     A cluster that has run always has a record, either as running or as stopped.
+
+    A reserve file would not help, because other programs could take its space as soon as it is
+    freed.
     """
     records = path, _path(STOPPED, profile.name), _path(RUNNING, profile.name)
     if (old := next(filter(Path.exists, records), None)) is None:

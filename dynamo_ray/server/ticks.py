@@ -2,6 +2,10 @@
 
 The member says when it next needs a tick, and is asked again after anything has happened. It gets
 one every REST_S in any case, for its periodic checks.
+
+Those checks are gossip, the fsync, and the checks of memory, files and clocks. Each part reports
+its work by `is_idle` or `wake_ms`. The time that a part saw last can thus be a second old, as after
+a stall. A member with a suspected node, and a coordinator that serves requests, leave out no tick.
 """
 
 from __future__ import annotations

@@ -3,6 +3,30 @@
 This is swarm testing: each seed enables a random subset of the faults, because enabling all of them
 at once hides some bugs. 70 % of the runs are short and use only one or two keys, because high
 contention exposes causality bugs fastest. Half of all seeds have the quorums and timings that ship.
+
+Except in the workload `exact`, those seeds mostly have four or five nodes. In most of them, faults
+come one after another (faults/episodes.py): one machine fails, a disk stalls, the network is
+partitioned in half, or nodes miss writes and cannot catch up. Each such run ends with a node's
+outage, and in half of them a few keys fill the hints. In `mixed`, the programs of
+workloads/default_calls.py meet those faults with up to 400 keys at once. Only the promises and the
+mints are checked for their keys.
+
+Plans also combine faults on purpose:
+
+- A link is cut just long enough for a put to be hedged, with the timings that ship.
+- A node serves before it can catch up, or nodes change while requests cross slow links.
+- A node is replaced while it is cut off and tombstones leave.
+- Stand-ins cannot deliver their hints while backups are made and tombstones are due
+  (faults/hints.py).
+- Many callers of one client read a key that another client writes (workloads/hot_keys.py).
+
+Half of the seeds that can damage files read them in parts of 1 KiB, and most of those recover in
+several passes. There, the fault `unreadable` hits one place in a file.
+
+Half of the upgrades begin at the last release, and a quarter at the one before. In `mixed`, clients
+work throughout those, and some stay on the earlier release. Some upgrades restart even a small
+cluster in groups. A release is named by its feature level, or by the next number if it has added
+none. A quarter of the plans leave out no tick (checkers/ticks.py).
 """
 
 from __future__ import annotations

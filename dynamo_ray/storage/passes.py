@@ -1,6 +1,12 @@
 """Divides a recovery into passes, if the history of its data does not fit into memory at once.
 
 A partition that is put off is dropped from memory, and the next pass replays it from the start.
+
+A replay goes through a node's history, so it leaves gaps in memory. It can also hold more than the
+node ever did, because a snapshot is no single moment, and the two logs are replayed one after the
+other. Below the node's limit, the recovery ignores that, which is quickest. Above it, the node
+first returns freed memory, and puts partitions off only if that is not enough. Taking snapshots
+earlier would cost every running node, and bound nothing.
 """
 
 from __future__ import annotations

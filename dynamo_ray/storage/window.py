@@ -1,4 +1,8 @@
-"""Reads a long log segment from front to back, and keeps only the current part in memory."""
+"""Reads a long log segment from front to back, and keeps only the current part in memory.
+
+The file is read in parts of 1 MiB. It is not mapped, because a read error would then kill the
+process.
+"""
 
 from __future__ import annotations
 

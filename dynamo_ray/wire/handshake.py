@@ -16,6 +16,19 @@ Only TLS protects the messages after the handshake. A server that requires TLS r
 HELLO with authenticated instructions for reconnecting (wire/tls/encryption.py). Any other REFUSAL
 is unauthenticated and can only end the attempt. Its message is truncated and stripped of control
 characters before it is shown.
+
+The role is `peer`, `client` or `reader` (wire/keys.py). HELLO has three flags before the deployment
+id and one after it, all 1. They say that the sender understands these replies:
+
+- the REFUSAL that demands TLS;
+- a GetDone with `degraded` per key;
+- a PutDone with `unfinished` and `ages_ms`;
+- a PutDone with `degraded`.
+
+A call through Ray has no handshake. It shows the second and third flag by a call id above 2^32, and
+the fourth by one above 2^48. The deployment id is empty or absent if the sender has none, and the
+server refuses another than its own with the code `other cluster`. Each side uses the other's
+monotonic time to compute the deadlines of its requests.
 """
 
 from __future__ import annotations

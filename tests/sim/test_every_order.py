@@ -1,4 +1,10 @@
-"""Tries every order of a few steps in short programs on one key (order_search.py)."""
+"""Tries every order of a few steps in short programs on one key (order_search.py).
+
+order_scenarios.py has the programs. CI tries one step in every program, and two steps in one of
+them. `-m slow` tries two steps in every program, and, in two programs, three faults that last until
+the calls have returned. Beyond one step, the later callers begin at the first mint. Run with `-s`
+to see the numbers of cases. A failure names its steps, which `search(..., only=steps)` repeats.
+"""
 
 from unittest.mock import patch
 

@@ -3,6 +3,17 @@
 Directories on their own allow many cheap cases: recovery must be repeatable, and report each loss.
 In a simulated cluster, clients must afterwards read exactly what was acknowledged to them.
 Run with `-s` to see the numbers of cases.
+
+Files are read in parts of 1 KiB, and a pass has room for four keys. The bounds are:
+
+- A directory is damaged before any one read of the block. A second recovery, a single pass and
+  `data verify` must find the same. Each loss must cause a doubt, and a hole if an earlier state is
+  back. CI tries two directories in blocks of 1 KiB. `-m slow` tries seven in blocks of 512 bytes,
+  and an interrupted `data repair`.
+- In the cluster, one of four nodes is damaged, which has both logs, snapshots, hints and removed
+  tombstones. CI damages the logs in blocks of 2 KiB, makes other files only unreadable, and tries
+  every fifth step of one recovery. `-m slow` damages all files in blocks of 1 KiB or less, and
+  tries every step of two recoveries, and `data repair`.
 """
 
 from __future__ import annotations

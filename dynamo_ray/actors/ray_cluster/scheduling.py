@@ -2,6 +2,16 @@
 
 None of them reserves a resource that other people's tasks use, or joins the caller's placement
 group. A `Where` is plain data that chooses the Ray node: Ray's selectors, `NEAR` or `ON_HEAD`.
+
+Three options have reasons that are not obvious:
+
+- Each actor requests SHARE of an implicit resource, which every Ray node has. Without any request,
+  Ray may choose a dead Ray node to schedule it. A byte of `memory`, or a share of the head's
+  resource, would compete with tasks.
+- The scheduling strategy is explicit, or a Tune trial's placement group would capture the members.
+- PRIORITY is in the `runtime_env`, because a worker lowers its own priority at its start, and could
+  not raise it again without privileges. Setting it for the whole Ray would give tasks the members'
+  priority. A `runtime_env` doubles a worker's start time, which _compat/setup_worker.py avoids.
 """
 
 from __future__ import annotations

@@ -388,6 +388,12 @@ class GetOperations(OperationKind):
 
     Until a sample of keys has been answered, each value counts as the largest that is allowed.
     A call with a short time-out saves that round trip, unless many keys have timed out before.
+
+    A short timeout is one below half the default. If more than SAMPLE_KEYS keys of a call time out
+    or have too long a reply, the call reads SAMPLE_KEYS of them again, and then the rest if those
+    are answered. Otherwise the next call takes a sample, whatever its timeout. Requests whose
+    replies are still too long are halved. Nodes could refuse large reads of exact keys early, as
+    they do for ordinary ones, but released coordinators rely on such reads.
     """
 
     is_write = False

@@ -8,6 +8,7 @@
 
 Each step skips what is done already, so an interrupted change can be run again. The first nodes in
 the cluster config keep their empty machine names, because the first ring is computed from them.
+Those nodes publish their disk's name by gossip instead.
 """
 
 from __future__ import annotations

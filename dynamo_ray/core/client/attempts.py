@@ -12,6 +12,10 @@ attempt is SILENT if a ping has no answer within `max_patience_s`. A call's firs
 - OVERDUE, if it has used much of its time-out: the coordinator's links to the nodes may be stalled.
 
 A put of small values with a long window is SILENT or OVERDUE only once half of that is over.
+
+If the nodes were the cause of an OVERDUE attempt after all, a resent put takes up to twice as long,
+until the estimate of the usual time has followed. A coordinator answers pings in C, or the pings
+after one short stall could keep a large cluster slow.
 """
 
 from __future__ import annotations

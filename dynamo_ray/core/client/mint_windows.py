@@ -6,6 +6,29 @@ until then. An attempt that misses its window has *lapsed*, and is sent again wi
 
 A short window makes a slow attempt lapse, and a long one delays the answer after a fault. So it
 follows the round trips. Times are monotonic, in seconds.
+
+The formulas are:
+
+    first window    2 × max(the time after which an answer is late, the slowest recent round trip)
+                    + `transfer_s` of all requests in progress
+                    + 2 ms for each new key beyond 8, up to 0.3 s, for a sudden load
+    after a lapse   max(1 s, 4 × the duration of the lapsed attempt)
+
+Requests above 64 kB or 64 keys have a slowest round trip of their own, and a window of 0.7 s until
+one has been measured. Lapses and long windows also affect the call (call.py, attempts.py):
+
+- Small puts that lapse one by one are resent together, or the busy members would read and write
+  each alone.
+- A default timeout starts again at a lapse, up to three times its length in all. A user's timeout
+  does not, so if it is shorter than three windows, all of it is the window.
+- A long window is a sign of load, and delays the answer anyway. So the call leaves a silent or
+  overdue coordinator only after half of the window, unless the values exceed 64 kB and may be
+  waiting for that coordinator's link.
+- A put that lapses while a node still owes its reply has an unknown outcome, unless a later attempt
+  succeeds. So it is resent until its timeout even if too few nodes are healthy. Without a window,
+  its coordinator would have waited as long for that node.
+- A window cannot replace the FLAG for a hedged put's first attempt, because a hedge that is minted
+  in time is a duplicate too.
 """
 
 from __future__ import annotations

@@ -2,6 +2,26 @@
 
 core/lateness.py says when a call is late. A small write is hedged then, within a budget. Any write
 is hedged once its node is *overdue*. Times are in seconds of the coordinator's monotonic time.
+
+Calls make a node *slow* only if a second one is late, which was sent within 2 s after the first
+delay, or if half of the budget is spent. A timer that itself fires late is repeated, because the
+answer may be waiting unread. A timer for each request would cost more than the hedges, so a busy
+coordinator postpones its one timer, without ending inline serving.
+
+A node drops a mint that it cannot begin before the mint is late, or overdue if it cannot be hedged
+sooner (`_drop_s` in coordinator.py). That keeps duplicates rare. The details are:
+
+- The node gets 2 ms more for each key of the request beyond 8, or it would drop all of a sudden
+  load. If the coordinator has more requests in progress than that, their number counts instead.
+- If the node's refusal arrives before the hedge, the same node is asked again, without such a
+  limit.
+- A put without a context is hedged only after the limit, because its answer would be held until
+  then (open_mints.py).
+- If the puts with a context in one batch repeat keys more than 8 times, the batch is hedged only
+  when it is overdue. Its duplicates would use up those keys' room for siblings.
+
+A get of a large value is hedged regardless of the budget. The value's size extends the wait only
+while the node keeps sending, and at most to half the timeout.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Recording continues until the last reply, even after the client has its answer, and never affects
 the request. Times are passed in as monotonic seconds, and reported in ms since the request arrived.
+
+The trace is JSON, whose unknown fields clients ignore. client/tracing/traces.py explains the
+fields, except `ended_ms`, which is the time at which the reply was sent.
 """
 
 from __future__ import annotations

@@ -6,6 +6,23 @@ node, and `on_tick` at regular intervals to find the nodes that have been silent
 Phi measures how unusual a node's current silence is, given its recent heartbeats. A node becomes
 *suspected* when phi exceeds 8, or at once when its connection is closed or refused. Requests are
 routed around a suspected node until it answers reliably again, but it remains a member.
+
+The detector differs from Akka's in these ways:
+
+- The standard deviation is at least (longest interval - mean) / 4, because one stall would hardly
+  change the variance.
+- At most two intervals are sampled per heartbeat period, so that traffic cannot crowd out the
+  heartbeats.
+- An interval that caused a false suspicion is sampled too, or the detector would never adapt.
+- A silence above 4 × `suspect_s` is a fault, not jitter. It always counts, and is not sampled.
+- One message does not end a suspicion, because the message may be old.
+- A member ignores the silence while it was suspended itself, because it could receive nothing.
+- Pings cost CPU time. So of two nodes only one pings at every heartbeat, and above ten nodes, pings
+  are up to 0.5 s apart.
+
+The C code sends and answers most pings (native/loop/heartbeats.h). Python learns of them whenever
+it next runs, and before a silence can count. It takes over at once for a missed or slow answer,
+changed flags, a clock that has jumped, or a node that is suspected or slow.
 """
 
 # Phi is computed from a normal distribution fitted to the recent intervals between signs of life.

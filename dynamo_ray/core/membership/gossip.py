@@ -3,6 +3,21 @@
 For speed, a member pushes new entries to a few random peers, which forward those they did not have.
 To make up for lost messages, members also compare views periodically: A sends one digest per hash
 bucket, B replies with its entries in the buckets that differ, and A sends back those that B lacks.
+
+The messages are these (server/gossip_driver.py):
+
+- NEWS has the new entries. A member pushes it to four nodes, and to four of the members that are
+  connected to it, or up to 256 if it has published new owners itself. A push gets no reply, and the
+  receiver may collect pushes for 30 ms. NEWS with a call id is applied before the reply HEARD.
+- DIGESTS has, for each of 64 buckets, the 8-byte XOR of the BLAKE2b digests of its entries
+  (`_texts`). A member sends it once a second to a random node, on new connections to nodes (eight
+  at a time), after a refusal with OTHER_EPOCH, and to nodes that lack a slot's new owner.
+- KNOWN is the reply, with the numbers of the buckets that differ and all rows in them.
+
+A client that asks for changes with VIEW gets a longer digest: 16 bytes for the config, then those
+of the 64 buckets. A member that has recently served the client's view replies with the new entries,
+and any other with the buckets that differ. The config is nil if it is unchanged. Earlier releases
+ignore the request for changes, and send everything.
 """
 
 from __future__ import annotations

@@ -7,6 +7,7 @@ epoch refuses the request, and both sides exchange membership views before a ret
 - Requests that remove tombstones or span all partitions carry the epoch of the whole ring.
 - Hinted handoff uses the wildcard epoch ANY_EPOCH, which any current owner accepts.
 - A node's requests to itself, and requests that do not depend on the owners, carry None.
+- So do requests for pages to a stand-in, which keeps its copies until an owner has them.
 """
 
 from __future__ import annotations

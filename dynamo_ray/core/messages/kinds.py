@@ -33,6 +33,25 @@ from __future__ import annotations
 #
 # REPAIR takes an optional second field. If it is True, exact keys are recovered even if that loses
 # writes, and the sender must hold the cluster's secret.
+#
+# Further optional fields are:
+#
+# - VIEW: the digest from the last reply, at first b"", and True to get only changes. VIEWED then
+#   adds the digest, or has no fields if that is unchanged. While the secret changes, VIEWED has a
+#   fourth field: the ids of the valid client tokens, beginning with the one to use.
+# - STATUS: "address" selects the name, role and address, and "summary" all but `heard` and
+#   `connected`. "clock" selects the system clock, the settled time, the seconds until that counts
+#   for removals, and the record of backups. After "clock", a member may add its own settled time in
+#   seconds.
+# - COPY: a prefix after the epoch, which is then None for a stand-in. A client that omits even an
+#   empty prefix counts as a backup.
+# - USAGE: the partitions to count even if they are behind. USED has the partitions that were
+#   counted, those without a whole copy, two tallies, and the partitions that are behind.
+#
+# The report in BOOKMARKS has the sender's id, its bookmark, the receiver's seen bookmark, all
+# required bookmarks, and the partitions that it vouches for, with -1 - p for each partition p that
+# is behind. A node passes on a MISSED about another node. UNANSWERED says "down" or "silent".
+# HOLDINGS needs feature level 15.
 VIEW, VIEWED = 30, 31
 STATUS, STATUSED = 32, 33
 # The optional field of STATUS, which selects a part of the status. Earlier releases send all of it.

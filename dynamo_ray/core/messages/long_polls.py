@@ -7,6 +7,9 @@
 A client subscribes at one coordinator, and a coordinator at each node. One poll serves all of a
 subscriber's watches, so an idle watch causes no work. If a poll fails or is out of order, the
 subscriber assumes that all its keys may have changed. A notification is therefore never lost.
+
+A poll's deadline and epoch are ignored. A poll through a Ray call is answered at once, and the
+reply says how long to pause before the next one.
 """
 
 from __future__ import annotations

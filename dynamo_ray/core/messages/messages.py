@@ -2,6 +2,22 @@
 
 A message covers a list of keys and has parallel lists (columns), whose i-th entries belong to the
 i-th key. A request's deadline, epoch and call number are sent in the frame around the message.
+
+Some fields have further rules:
+
+- A put's `ttls_ms` are encoded as in core/versions/expiry.py.
+- `Mint.overwrites` and `Merge.overwrites` are also sent for a put with a TTL, whose flag in a Merge
+  is false if it has a context. A report is too long beyond `limits.batch_bytes`.
+- `Minted.states` has each key's new version, and a clock of the versions that it replaces. For a
+  recognised retry, or at feature level 1, it has the key's whole state. The client may then need
+  other clocks, which `contexts` carries.
+- `now_ms` is set if a version with an expiry is dated over a second before it. `PutDone.ages_ms` is
+  the difference.
+- `copied_ms` is set for 10 × `times.timeout_max_s` after the node has copied the partition. The
+  node may not know a put that is older.
+- If an exact key refuses an operation id with EXPIRED, `Failure.required` is a timestamp that the
+  key accepts, or 0.
+- Despite its name, a `Refused` with the code UNKNOWN may have had an effect.
 """
 
 from __future__ import annotations

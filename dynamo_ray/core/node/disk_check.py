@@ -12,6 +12,23 @@ beyond another's disk only if its own disk is the newer one. So if all disks are
 partition's newest copy stays. An owner that had missed writes at that bookmark is not enough alone,
 because the old disk may have their last copies. See the rule current-disks in
 docs/internals/invariants.md, and specs/old_disks.pml.
+
+The bookmarks travel as follows:
+
+- A *seen* bookmark goes out in BOOKMARKS after each new connection's exchange of views, and, if it
+  has changed, to four nodes per `times.sync_s`. Of two bookmarks of one disk, a node keeps the
+  later. It sends another node an empty bookmark until it has examined the one which that node
+  holds.
+- A *required* bookmark comes in `Confirmed.bookmark`. Within 3/4 of a message lifetime, the asking
+  node saves it. It then adds it to `Confirm.bookmarks`, until the receiver has confirmed a request
+  with it on the present connection. Receivers save these before they answer. A node without doubted
+  partitions also copies them from BOOKMARKS.
+
+A node refuses `Confirm` until it has examined the bookmarks that all nodes hold of it.
+
+A node *vouches* for its partitions that were once complete on its disk, unless that disk is behind
+its own required bookmark. A partition that may have missed writes when the required bookmarks
+advance is *behind* until it has caught up. N - W + 1 such owners must vouch together.
 """
 
 from __future__ import annotations

@@ -6,6 +6,15 @@ the XOR of all. A tree of any width thus follows from the fingerprints, without 
 
 A write only discards its key's fingerprint, so a comparison hashes just the keys that have changed
 since the last one. native/table/fingerprints.c computes the same results.
+
+All releases must compute these alike:
+
+    position     the low 16 bits of CRC-32(key)
+    input        the state's canonical bytes without payloads, then the key. A version's length is
+                 replaced by the CRC-32 of its payload, and a value with an expiry counts as its
+                 hash (kind 2). For an exact key: the accepted ballot, then the key
+    fingerprint  u64, at least 2: the position, then the first 6 bytes of BLAKE2b-128(input)
+    leaf         position × W // 65,536, where a tree for K keys has W = min(4,096, 1 + K // 16)
 """
 
 from __future__ import annotations

@@ -6,6 +6,14 @@ buckets' digests, and the root covers the branches' digests. Empty buckets and b
 all-zero digest. A tree takes 17 KB, regardless of the number of keys.
 
 Invariant: two trees have the same root if and only if they cover the same keys and states.
+
+All digests are BLAKE2b-128, and all releases must compute them alike. A key's bucket is CRC-32(key)
+mod 1,024. The inputs of the digests are:
+
+    state     the canonical bytes, with every value replaced by its hash (kind 2)
+    bucket    for each of its keys, sorted: u32 length · key · digest of the state
+    branch    the digests of its 32 buckets, one after the other
+    root      the digests of the 32 branches
 """
 
 from __future__ import annotations

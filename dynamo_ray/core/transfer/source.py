@@ -11,6 +11,9 @@ A transfer has five steps:
     5. The source keeps its copy until the target confirms that it has taken over (release.py).
 
 See the rule synced-transfer in docs/internals/invariants.md.
+
+The token from the target's `Offered` is valid until the target restarts or gets another `Offer`. In
+step 2, the source repeats an `Offer` that is over a second old.
 """
 
 # Slots are copied one at a time, but steps 2 to 4 run in batches, because every member must process

@@ -3,6 +3,8 @@
 A *digest* is a state without its payloads, and with another first byte. Nothing is hashed: a dot
 names one write, so two states with the same clock and the same version fields are equal. Digests
 exist only in replies to coordinators, and every parser of states rejects them.
+
+The first byte is 3, and the payloads' lengths stay.
 """
 
 from __future__ import annotations

@@ -3,6 +3,13 @@
 A put that is retried at a second replica can get two versions with the same put id. When a client
 overwrites one of them, a marker in the key's clock records this, and reads hide the other. See the
 rule one-event in docs/internals/invariants.md.
+
+A merge hides a put only if it is sure that a successor of that put stays visible. It is sure in two
+cases, and otherwise shows the duplicates:
+
+- No hidden version can have replaced what one side of the merge showed. That holds for a hidden
+  version that this side has already seen, or that its node minted before the side's own version.
+- Only one put is hidden, and it cannot have replaced its successor (taking_effect.py).
 """
 
 # There are three kinds of mark:

@@ -3,6 +3,9 @@
 A period begins only with something that the simulator has done to a machine. It ends once that is
 undone and the members have noticed, but at most `RECOVERY_US` after the last fault of any machine.
 So a store that suspects a healthy node, or never takes one back, earns no excuse by that.
+
+Erratic links, and disks that take 10 ms, count as faults too. A period lasts at least BACKLOG_US
+beyond its fault.
 """
 
 from __future__ import annotations

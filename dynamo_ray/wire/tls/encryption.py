@@ -2,6 +2,19 @@
 
 The authentication handshake (wire/handshake.py) covers each side's TLS settings, so a man in the
 middle cannot downgrade a connection to plaintext.
+
+A server without TLS answers a TLS connection with the alert `protocol_version`. A server that
+requires TLS answers a plaintext HELLO with a REFUSAL of the code `encrypted`. That has three extra
+fields, after which the client reconnects with TLS:
+
+- `how`: the location of the members' certificates, or the word `secret` for a pre-shared key;
+- the certificate authority's certificates, in PEM;
+- a MAC over the HELLO and those two fields, made with the key whose id is in the HELLO.
+
+The MAC of PROOF also covers the SHA-256 of the server's certificate, or PSK_BINDING. In the mode
+`secret`, TLS uses a pre-shared key with an (EC)DHE exchange. That key is the HMAC-SHA256 of the
+text `dynamo_ray/1 tls`, keyed with the client's authentication key. The PSK identity is the
+authentication key's id, in hexadecimal.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ ancestor. A chunk is reused only if all its bytes are unchanged. So if the appli
 item from the list, later checkpoints retain none of that item's data.
 
 Readers only concatenate the chunks, so the limits below are not part of the stored format.
+
+If checkpoints stored only their differences instead, reads would have to follow a chain, and
+pruning would have to rewrite it.
 """
 
 from __future__ import annotations
