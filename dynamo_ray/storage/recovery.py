@@ -1,6 +1,6 @@
 """Recovers a node's data at startup by loading the newest valid snapshot and replaying the log.
 
-Damaged data never raises an error. "The log" in docs/internals/protocol.md says how it is handled.
+Damaged data never raises an error. "Damaged disks" in docs/internals/recovery.md has the cases.
 """
 
 from __future__ import annotations

@@ -1,6 +1,22 @@
 """Decides what the manual promises for a call, given the settings and the injected faults.
 
 Every excuse of the checkers is here, and cites the section of the manual that allows it.
+
+The methods of `Limits` explain the excuses that depend on a call. These apply too:
+
+- A put that may have been resent may be dated up to its timeout later. Its value may be a sibling
+  again until the cluster has settled, or permanently if it overlapped another write and neither had
+  a context.
+- Until the cluster has settled, a context need not replace a put without one, if it comes from a
+  read that could miss that put.
+- A TTL may be off by twice the plan's skew, and by 2 s more in a run with a fault of clocks.
+- One faulty machine may fail calls if R or W equals N, or if the plan has one coordinator, a
+  timeout below the default, or a release before 0.9.
+- A call's own R counts for a change of a shared value only if the change must read: it removes
+  items, shares a batch with a removal, or finds too many siblings.
+- `puts_overwrite` is off in runs that begin with a release before 0.8.
+
+A backup counts as a read of every key.
 """
 
 from __future__ import annotations
@@ -141,7 +157,7 @@ class Limits:
         """Return whether a write may fail although enough nodes answer, given its key's writes.
 
         With wrong clocks, a put fails if a freeze has shortened its lifetime
-        (docs/internals/rare-limits.md#lifetimes). A write also fails if its key has too many
+        (docs/internals/rare-limits.md#ttls). A write also fails if its key has too many
         siblings, which the promise `always-writable` allows.
         """
         if write.strict and SPARED in write.error:
