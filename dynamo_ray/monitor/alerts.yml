@@ -79,7 +79,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "Cluster {{ $labels.cluster }}: the p99 latency of {{ $labels.op }} requests is {{ $value | humanizeDuration }}"
-          runbook: "docs/reference/metrics.md, section Grafana: check whether one node or its disk is slow, or all members are busy. `dynamo-ray activity` shows who calls, and the slow calls."
+          runbook: "docs/operating/troubleshooting.md, section Slow members: check whether one node or its disk is slow, or all members are busy. `dynamo-ray activity` shows who calls, and the slow calls."
       - alert: DynamoDegraded
         expr: dynamo_healthy == 0
         for: 15m
@@ -116,7 +116,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $value }} hints are pending for {{ $labels.owner }} of cluster {{ $labels.cluster }}, although that node is up"
-          runbook: "docs/operating/troubleshooting.md, section Replica repair."
+          runbook: "docs/operating/troubleshooting.md, section Warnings of status."
       - alert: DynamoDoubtStays
         expr: dynamo_doubted_partitions > 0
         for: 1h
@@ -199,7 +199,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "The clock of machine {{ $labels.machine }} differs from the time of cluster {{ $labels.cluster }} by {{ $value | humanizeDuration }}"
-          runbook: "docs/operating/troubleshooting.md, section Warnings of status: check the machine's time service (NTP)."
+          runbook: "docs/operating/troubleshooting.md, section Wrong clocks: check the machine's time service (NTP)."
       - alert: DynamoCertificateEnds
         expr: dynamo_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: {severity: ticket}

@@ -144,7 +144,7 @@ tests:
           - exp_labels: {cluster: c, owner: n2, severity: ticket}
             exp_annotations:
               summary: "9 hints are pending for n2 of cluster c, although that node is up"
-              runbook: "docs/operating/troubleshooting.md, section Replica repair."
+              runbook: "docs/operating/troubleshooting.md, section Warnings of status."
       - eval_time: 100m
         alertname: DynamoDiskFullSoon
         exp_alerts:
@@ -173,7 +173,7 @@ tests:
           - exp_labels: {cluster: c, machine: m2, severity: ticket}
             exp_annotations:
               summary: "The clock of machine m2 differs from the time of cluster c by 1m 30s"
-              runbook: "docs/operating/troubleshooting.md, section Warnings of status: check the machine's time service (NTP)."
+              runbook: "docs/operating/troubleshooting.md, section Wrong clocks: check the machine's time service (NTP)."
   - name: the disk of n2 stays slow, with a gap, while n3 stalls only for three minutes
     interval: 1m
     input_series:

@@ -30,7 +30,7 @@ def fencing_rises(calls: Calls) -> Iterator[str]:
     """Report the locks whose fencing number is no higher than that of an earlier holder.
 
     This checks the promise `linearizable-keys`. The number rises with every change, including
-    deletes and expiries (docs/using/exact.md#fencing), and a restore does not lower it
+    deletes and expiries (docs/reference/exact.md), and a restore does not lower it
     (docs/reference/backups.md#exact-keys).
     """
     for locks in by_key(one for one in calls.locks if one.outcome == OK).values():

@@ -42,7 +42,7 @@ OF_CLOCKS = "clock", "freeze", "sleep"
 # These may cost a node its data, so they wait until the cluster is healthy.
 LOSSES = "power", "wipe", "replace", "oust", "old disk"
 KINDS = (*HARMLESS, *OF_CLOCKS, *LOSSES, "join", "leave", "late", "sides", "blackout", "restore")
-# repair.md: a copy from a node's last two seconds is not recognised.
+# recovery.md: a copy from a node's last two seconds is not recognised.
 SNAPSHOT_AGE_S = 5.0
 
 
