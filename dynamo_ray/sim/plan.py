@@ -8,8 +8,8 @@ Except in the workload `exact`, those seeds mostly have four or five nodes. In m
 come one after another (faults/episodes.py): one machine fails, a disk stalls, the network is
 partitioned in half, or nodes miss writes and cannot catch up. Each such run ends with a node's
 outage, and in half of them a few keys fill the hints. In `mixed`, the programs of
-workloads/default_calls.py meet those faults with up to 400 keys at once. Only the promises and the
-mints are checked for their keys.
+workloads/default_calls.py meet those faults with up to 400 keys at once. Of all checkers, only
+those of the promises and of the mints look at the keys of these programs.
 
 Plans also combine faults on purpose:
 
@@ -26,7 +26,9 @@ several passes. There, the fault `unreadable` hits one place in a file.
 Half of the upgrades begin at the last release, and a quarter at the one before. In `mixed`, clients
 work throughout those, and some stay on the earlier release. Some upgrades restart even a small
 cluster in groups. A release is named by its feature level, or by the next number if it has added
-none. A quarter of the plans leave out no tick (checkers/ticks.py).
+none.
+
+In a quarter of the plans, members run every tick, even when they are idle (checkers/ticks.py).
 """
 
 from __future__ import annotations

@@ -100,7 +100,7 @@ def load(name):
     return pickle.loads(b"cdynamo_ray.%s\\n." % name.replace(":", "\\n").encode())
 
 def interleave(event, arguments):
-    if event == "exec" and not other and arguments[0].co_filename.endswith(pause_in):
+    if event == "exec" and not other and pause_in in arguments[0].co_filename:
         other.append(threads.submit(load, second))
         wait(other, 0.5)
 
@@ -114,6 +114,7 @@ print(load(first).__name__, other[0].result().__name__)
     "pause_in, first, second",
     [
         ("crdt/__init__.py", "crdt.blocking_types:SharedSet", "crdt.async_types:AsyncSharedSet"),
+        ("dynamo_ray/langgraph", "langgraph.saver:DynamoRaySaver", "langgraph.turn:Turn"),
         ("langgraph/errors.py", "langgraph.saver:DynamoRaySaver", "langgraph.store:DynamoRayStore"),
     ],
 )

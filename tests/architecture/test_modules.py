@@ -95,7 +95,7 @@ def layers(module: Module) -> Complaints:
         yield 1, f"{module.layer} is new: give it a row in LAYERS, on purpose"
         return
     allowed = {None, module.layer, *LAYERS[module.layer], *REGISTRATIONS.get(module.path, ())}
-    if module.path.endswith(("__init__.py", "dynamo_ray/langgraph.py")):
+    if module.path.endswith("__init__.py"):
         allowed.add("_compat.moved")
     if re.search("/(add_ons|ray_data|admin)/(?!.*/logic/)", module.path):  # keep_pickled_path
         allowed.add("_compat.moved")

@@ -1,4 +1,7 @@
-"""Tests that the promises hold through a large cluster's day, and that it notices if not."""
+"""Tests that the promises hold through a large cluster's day, and that it notices if not.
+
+The clients route by key, and read, write and delete skewed keys with many callers each.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """A checkpointer and a store for LangGraph, on exact keys.
 
-Its public names are in dynamo_ray/langgraph.py.
+Its public names are in the package dynamo_ray.langgraph.
 """
 
 try:

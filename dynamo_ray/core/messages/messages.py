@@ -7,7 +7,8 @@ Some fields have further rules:
 
 - A put's `ttls_ms` are encoded as in core/versions/expiry.py.
 - `Mint.overwrites` and `Merge.overwrites` are also sent for a put with a TTL, whose flag in a Merge
-  is false if it has a context. A report is too long beyond `limits.batch_bytes`.
+  is false if it has a context. The report that a node then sends of the replaced versions may have
+  at most `limits.batch_bytes`.
 - `Minted.states` has each key's new version, and a clock of the versions that it replaces. For a
   recognised retry, or at feature level 1, it has the key's whole state. The client may then need
   other clocks, which `contexts` carries.

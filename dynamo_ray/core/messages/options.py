@@ -4,7 +4,7 @@ They are the last fields of the request on the wire, with newer options last. Tr
 have their default value are omitted, so that an earlier release can still decode the request.
 
 If a coordinator refuses an option with BAD_REQUEST, the client resends without it, beginning with
-`began_ms`. It then omits `mint_by_ms` at that coordinator for 10 s.
+`began_ms`. If the coordinator refuses `mint_by_ms` too, the client omits that there for 10 s.
 """
 
 from __future__ import annotations

@@ -1,11 +1,10 @@
-"""A checkpointer and a store for LangGraph, on exact keys. See docs/using/langgraph.md."""
+"""A checkpointer and a store for LangGraph, on exact keys. See docs/using/langgraph.md.
+
+Pickles name modules below this one. So it is a package, or a thread could not import them while
+another is still importing it.
+"""
 
 from dynamo_ray._compat.moved import keep_submodules
-
-# This comes first, because another thread may unpickle a saver during the slow imports below.
-keep_submodules(__name__)
-# ruff: noqa: E402
-
 from dynamo_ray.add_ons.langgraph.errors import (
     ThreadBusyError,
     ThreadConflictError,
@@ -27,3 +26,5 @@ __all__ = [
     "TurnLostError",
     "UnreadableDataError",
 ]
+
+keep_submodules(__name__)
