@@ -110,7 +110,10 @@ def announce_managed(name: str, profile: Profile | None) -> None:
 
 def check_known(name: str, profile: Profile | None) -> None:
     if not _ray_address(profile):
-        unknown = f"unknown cluster {name!r}; set RAY_ADDRESS to the address of its Ray cluster"
+        unknown = (
+            f"unknown cluster {name!r}; set RAY_ADDRESS to the address of its Ray cluster, or"
+            f" create it with `dynamo-ray start {name}`"
+        )
         raise CommandError(Exit.CANNOT_CONNECT, missing(name, unknown))
     if profile and is_out_of_reach(name) and (host := other_machine(name)):
         raise CommandError(Exit.REFUSED, runs_on(name, host))

@@ -14,7 +14,7 @@ from ..confirm import confirmed
 from ..connect import check_not_empty, chosen, connected
 from ..exits import CommandError, Exit, UsageError
 from ..monitor.status_warnings import lost_files
-from ..options import JSON, Change, Target, argument, option, required
+from ..options import JSON, Change, Target, argument, flag, option, required
 from .changes import FORCE, WAIT, WAIT_ADVICE, preview_plan, progress_bar, report
 
 STATUS = "`doubted` in `dynamo-ray status --json`"
@@ -111,7 +111,10 @@ def replace(
     change: Change,
     old: str = required("OLD", "The name of the lost node."),
     by: str | None = option("The new node's name; by default the next free one.", metavar="NEW"),
-    force: bool = FORCE,
+    force: bool = flag(
+        "Proceed even if the node is up, fewer than W copies are up, or copies would share a"
+        " machine or zone."
+    ),
     wait: float = WAIT,
     as_json: bool = JSON,
 ) -> None:
@@ -130,7 +133,7 @@ def replace(
         node_changes.replace(cluster.name, old, site, force, wait, moved, notes.append)
     for note in notes:
         render.log(note, "yellow")
-    message = f"{name} has replaced {old}" if notes else f"{name} has all that {old} owned"
+    message = f"{name} has replaced {old}; keep the other nodes up until {STATUS} says HEALTHY"
     report(as_json, "node_replace/1", plan, message, name=cluster.name, node=name)
 
 

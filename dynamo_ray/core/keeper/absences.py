@@ -17,6 +17,9 @@ def absences(
             if name not in kept:
                 yield f"{name} was ended on purpose, as by ray.kill; {restart} brings it back"
         elif actor.is_pending and not actor.ray_nodes:
-            yield f"{name} waits for its machine, which is not in Ray; start Ray there"
+            yield (
+                f"{name} waits for its machine, which is not in Ray; start Ray there, or if it is"
+                " lost, use `dynamo-ray node replace` on its nodes"
+            )
         elif actor.is_frozen:
             yield f"{name} is alive in Ray, but does not answer; if it stays so, run {restart}"

@@ -106,6 +106,7 @@ def test_missing_machines_are_requested_within_the_limit_and_only_by_the_leader(
         (None, [], "ray.kill; `dynamo-ray restart n1`"),
         (None, ["n1"], ""),
         (Actor("1", answers=False, is_pending=True), ["n1"], "waits for its machine"),
+        (Actor("1", answers=False, is_pending=True), ["n1"], "`dynamo-ray node replace`"),
         (Actor("1", frozenset("a"), answers=False, is_pending=True), ["n1"], ""),
         (Actor("1", frozenset("a"), False, is_frozen=True), ["n1"], "`dynamo-ray restart n1`"),
         (Actor("1", frozenset("a")), ["n1"], ""),
