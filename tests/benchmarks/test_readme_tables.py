@@ -102,3 +102,9 @@ def test_many_machines() -> None:
 def test_recovery() -> None:
     assert report.markdown(HEADS, []) == table_of("Recovery")[:2]
     assert row_of("backup", 3.0, 2.0, 5_000_000, None) == "| backup | 3.0 | 1.50 | 5 MB |"
+
+
+def test_front_page_repeats_only_rows_of_the_headline_table() -> None:
+    front = (Path(__file__).resolve().parents[2] / "README.md").read_text("utf-8")
+    rows = re.findall(r"(?m)^\|.*", front.split("\n## Headline figures\n")[1].split("\n## ")[0])
+    assert len(rows) > 2 and set(rows) <= set(table_of("Headline figures"))
