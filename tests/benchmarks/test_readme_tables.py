@@ -60,7 +60,7 @@ def test_headline() -> None:
 def test_faults_that_the_headline_lacks() -> None:
     table = summary(with_faults(ORDINARY))
     assert layout(table) == layout(table_of("Latency across a failure"))
-    assert table[-1] == "| Redis, replica hung | 3.00 × | 0 | 0 |"
+    assert table[-1] == "| Redis, replica hung | 3.00 | 0 | 0 |"
 
 
 def test_stores_that_run_by_default() -> None:
