@@ -156,7 +156,8 @@ def test_c_code_writes_the_same_log_as_python(tmp_path, monkeypatch):
             with counting(monkeypatch, Log, "append") as appends:
                 keys = [b"%d" % rng.randrange(30) for _ in range(200)]
                 minted = [await peer.mint(key, rng.randbytes(rng.randrange(300))) for key in keys]
-            assert appends == []
+            # The node's first tick writes to the log of the exact keys, at any time.
+            assert [record for to, record, *_ in appends if to is log] == []
             written = file.read_bytes()
             os.truncate(file, size)
             log._size, log.position, log._native = size, position, None
