@@ -8,6 +8,6 @@ rows/         tables as keys and values
 keys.py       recognises the keys that these features store
 """
 
-from dynamo_ray._compat.moved import keep_names
+from dynamo_ray._compat import moved
 
-keep_names(__name__, "keys")
+moved.keep_names(__name__, "keys")

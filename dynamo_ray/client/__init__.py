@@ -2,10 +2,10 @@
 
 from typing import TYPE_CHECKING
 
-from dynamo_ray.process.lazy_imports import names_from
+from dynamo_ray.process import lazy_imports
 
 if TYPE_CHECKING:
     from dynamo_ray.client.async_client import AsyncClient
 
 __all__ = ["AsyncClient"]
-__getattr__ = names_from(__name__, {"async_client": __all__})
+__getattr__ = lazy_imports.names_from(__name__, {"async_client": __all__})

@@ -6,7 +6,7 @@ these stay outside the folders: the datasets, deleting, directory, node_changes 
 
 from typing import TYPE_CHECKING
 
-from dynamo_ray.process.lazy_imports import names_from
+from dynamo_ray.process import lazy_imports
 
 if TYPE_CHECKING:
     from dynamo_ray.cluster.connecting.by_address import client_at, scan, status
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from dynamo_ray.errors import ClusterNotFoundError
 
 __all__ = ["Cluster", "ClusterNotFoundError", "attach", "client_at", "scan", "start", "status"]
-__getattr__ = names_from(
+__getattr__ = lazy_imports.names_from(
     __name__,
     {
         "connecting.by_address": ["client_at", "scan", "status"],

@@ -4,7 +4,7 @@ Pickles name modules below this one. So it is a package, or a thread could not i
 another is still importing it.
 """
 
-from dynamo_ray._compat.moved import keep_submodules
+from dynamo_ray._compat import moved
 from dynamo_ray.add_ons.langgraph.errors import (
     ThreadBusyError,
     ThreadConflictError,
@@ -27,4 +27,4 @@ __all__ = [
     "UnreadableDataError",
 ]
 
-keep_submodules(__name__)
+moved.keep_submodules(__name__)

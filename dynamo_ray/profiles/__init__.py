@@ -1,5 +1,5 @@
 """Per-user files that record where clusters are, and how their members exited."""
 
-from dynamo_ray._compat.moved import keep_names
+from dynamo_ray._compat import moved
 
-keep_names(__name__, "files", "lookup", "locks")
+moved.keep_names(__name__, "files", "lookup", "locks")

@@ -17,14 +17,16 @@ import sys
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
-from dynamo_ray.process.lazy_imports import names_from
+from dynamo_ray.process import lazy_imports
 
 if TYPE_CHECKING:
     from dynamo_ray.testing.cluster import InProcessCluster
     from dynamo_ray.testing.isolation import isolate
 
 __all__ = ["InProcessCluster", "isolate"]
-_load = names_from(__name__, {"cluster": ["InProcessCluster"], "isolation": ["isolate"]})
+_load = lazy_imports.names_from(
+    __name__, {"cluster": ["InProcessCluster"], "isolation": ["isolate"]}
+)
 
 
 def __getattr__(name: str) -> Any:

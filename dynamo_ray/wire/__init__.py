@@ -1,6 +1,6 @@
 """Authenticated TCP connections that carry framed messages between processes."""
 
-from dynamo_ray._compat.moved import keep_names
+from dynamo_ray._compat import moved
 
 _HOMES = "errors calls frames keys options connections handshake handshake_protocol listener peers"
-keep_names(__name__, *_HOMES.split())
+moved.keep_names(__name__, *_HOMES.split())
