@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
@@ -113,6 +113,16 @@ class Moved(Loader):
     def exec_module(self, module: ModuleType) -> None:
         assert module.__spec__ is not None
         _register(module.__name__, sys.modules[module.__spec__.loader_state])
+
+
+def forward(path: str) -> Callable[[str], Any]:
+    """Do the import hook's work for the forwarder at `path`, and return its `__getattr__`.
+
+    Another thread may already hold the forwarder, and so needs that function. See forwarders.py.
+    """
+    moved = import_module(_new_path(path) or path)
+    _register(path, moved)
+    return partial(getattr, moved)
 
 
 def _register(path: str, module: ModuleType) -> None:

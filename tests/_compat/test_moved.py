@@ -2,6 +2,8 @@
 
 import importlib
 import pickle
+import pkgutil
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -10,6 +12,7 @@ import pytest
 
 import dynamo_ray
 from dynamo_ray import AsyncClient, Client
+from dynamo_ray._compat.forwarders import write_forwarders
 from dynamo_ray._compat.moved import MOVED
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 
@@ -24,6 +27,16 @@ for path in open(sys.argv[1]).read().split():
 """
 
 
+@pytest.fixture(scope="module")
+def installed(tmp_path_factory):
+    """A folder with the package as a wheel installs it."""
+    folder = tmp_path_factory.mktemp("installed")
+    without = shutil.ignore_patterns("__pycache__", "*.so")
+    shutil.copytree(Path(dynamo_ray.__file__).parent, folder / "dynamo_ray", ignore=without)
+    write_forwarders(folder)
+    return folder
+
+
 def test_table_is_sorted_and_leads_to_current_paths():
     assert [*MOVED] == sorted(MOVED)
     for now in MOVED.values():
@@ -31,8 +44,11 @@ def test_table_is_sorted_and_leads_to_current_paths():
 
 
 @pytest.mark.extended
-def test_each_released_module_can_be_imported_from_its_package():
-    subprocess.run([sys.executable, "-c", FROM_PACKAGES, RELEASED], timeout=200, check=True)
+@pytest.mark.parametrize("is_installed", [False, True], ids=["checkout", "installed"])
+def test_each_released_module_can_be_imported_from_its_package(request, is_installed):
+    folder = request.getfixturevalue("installed") if is_installed else None
+    command = [sys.executable, "-c", FROM_PACKAGES, RELEASED]
+    subprocess.run(command, cwd=folder, timeout=200, check=True)
 
 
 def test_moved_modules_are_importable_by_old_names() -> None:
@@ -122,3 +138,76 @@ def test_thread_can_unpickle_while_another_imports_the_same_old_package(pause_in
     command = [sys.executable, "-c", TWO_THREADS, pause_in, first, second]
     loaded = subprocess.check_output(command, text=True, timeout=120).split()
     assert loaded == [one.partition(":")[2] for one in (first, second)]
+
+
+# Each thread starts while the one before it is about to run the first line of a file.
+BEFORE_THE_HOOK = """
+import pickle, sys
+from concurrent.futures import ThreadPoolExecutor, wait
+
+pauses, names = sys.argv[1].split(), sys.argv[2:]
+threads, others = ThreadPoolExecutor(2), []
+
+def load(name):
+    return pickle.loads(b"cdynamo_ray.%s\\n." % name.replace(":", "\\n").encode())
+
+def interleave(event, arguments):
+    if event == "exec" and pauses and arguments[0].co_filename.endswith(pauses[0]):
+        del pauses[0]
+        others.append(threads.submit(load, names[len(others) + 1]))
+        wait(others[-1:], 0.3)
+
+sys.addaudithook(interleave)
+loaded = [load(names[0]), *(other.result() for other in others)]
+assert loaded == [*map(load, names)]
+modules = {one for name, one in sys.modules.items() if name.startswith("dynamo_ray.")}
+assert len(modules) == len({one.__file__ for one in modules}), "a module was loaded twice"
+"""
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    "pauses, names",
+    [
+        ("", "crdt.blocking_types:SharedSet first_seen.api:FirstSeen"),
+        ("", "client.results:Found actors.datasets:ClusterSink"),
+        ("", "client.results:Found admin.following_status:FollowingStatus"),
+        ("", "client.results:Found redis.admin.status:RedisStatus"),
+        (
+            "dynamo_ray/crdt/__init__.py",
+            "client.results:Found crdt.blocking_types:SharedSet crdt.async_types:AsyncSharedSet",
+        ),
+    ],
+)
+def test_threads_can_unpickle_during_the_first_import_of_dynamo_ray(installed, pauses, names):
+    pauses = f"dynamo_ray/__init__.py {pauses}"
+    command = [sys.executable, "-c", BEFORE_THE_HOOK, pauses, *names.split()]
+    subprocess.run(command, cwd=installed, timeout=200, check=True)
+
+
+BESIDE_THE_PACKAGE = """
+import sys
+from concurrent.futures import ThreadPoolExecutor, wait
+
+threads, other = ThreadPoolExecutor(1), []
+
+def interleave(event, arguments):
+    if event == "exec" and not other and arguments[0].co_filename.endswith("_ray/__init__.py"):
+        other.append(threads.submit(__import__, sys.argv[1]))
+        wait(other, 0.2)
+
+sys.addaudithook(interleave)
+import dynamo_ray
+other[0].result()
+"""
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("name", [one.name for one in pkgutil.iter_modules(dynamo_ray.__path__)])
+def test_thread_can_import_a_package_during_the_first_import_of_dynamo_ray(name):
+    """`from dynamo_ray.a.b import c` waits for dynamo_ray while it holds the lock of `b`.
+
+    That is a deadlock if dynamo_ray/__init__.py needs `b`. `from dynamo_ray.a import b` is safe.
+    """
+    command = [sys.executable, "-c", BESIDE_THE_PACKAGE, f"dynamo_ray.{name}"]
+    subprocess.run(command, timeout=120, check=True)

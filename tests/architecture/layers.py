@@ -45,6 +45,7 @@ LAYERS |= {
 }
 LAYERS["_compat.setup_worker"] = set()  # a script
 LAYERS["_compat.old_names"] = set()
+LAYERS["_compat.forwarders"] = set()  # the build runs it by its path
 LAYERS |= {
     RUNTIME: SYSTEM,
     WORKER_THREAD: {GREEN},

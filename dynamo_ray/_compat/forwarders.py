@@ -1,0 +1,30 @@
+"""Gives a wheel a small file at the earlier path of each moved module, which forwards to it.
+
+The import hook of moved.py exists only once `dynamo_ray` has been imported. Python does not wait
+for a package that another thread is importing, so a thread can look for an earlier path before
+that, as when two threads of a new Ray worker unpickle. That thread finds the forwarder.
+
+The build runs this file by its path, so it imports nothing from dynamo_ray.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+FORWARDER = '''"""This module has moved. dynamo_ray/_compat/moved_modules.txt says where."""
+
+import dynamo_ray  # waits for the thread that is importing it, and so for the import hook
+from dynamo_ray._compat.moved import forward
+
+__getattr__ = forward(__name__)
+'''
+
+
+def write_forwarders(folder: Path) -> list[str]:
+    """Write the forwarders below `folder`, and return their paths as they are in a wheel."""
+    lines = Path(__file__).with_name("forwarded_files.txt").read_text("utf-8").splitlines()
+    paths = [f"dynamo_ray/{line}" for line in lines if not line.startswith("#")]
+    for path in paths:
+        (folder / path).parent.mkdir(parents=True, exist_ok=True)
+        (folder / path).write_text(FORWARDER, "utf-8")
+    return paths
