@@ -1,8 +1,9 @@
-"""Gives a wheel a small file at the earlier path of each moved module, which forwards to it.
+"""Gives a wheel a small file at the old path of each module that has moved since release 0.10.
 
 The import hook of moved.py exists only once `dynamo_ray` has been imported. Python does not wait
 for a package that another thread is importing, so a thread can look for an earlier path before
 that, as when two threads of a new Ray worker unpickle. That thread finds the forwarder.
+An editable install has no forwarders.
 
 The build runs this file by its path, so it imports nothing from dynamo_ray.
 """

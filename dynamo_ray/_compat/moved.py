@@ -178,7 +178,9 @@ def keep_submodules(package: str) -> None:
 
     def get(name: str) -> Any:
         old = f"{package}.{name}"
-        if old in MOVED and PathFinder.find_spec(name, names["__path__"]) is None:
+        # If the package has kept its path, a file of that name is only a forwarder.
+        has_moved = names["__name__"] != package
+        if old in MOVED and not (has_moved and PathFinder.find_spec(name, names["__path__"])):
             return import_module(old)
         if earlier is None:
             raise AttributeError(f"module {names['__name__']!r} has no attribute {name!r}")

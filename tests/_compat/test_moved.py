@@ -211,3 +211,33 @@ def test_thread_can_import_a_package_during_the_first_import_of_dynamo_ray(name)
     """
     command = [sys.executable, "-c", BESIDE_THE_PACKAGE, f"dynamo_ray.{name}"]
     subprocess.run(command, timeout=120, check=True)
+
+
+SAME_FORWARDER = """
+import sys
+from concurrent.futures import ThreadPoolExecutor, wait
+
+pauses, threads, others = ["_ray/__init__.py", "_ray/leftovers.py"], ThreadPoolExecutor(2), []
+
+def interleave(event, arguments):
+    if event == "exec" and pauses and arguments[0].co_filename.endswith(pauses[0]):
+        del pauses[0]
+        others.append(threads.submit(exec, "from dynamo_ray.leftovers import is_leftover", {}))
+        wait(others[-1:], 0.3)
+
+sys.addaudithook(interleave)
+import dynamo_ray
+for other in others:
+    other.result()
+"""
+
+
+@pytest.mark.extended
+def test_thread_that_has_waited_for_a_forwarder_gets_the_names_of_the_moved_module(installed):
+    subprocess.run([sys.executable, "-c", SAME_FORWARDER], cwd=installed, timeout=200, check=True)
+
+
+@pytest.mark.extended
+def test_forwarder_does_not_hide_a_former_submodule_from_its_package(installed):
+    command = [sys.executable, "-c", "import dynamo_ray.langgraph as package; package.layout"]
+    subprocess.run(command, cwd=installed, timeout=200, check=True)
