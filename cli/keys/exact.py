@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 
 NOTE_AFTER_S = 2.0  # after which `wait` says that it may be waiting for the wrong key
-NOT_RENEWED = "set its lifetime with `put --ttl`"
+NOT_RENEWED = "set its TTL with `put --ttl`"
 NOT_AWAITED = "`wait` cannot watch it, so write it with `put --exact`"
 NO_VERSION = "leave out --exact and --if-version for it"
 EXACT_KEY = required("KEY", "The exact key, as text.")
@@ -92,13 +92,13 @@ async def add(
 async def renew(
     target: Target,
     key: str = EXACT_KEY,
-    ttl: float = required("SECONDS", "The new lifetime.", min=0.001, max=TTL_MAX_S),
+    ttl: float = required("SECONDS", "The new TTL.", min=0.001, max=TTL_MAX_S),
     if_version: int | None = IF_VERSION,
     timeout: float | None = TIMEOUT,
     exact: bool = EXACT,
     as_json: bool = JSON,
 ) -> None:
-    """Give the exact key KEY a new lifetime, and print its new version.
+    """Give the exact key KEY a new TTL, and print its new version.
 
     Exits with code 10 if the key has no value, or if its version does not match --if-version.
     """

@@ -12,7 +12,7 @@ from .. import render
 if TYPE_CHECKING:
     from dynamo_ray.admin.status import NodeStatus, Status
 
-SILENT = "it lacks processor time, or is paused; check the load of its machine"
+SILENT = "it lacks CPU time, or is paused; check the load of its machine"
 
 
 def have_exact(nodes: Sequence[NodeStatus]) -> bool:

@@ -321,7 +321,7 @@ class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
         - `r`: how many owners of each partition must list their keys.
         - `partial`: if fewer than `r` owners answer, continue and set the iterator's `degraded`
           flag instead of raising UnavailableError.
-        - `timeout_s`: the time-out of each page.
+        - `timeout_s`: the timeout of each page.
 
         A key that exists throughout the iteration is yielded exactly once. A key that is written or
         deleted meanwhile may be skipped.

@@ -50,7 +50,7 @@ class BaseClient:
 
     @property
     def timeout_s(self) -> float:
-        """The default time-out of operations, in seconds."""
+        """The default timeout of operations, in seconds."""
         return float(self._shared.traffic.current_s(self._get_options.timeout_s))
 
     def _options(

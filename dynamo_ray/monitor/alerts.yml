@@ -92,7 +92,7 @@ groups:
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.member }} of cluster {{ $labels.cluster }} does not answer: it is down, paused, or lacks processor time"
+          summary: "{{ $labels.member }} of cluster {{ $labels.cluster }} does not answer: it is down, paused, or lacks CPU time"
           runbook: "docs/operating/troubleshooting.md, section Warnings of status: `dynamo-ray status` shows the cause, if it is known on the member's machine."
       - alert: DynamoMemberSlow
         # Hedging hides a slow member from the rules on latency. The window bridges short gaps.

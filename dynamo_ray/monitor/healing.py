@@ -121,10 +121,10 @@ def _outages(history: History) -> Iterator[Heal]:
         away = f"for {duration(max(1.0, history.now.at - left[0]))}"
         if name in starved:
             until = "until the load on its machine falls"
-            yield Heal(f"{name} lacks processor time", away, until, "a restart would only add load")
+            yield Heal(f"{name} lacks CPU time", away, until, "a restart would only add load")
         elif state == "silent":
             pid = next((run.pid for run in reversed(runs) if run.pid), 0)
-            more = "it lacks processor time, or is paused" + f" (pid {pid})" * bool(pid)
+            more = "it lacks CPU time, or is paused" + f" (pid {pid})" * bool(pid)
             yield Heal(f"{name} is silent", away, "until its process goes on", more)
         else:
             more = f"it has {pluralize(int(keys[-1]), 'key')} to read back" if keys else ""

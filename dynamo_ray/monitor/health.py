@@ -39,7 +39,7 @@ STATE_PHRASES = {
     "down": ("is down", "are down"),
     "recovering": ("reads its data back", "read their data back"),
     "silent": ("is silent", "are silent"),
-    "starved": ("lacks processor time", "lack processor time"),
+    "starved": ("lacks CPU time", "lack CPU time"),
     "back": ("comes back", "come back"),
     "suspected": ("is not heard by all others", "are not heard by all others"),
     "read-only": ("cannot write to its disk", "cannot write to their disks"),
@@ -77,7 +77,7 @@ def outcomes(history: History, since: float) -> Outcomes:
 def health_of(history: History) -> ClusterHealth:
     sample, states = history.now, states_in(history)
     if all(state == "silent" for state in states.values()):
-        return ClusterHealth("away", "No member answers: they lack processor time, or are paused.")
+        return ClusterHealth("away", "No member answers: they lack CPU time, or are paused.")
     if all(state in AWAY for state in states.values()):
         return ClusterHealth(
             "away", "No member answers: the cluster was stopped, or cannot be reached from here."

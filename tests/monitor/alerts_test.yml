@@ -68,7 +68,7 @@ tests:
         exp_alerts:
           - exp_labels: {cluster: c, member: n2, severity: ticket}
             exp_annotations:
-              summary: "n2 of cluster c does not answer: it is down, paused, or lacks processor time"
+              summary: "n2 of cluster c does not answer: it is down, paused, or lacks CPU time"
               runbook: "docs/operating/troubleshooting.md, section Warnings of status: `dynamo-ray status` shows the cause, if it is known on the member's machine."
   - name: the metrics of one cluster stop while those of another continue
     interval: 15s

@@ -153,7 +153,7 @@ def test_full_cluster_explains_itself_and_resumes_once_its_dead_keys_have_left(
 
 def test_silent_node_is_explained() -> None:
     warnings, _ = said(sample(1, node("n1"), NodeStatus("n2", "silent"), node("n3")))
-    assert "n2 is silent: it lacks processor time" in warnings
+    assert "n2 is silent: it lacks CPU time" in warnings
 
 
 def test_slow_member_is_named_everywhere_and_the_cluster_stays_healthy() -> None:

@@ -422,7 +422,7 @@ def test_summary_shows_the_keys_to_recover_and_the_pending_hints_of_a_node_that_
 def test_hanging_node_shows_pid_of_its_process() -> None:
     [heal] = healing(watched(UP, *[[node("n1"), silent("n2"), node("n3")]] * 5))
     assert heal[:3] == ("n2 is silent", "for 4 s", "until its process goes on")
-    assert heal.more == "it lacks processor time, or is paused (pid 102)"
+    assert heal.more == "it lacks CPU time, or is paused (pid 102)"
 
 
 def test_summary_says_how_much_space_to_free_on_a_full_disk() -> None:
@@ -575,7 +575,7 @@ def test_silent_node_on_an_overloaded_machine_lacks_processor_time(waiting, is_s
         waited = {"dynamo_loop_starved_seconds_total": [[0.8 * second]]}
         metrics = {one.name: waited for one in nodes if one.name == waiting and one.pid}
         history.add(sample(1000.0 + second, *nodes, metrics=metrics))
-    said = "n2 lacks processor time" if is_starved else "n2 is silent"
+    said = "n2 lacks CPU time" if is_starved else "n2 is silent"
     [heal] = healing(history)
     assert health_of(history).sentence.startswith(said) and heal.what == said
     assert "kill" not in heal.more

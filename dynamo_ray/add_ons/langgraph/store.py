@@ -40,7 +40,7 @@ NO_SEMANTIC_SEARCH = (
 class DynamoRayStore(BaseStore):
     """A LangGraph store on exact keys, for a Client or an AsyncClient.
 
-    All keys begin with `prefix`. `ttl` sets the default lifetime of items, in minutes. A search
+    All keys begin with `prefix`. `ttl` sets the default TTL of items, in minutes. A search
     with a filter reads at most `max_scanned` items. There is no semantic search, so a `query` is
     ignored with a warning. `ignore_query=True` silences the warning, and False makes it an error.
     """
