@@ -363,7 +363,7 @@ def nothing_reappears(oracle: Oracle) -> Iterable[str]:
     for where, key, state, at in _observed_at(oracle.history):
         of = oracle.of(key)
         whole = decode(state)
-        # Two puts that replaced each other may both be visible (docs/internals/decisions.md).
+        # Two puts that replaced each other may both be visible (docs/internals/resends.md).
         exempt = hidden_puts(whole) | shown_puts(whole.clock)
         shown = [one.dot for one in whole.versions if one.put_id not in exempt]
         dots = [dot for dot in shown if dot in of.mints]
