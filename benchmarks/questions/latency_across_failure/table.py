@@ -59,12 +59,12 @@ def table(stores: Mapping[str, Results]) -> list[str]:
 
 
 def summary(stores: Mapping[str, Results]) -> list[str]:
-    """Return the table of benchmarks/README.md, which has the faults that the headline lacks."""
+    """Return the table of benchmarks/README.md, with the faults that the headline lacks."""
     rows = [
-        [f"{name}, {fault}", _ms(tail_s(runs)), *_cells(runs, results.runs[None])[3:5]]
+        [f"{name}, {fault or 'healthy'}", _ms(tail_s(runs)), *_cells(runs, results.runs[None])[3:5]]
         for name, results in stores.items()
         for fault, runs in results.runs.items()
-        if fault and fault not in IN_HEADLINE
+        if fault not in IN_HEADLINE
     ]
     return markdown(["fault", "p99.9, ms", *HEADS[4:6]], rows) if rows else []
 
