@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 import dynamo_ray
+from tests.actors.test_lifecycle import wait
 
 pytestmark = pytest.mark.ray
 
@@ -14,8 +15,8 @@ pytestmark = pytest.mark.ray
 @pytest.mark.slow
 def test_restarted_cluster_has_same_nodes_and_coordinators(ray_here: str, tmp_path: Path) -> None:
     def look(cluster: dynamo_ray.Cluster) -> tuple[dict[str, str], int]:
-        status = cluster.status()
-        assert status.healthy
+        # After a restart, `start` does not wait until the nodes have compared their partitions.
+        status = wait(lambda: (found := cluster.status()).healthy and found, 60)
         return {node.name: node.address for node in status.nodes}, len(status.coordinators)
 
     folder = tmp_path / "many"
