@@ -146,7 +146,7 @@ import pickle, sys
 from concurrent.futures import ThreadPoolExecutor, wait
 
 pauses, names = sys.argv[1].split(), sys.argv[2:]
-threads, others = ThreadPoolExecutor(2), []
+threads, others, later = ThreadPoolExecutor(2), {}, iter(names[1:])
 
 def load(name):
     return pickle.loads(b"cdynamo_ray.%s\\n." % name.replace(":", "\\n").encode())
@@ -154,11 +154,13 @@ def load(name):
 def interleave(event, arguments):
     if event == "exec" and pauses and arguments[0].co_filename.endswith(pauses[0]):
         del pauses[0]
-        others.append(threads.submit(load, names[len(others) + 1]))
-        wait(others[-1:], 0.3)
+        name = next(later)
+        others[name] = threads.submit(load, name)
+        while wait([others[name]], 0.3).not_done and pauses:  # the last thread must begin in time
+            pass
 
 sys.addaudithook(interleave)
-loaded = [load(names[0]), *(other.result() for other in others)]
+loaded = [load(names[0]), *(others[name].result() for name in names[1:])]
 assert loaded == [*map(load, names)]
 modules = {one for name, one in sys.modules.items() if name.startswith("dynamo_ray.")}
 assert len(modules) == len({one.__file__ for one in modules}), "a module was loaded twice"
@@ -222,8 +224,10 @@ pauses, threads, others = ["_ray/__init__.py", "_ray/leftovers.py"], ThreadPoolE
 def interleave(event, arguments):
     if event == "exec" and pauses and arguments[0].co_filename.endswith(pauses[0]):
         del pauses[0]
-        others.append(threads.submit(exec, "from dynamo_ray.leftovers import is_leftover", {}))
-        wait(others[-1:], 0.3)
+        other = threads.submit(exec, "from dynamo_ray.leftovers import is_leftover", {})
+        others.append(other)
+        while wait([other], 0.3).not_done and pauses:  # the last thread must begin in time
+            pass
 
 sys.addaudithook(interleave)
 import dynamo_ray
