@@ -72,14 +72,16 @@ def test_wheel_has_a_file_for_each_module_of_the_last_release_and_hides_none(hoo
         names = (name.removesuffix(".py") for name in files if name.endswith(".py"))
         return {name.removesuffix("/__init__") for name in names}
 
-    listing = ["git", "ls-tree", "-r", "--name-only", BASELINE, "dynamo_ray"]
-    done = subprocess.run(listing, cwd=ROOT, capture_output=True, text=True, timeout=60)
-    if done.returncode:
+    def git(*arguments):
+        return subprocess.check_output(["git", *arguments], cwd=ROOT, text=True, timeout=60).split()
+
+    if not (ROOT / ".git").exists() or git("rev-parse", "--is-shallow-repository") == ["true"]:
         pytest.skip("needs the history of the repository")
+    released = modules(git("ls-tree", "-r", "--name-only", BASELINE, "dynamo_ray"))
     monkeypatch.setenv("DYNAMO_RAY_NATIVE", "0")
     added = modules(build(hook)["force_include"].values())
     own = modules(str(path.relative_to(ROOT)) for path in ROOT.glob("dynamo_ray/**/*.py"))
-    assert modules(done.stdout.split()) - own - added == set(), "list them in forwarded_files.txt"
+    assert released - own - added == set(), "list them in forwarded_files.txt"
     assert own & added == set()
 
 
