@@ -73,16 +73,18 @@ class CompiledModule(BuildHookInterface):  # type: ignore[misc]
             build_data["force_include"][str(output)] = name
             is_plain = name == NOTE
             build_data.update(pure_python=is_plain, infer_tag=not is_plain)
-            build_data["force_include"] |= _forwarders(Path(self.root), Path(self._folder.name))
+        forwarders = _forwarders(Path(self.root), Path(self._folder.name), is_editable)
+        build_data["force_include"] |= forwarders
 
     def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:
         if hasattr(self, "_folder"):
             self._folder.cleanup()
 
 
-def _forwarders(root: Path, folder: Path) -> dict[str, str]:
+def _forwarders(root: Path, folder: Path, is_editable: bool) -> dict[str, str]:
     """Write the forwarders of moved modules into `folder`, and map each to its path in a wheel."""
-    write = runpy.run_path(str(root / "dynamo_ray/_compat/forwarders.py"))["write_forwarders"]
+    names = runpy.run_path(str(root / "dynamo_ray/_compat/forwarders.py"))
+    write = names["write_editable_forwarders" if is_editable else "write_forwarders"]
     return {str(folder / path): path for path in write(folder)}
 
 

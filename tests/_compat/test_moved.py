@@ -27,14 +27,31 @@ for path in open(sys.argv[1]).read().split():
 """
 
 
-@pytest.fixture(scope="module")
-def installed(tmp_path_factory):
-    """A folder with the package as a wheel installs it."""
-    folder = tmp_path_factory.mktemp("installed")
+# A process without the finder that the tests' own editable install has.
+WITHOUT_FINDER = """
+import sys
+sys.meta_path[:] = [one for one in sys.meta_path if type(one).__name__ != "ForwarderFinder"]
+"""
+
+
+def copy_package(folder):
     without = shutil.ignore_patterns("__pycache__", "*.so")
-    shutil.copytree(Path(dynamo_ray.__file__).parent, folder / "dynamo_ray", ignore=without)
-    write_forwarders(folder)
-    return folder
+    return shutil.copytree(Path(dynamo_ray.__file__).parent, folder / "dynamo_ray", ignore=without)
+
+
+@pytest.fixture(scope="module", params=["editable", "wheel"])
+def run_installed(request, tmp_path_factory):
+    """A function that runs code in a new process, with the package installed in each way."""
+    folder, first = None, ""
+    if request.param == "wheel":
+        folder, first = tmp_path_factory.mktemp("installed"), WITHOUT_FINDER
+        write_forwarders(copy_package(folder).parent)
+
+    def run(code, *arguments):
+        command = [sys.executable, "-c", first + code, *arguments]
+        subprocess.run(command, cwd=folder, timeout=200, check=True)
+
+    return run
 
 
 def test_table_is_sorted_and_leads_to_current_paths():
@@ -44,11 +61,14 @@ def test_table_is_sorted_and_leads_to_current_paths():
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("is_installed", [False, True], ids=["checkout", "installed"])
-def test_each_released_module_can_be_imported_from_its_package(request, is_installed):
-    folder = request.getfixturevalue("installed") if is_installed else None
-    command = [sys.executable, "-c", FROM_PACKAGES, RELEASED]
-    subprocess.run(command, cwd=folder, timeout=200, check=True)
+def test_each_released_module_can_be_imported_from_its_package(run_installed):
+    run_installed(FROM_PACKAGES, RELEASED)
+
+
+@pytest.mark.extended
+def test_each_released_module_can_be_imported_from_a_checkout_that_is_not_installed():
+    command = [sys.executable, "-c", WITHOUT_FINDER + FROM_PACKAGES, RELEASED]
+    subprocess.run(command, timeout=200, check=True)
 
 
 def test_moved_modules_are_importable_by_old_names() -> None:
@@ -181,10 +201,31 @@ assert len(modules) == len({one.__file__ for one in modules}), "a module was loa
         ),
     ],
 )
-def test_threads_can_unpickle_during_the_first_import_of_dynamo_ray(installed, pauses, names):
-    pauses = f"dynamo_ray/__init__.py {pauses}"
-    command = [sys.executable, "-c", BEFORE_THE_HOOK, pauses, *names.split()]
-    subprocess.run(command, cwd=installed, timeout=200, check=True)
+def test_threads_can_unpickle_during_the_first_import_of_dynamo_ray(run_installed, pauses, names):
+    run_installed(BEFORE_THE_HOOK, f"dynamo_ray/__init__.py {pauses}", *names.split())
+
+
+@pytest.mark.extended
+def test_editable_install_ignores_the_folder_that_git_leaves_of_a_moved_package(tmp_path):
+    (copy_package(tmp_path) / "crdt/__pycache__").mkdir(parents=True)
+    names = "client.results:Found", "crdt.blocking_types:SharedSet"
+    command = [sys.executable, "-c", BEFORE_THE_HOOK, "dynamo_ray/__init__.py", *names]
+    subprocess.run(command, cwd=tmp_path, timeout=200, check=True)
+
+
+def test_editable_install_leaves_an_earlier_release_its_own_modules(tmp_path):
+    (tmp_path / "dynamo_ray").mkdir()
+    (tmp_path / "dynamo_ray/__init__.py").touch()
+    (tmp_path / "dynamo_ray/leftovers.py").write_text("release = 'earlier'")
+    command = [sys.executable, "-c", "from dynamo_ray.leftovers import release; print(release)"]
+    assert subprocess.check_output(command, cwd=tmp_path, timeout=60).strip() == b"earlier"
+
+
+@pytest.mark.extended
+def test_editable_install_causes_no_warning_in_the_tests_of_a_user(tmp_path):
+    (tmp_path / "test_own.py").write_text("def test_own(): pass")
+    command = [sys.executable, "-m", "pytest", "-W", "error::pytest.PytestAssertRewriteWarning"]
+    subprocess.run(command, cwd=tmp_path, timeout=200, check=True)
 
 
 BESIDE_THE_PACKAGE = """
@@ -237,11 +278,10 @@ for other in others:
 
 
 @pytest.mark.extended
-def test_thread_that_has_waited_for_a_forwarder_gets_the_names_of_the_moved_module(installed):
-    subprocess.run([sys.executable, "-c", SAME_FORWARDER], cwd=installed, timeout=200, check=True)
+def test_thread_that_has_waited_for_a_forwarder_gets_the_names_of_the_moved_module(run_installed):
+    run_installed(SAME_FORWARDER)
 
 
 @pytest.mark.extended
-def test_forwarder_does_not_hide_a_former_submodule_from_its_package(installed):
-    command = [sys.executable, "-c", "import dynamo_ray.langgraph as package; package.layout"]
-    subprocess.run(command, cwd=installed, timeout=200, check=True)
+def test_forwarder_does_not_hide_a_former_submodule_from_its_package(run_installed):
+    run_installed("import dynamo_ray.langgraph as package; package.layout")
