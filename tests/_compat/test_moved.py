@@ -207,9 +207,9 @@ def test_threads_can_unpickle_during_the_first_import_of_dynamo_ray(run_installe
 
 @pytest.mark.extended
 def test_editable_install_ignores_the_folder_that_git_leaves_of_a_moved_package(tmp_path):
-    (copy_package(tmp_path) / "crdt/__pycache__").mkdir(parents=True)
-    names = "client.results:Found", "crdt.blocking_types:SharedSet"
-    command = [sys.executable, "-c", BEFORE_THE_HOOK, "dynamo_ray/__init__.py", *names]
+    (copy_package(tmp_path) / "rows/__pycache__").mkdir(parents=True)
+    code = BESIDE_THE_PACKAGE + "assert dynamo_ray.rows is sys.modules['dynamo_ray.add_ons.rows']"
+    command = [sys.executable, "-c", code, "dynamo_ray.rows"]
     subprocess.run(command, cwd=tmp_path, timeout=200, check=True)
 
 
