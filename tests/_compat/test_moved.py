@@ -176,8 +176,9 @@ def interleave(event, arguments):
         del pauses[0]
         name = next(later)
         others[name] = threads.submit(load, name)
-        while wait([others[name]], 0.3).not_done and pauses:  # the last thread must begin in time
-            pass
+        for _ in range(60):  # the last thread must begin in time, unless Python makes it wait
+            if wait([others[name]], 0.3).done or not pauses:
+                break
 
 sys.addaudithook(interleave)
 loaded = [load(names[0]), *(others[name].result() for name in names[1:])]
@@ -267,8 +268,9 @@ def interleave(event, arguments):
         del pauses[0]
         other = threads.submit(exec, "from dynamo_ray.leftovers import is_leftover", {})
         others.append(other)
-        while wait([other], 0.3).not_done and pauses:  # the last thread must begin in time
-            pass
+        for _ in range(60):  # the last thread must begin in time, unless Python makes it wait
+            if wait([other], 0.3).done or not pauses:
+                break
 
 sys.addaudithook(interleave)
 import dynamo_ray
