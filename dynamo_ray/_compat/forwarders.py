@@ -1,6 +1,6 @@
 """Gives an install a small file at the old path of each module that has moved since release 0.10.
 
-The import hook of moved.py exists only once `dynamo_ray` has been imported. Most Pythons do not
+The import hook of moved.py exists only once `dynamo_ray` has been imported. Older Pythons do not
 wait for a package that another thread is importing, so a thread can look for an earlier path before
 that, as when two threads of a new process unpickle. That thread finds the forwarder.
 A wheel has the forwarders in the package, and an editable install has them beside a finder.

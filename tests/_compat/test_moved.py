@@ -54,6 +54,33 @@ def run_installed(request, tmp_path_factory):
     return run
 
 
+WAITING_PARENT = """
+from importlib import import_module
+from threading import Thread
+thread = Thread(target=import_module, args=["parent.child"])
+thread.start()
+thread.join(5)
+print(thread.is_alive())
+"""
+
+
+@pytest.fixture(scope="module")
+def waits_for_parent(tmp_path_factory):
+    """Whether this Python makes a thread wait for a package that another thread is importing."""
+    parent = tmp_path_factory.mktemp("waiting") / "parent"
+    parent.mkdir()
+    (parent / "__init__.py").write_text(WAITING_PARENT)
+    (parent / "child.py").touch()
+    command = [sys.executable, "-c", "import parent"]
+    return subprocess.check_output(command, cwd=parent.parent, timeout=60).strip() == b"True"
+
+
+@pytest.fixture
+def needs_forwarders(waits_for_parent):
+    if waits_for_parent:
+        pytest.skip("on this Python, threads wait for the import hook and never reach a forwarder")
+
+
 def test_table_is_sorted_and_leads_to_current_paths():
     assert [*MOVED] == sorted(MOVED)
     for now in MOVED.values():
@@ -176,9 +203,8 @@ def interleave(event, arguments):
         del pauses[0]
         name = next(later)
         others[name] = threads.submit(load, name)
-        for _ in range(60):  # the last thread must begin in time, unless Python makes it wait
-            if wait([others[name]], 0.3).done or not pauses:
-                break
+        while wait([others[name]], 0.3).not_done and pauses:  # the last thread must begin in time
+            pass
 
 sys.addaudithook(interleave)
 loaded = [load(names[0]), *(others[name].result() for name in names[1:])]
@@ -189,6 +215,7 @@ assert len(modules) == len({one.__file__ for one in modules}), "a module was loa
 
 
 @pytest.mark.extended
+@pytest.mark.usefixtures("needs_forwarders")
 @pytest.mark.parametrize(
     "pauses, names",
     [
@@ -248,11 +275,16 @@ other[0].result()
 
 @pytest.mark.extended
 @pytest.mark.parametrize("name", [one.name for one in pkgutil.iter_modules(dynamo_ray.__path__)])
-def test_thread_can_import_a_package_during_the_first_import_of_dynamo_ray(name):
+def test_thread_can_import_a_package_during_the_first_import_of_dynamo_ray(
+    name, waits_for_parent, request
+):
     """`from dynamo_ray.a.b import c` waits for dynamo_ray while it holds the lock of `b`.
 
     That is a deadlock if dynamo_ray/__init__.py needs `b`. `from dynamo_ray.a import b` is safe.
     """
+    if waits_for_parent and name in ("_compat", "core", "process"):
+        reason = "this Python holds the lock of a package that dynamo_ray needs while it waits"
+        request.applymarker(pytest.mark.xfail(reason=reason, strict=True))
     command = [sys.executable, "-c", BESIDE_THE_PACKAGE, f"dynamo_ray.{name}"]
     subprocess.run(command, timeout=120, check=True)
 
@@ -268,9 +300,8 @@ def interleave(event, arguments):
         del pauses[0]
         other = threads.submit(exec, "from dynamo_ray.leftovers import is_leftover", {})
         others.append(other)
-        for _ in range(60):  # the last thread must begin in time, unless Python makes it wait
-            if wait([other], 0.3).done or not pauses:
-                break
+        while wait([other], 0.3).not_done and pauses:  # the last thread must begin in time
+            pass
 
 sys.addaudithook(interleave)
 import dynamo_ray
@@ -280,6 +311,7 @@ for other in others:
 
 
 @pytest.mark.extended
+@pytest.mark.usefixtures("needs_forwarders")
 def test_thread_that_has_waited_for_a_forwarder_gets_the_names_of_the_moved_module(run_installed):
     run_installed(SAME_FORWARDER)
 
