@@ -20,11 +20,15 @@ from dynamo_ray.actors import fleet
 ray.init("auto")
 ray.get(fleet.registry.find("carts", fleet.COORDINATOR, "c1").leave.remote(1))
 """
+# Keeps two workers busy until the cluster has the given node, which idle ones would not wait for.
 JOB = """
-import ray, time
+import os, ray, sys, time
 ray.init("auto")
 task = ray.remote(num_cpus=0)(lambda: time.sleep(20))
-ray.get([task.options(resources={name: 1}).remote() for name in ("spot", "burst")])
+while True:
+    ray.get([task.options(resources={name: 1}).remote() for name in ("spot", "burst")])
+    if os.system(f"dynamo-ray status -c carts | grep ^{sys.argv[1]}.*up") == 0:
+        break
 """
 
 
@@ -162,7 +166,7 @@ def test_autoscaler_grows_for_a_job_and_shrinks_back(platform):
         assert "max_workers" in platform.store(f"{START} --spread")
         with platform.load(2000) as result:
             for most in (3, 4):
-                platform.head.host.run(f"python -c '{JOB}'", WAIT_S)
+                platform.head.host.run(f"python -c '{JOB}' n{most}", WAIT_S)
                 wait(lambda most=most: len(pods) == most, WAIT_S, "the idle workers to leave")
                 platform.shows("HEALTHY", "max_workers")
                 assert platform.used() == addresses(pods.values())
