@@ -189,6 +189,7 @@ def __dir__() -> list[str]:
 
 __getattr__ = names_from(__name__, _HOMES)
 moved.remember()
+_forward = moved.forward  # imported from here, so that a forwarder waits for the line above
 
 if _os.environ.get("DYNAMO_RAY_TESTING"):  # a test's child may start tasks before it connects
     from dynamo_ray.cluster.finding import redirection as _redirection

@@ -1,6 +1,10 @@
 """Keeps the module paths of earlier releases importable, for programs and pickles.
 
 An import hook looks each path up in moved_modules.txt, and returns the module from its new place.
+
+The hook exists only once `dynamo_ray` has been imported, and older Pythons let another thread look
+for a submodule before that. So each module that has moved since release 0.10 also has a forwarder:
+a small file at its old path, which waits for `dynamo_ray` and then does the hook's work.
 """
 
 from __future__ import annotations
@@ -118,7 +122,7 @@ class Moved(Loader):
 def forward(path: str) -> Callable[[str], Any]:
     """Do the import hook's work for the forwarder at `path`, and return its `__getattr__`.
 
-    Another thread may already hold the forwarder, and so needs that function. See forwarders.py.
+    Another thread may already hold the forwarder, and so needs that function.
     """
     moved = import_module(_new_path(path) or path)
     _register(path, moved)

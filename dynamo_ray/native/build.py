@@ -1,4 +1,4 @@
-"""A hatchling build hook that compiles the optional C extension, and adds the forwarders.
+"""A hatchling build hook that compiles the optional C extension.
 
 If compiling fails, the wheel is pure Python, which behaves the same but is slower. Since pip and uv
 hide build output, the error is saved for the `start`, `status` and `version` commands to show.
@@ -10,7 +10,6 @@ A wheel with the extension is tagged with the Python version and platform that b
 from __future__ import annotations
 
 import os
-import runpy
 import subprocess
 import sys
 import sysconfig
@@ -73,19 +72,10 @@ class CompiledModule(BuildHookInterface):  # type: ignore[misc]
             build_data["force_include"][str(output)] = name
             is_plain = name == NOTE
             build_data.update(pure_python=is_plain, infer_tag=not is_plain)
-        forwarders = _forwarders(Path(self.root), Path(self._folder.name), is_editable)
-        build_data["force_include"] |= forwarders
 
     def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:
         if hasattr(self, "_folder"):
             self._folder.cleanup()
-
-
-def _forwarders(root: Path, folder: Path, is_editable: bool) -> dict[str, str]:
-    """Write the forwarders of moved modules into `folder`, and map each to its path in a wheel."""
-    names = runpy.run_path(str(root / "dynamo_ray/_compat/forwarders.py"))
-    write = names["write_editable_forwarders" if is_editable else "write_forwarders"]
-    return {str(folder / path): path for path in write(folder)}
 
 
 def compiled(sources: Path, folder: str, flags: list[str]) -> Path:

@@ -3,7 +3,6 @@
 import importlib
 import pickle
 import pkgutil
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -12,9 +11,10 @@ import pytest
 
 import dynamo_ray
 from dynamo_ray import AsyncClient, Client
-from dynamo_ray._compat.forwarders import write_forwarders
 from dynamo_ray._compat.moved import MOVED
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
+from tests.support.forwarders import ROOT, forwarders
+from tests.system.upgrade.releases import BASELINE
 
 RELEASED = Path(__file__).parents[1] / "stored/released_modules.txt"
 # `import` would make each module an attribute of its package, so this needs a fresh process.
@@ -27,31 +27,12 @@ for path in open(sys.argv[1]).read().split():
 """
 
 
-# A process without the finder that the tests' own editable install has.
-WITHOUT_FINDER = """
-import sys
-sys.meta_path[:] = [one for one in sys.meta_path if type(one).__name__ != "ForwarderFinder"]
-"""
+def run(code, *arguments):
+    subprocess.run([sys.executable, "-c", code, *arguments], timeout=200, check=True)
 
 
-def copy_package(folder):
-    without = shutil.ignore_patterns("__pycache__", "*.so")
-    return shutil.copytree(Path(dynamo_ray.__file__).parent, folder / "dynamo_ray", ignore=without)
-
-
-@pytest.fixture(scope="module", params=["editable", "wheel"])
-def run_installed(request, tmp_path_factory):
-    """A function that runs code in a new process, with the package installed in each way."""
-    folder, first = None, ""
-    if request.param == "wheel":
-        folder, first = tmp_path_factory.mktemp("installed"), WITHOUT_FINDER
-        write_forwarders(copy_package(folder).parent)
-
-    def run(code, *arguments):
-        command = [sys.executable, "-c", first + code, *arguments]
-        subprocess.run(command, cwd=folder, timeout=200, check=True)
-
-    return run
+def name_of(file):
+    return ".".join(Path(file).with_suffix("").parts).removesuffix(".__init__")
 
 
 WAITING_PARENT = """
@@ -88,14 +69,27 @@ def test_table_is_sorted_and_leads_to_current_paths():
 
 
 @pytest.mark.extended
-def test_each_released_module_can_be_imported_from_its_package(run_installed):
-    run_installed(FROM_PACKAGES, RELEASED)
+def test_each_released_module_can_be_imported_from_its_package():
+    run(FROM_PACKAGES, RELEASED)
 
 
 @pytest.mark.extended
-def test_each_released_module_can_be_imported_from_a_checkout_that_is_not_installed():
-    command = [sys.executable, "-c", WITHOUT_FINDER + FROM_PACKAGES, RELEASED]
-    subprocess.run(command, timeout=200, check=True)
+def test_each_module_of_the_last_release_still_has_a_file():
+    def git(*arguments):
+        return subprocess.check_output(["git", *arguments], cwd=ROOT, text=True, timeout=60).split()
+
+    if not (ROOT / ".git").exists() or git("rev-parse", "--is-shallow-repository") == ["true"]:
+        pytest.skip("needs the history of the repository")
+    files = git("ls-tree", "-r", "--name-only", BASELINE, "dynamo_ray")
+    released = {name_of(file) for file in files if file.endswith(".py")}
+    present = {name_of(file.relative_to(ROOT)) for file in ROOT.glob("dynamo_ray/**/*.py")}
+    assert released and released - present == set(), "leave a forwarder at each old path"
+
+
+def test_each_forwarder_names_the_module_that_its_path_imports():
+    assert forwarders()
+    for file, named in forwarders().items():
+        assert importlib.import_module(name_of(file.relative_to(ROOT))).__name__ == named, file
 
 
 def test_moved_modules_are_importable_by_old_names() -> None:
@@ -229,31 +223,8 @@ assert len(modules) == len({one.__file__ for one in modules}), "a module was loa
         ),
     ],
 )
-def test_threads_can_unpickle_during_the_first_import_of_dynamo_ray(run_installed, pauses, names):
-    run_installed(BEFORE_THE_HOOK, f"dynamo_ray/__init__.py {pauses}", *names.split())
-
-
-@pytest.mark.extended
-def test_editable_install_ignores_the_folder_that_git_leaves_of_a_moved_package(tmp_path):
-    (copy_package(tmp_path) / "rows/__pycache__").mkdir(parents=True)
-    code = BESIDE_THE_PACKAGE + "assert dynamo_ray.rows is sys.modules['dynamo_ray.add_ons.rows']"
-    command = [sys.executable, "-c", code, "dynamo_ray.rows"]
-    subprocess.run(command, cwd=tmp_path, timeout=200, check=True)
-
-
-def test_editable_install_leaves_an_earlier_release_its_own_modules(tmp_path):
-    (tmp_path / "dynamo_ray").mkdir()
-    (tmp_path / "dynamo_ray/__init__.py").touch()
-    (tmp_path / "dynamo_ray/leftovers.py").write_text("release = 'earlier'")
-    command = [sys.executable, "-c", "from dynamo_ray.leftovers import release; print(release)"]
-    assert subprocess.check_output(command, cwd=tmp_path, timeout=60).strip() == b"earlier"
-
-
-@pytest.mark.extended
-def test_editable_install_causes_no_warning_in_the_tests_of_a_user(tmp_path):
-    (tmp_path / "test_own.py").write_text("def test_own(): pass")
-    command = [sys.executable, "-m", "pytest", "-W", "error::pytest.PytestAssertRewriteWarning"]
-    subprocess.run(command, cwd=tmp_path, timeout=200, check=True)
+def test_threads_can_unpickle_during_the_first_import_of_dynamo_ray(pauses, names):
+    run(BEFORE_THE_HOOK, f"dynamo_ray/__init__.py {pauses}", *names.split())
 
 
 BESIDE_THE_PACKAGE = """
@@ -312,10 +283,10 @@ for other in others:
 
 @pytest.mark.extended
 @pytest.mark.usefixtures("needs_forwarders")
-def test_thread_that_has_waited_for_a_forwarder_gets_the_names_of_the_moved_module(run_installed):
-    run_installed(SAME_FORWARDER)
+def test_thread_that_has_waited_for_a_forwarder_gets_the_names_of_the_moved_module():
+    run(SAME_FORWARDER)
 
 
 @pytest.mark.extended
-def test_forwarder_does_not_hide_a_former_submodule_from_its_package(run_installed):
-    run_installed("import dynamo_ray.langgraph as package; package.layout")
+def test_forwarder_does_not_hide_a_former_submodule_from_its_package():
+    run("import dynamo_ray.langgraph as package; package.layout")

@@ -45,8 +45,6 @@ LAYERS |= {
 }
 LAYERS["_compat.setup_worker"] = set()  # a script
 LAYERS["_compat.old_names"] = set()
-LAYERS["_compat.forwarders"] = set()  # the build runs it by its path
-LAYERS["_compat.editable_finder"] = set()  # Python imports a copy of it at every start
 LAYERS |= {
     RUNTIME: SYSTEM,
     WORKER_THREAD: {GREEN},

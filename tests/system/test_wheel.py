@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import runpy
-import subprocess
 import sys
 import tomllib
 from pathlib import Path
@@ -12,8 +11,6 @@ from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import pytest
-
-from tests.system.upgrade.releases import BASELINE
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -61,28 +58,9 @@ def test_wheel_is_universal_only_without_native_module(
     monkeypatch.setitem(hook.initialize.__globals__, "compiled", compiled)
     monkeypatch.delenv("DYNAMO_RAY_NATIVE", raising=False)
     data = build(hook)
-    (name,) = (name for name in data["force_include"].values() if not name.endswith(".py"))
+    (name,) = data["force_include"].values()
     assert name.endswith(".txt") is not has_fast_path
     assert data["infer_tag"] is has_fast_path and data["pure_python"] is not has_fast_path
-
-
-@pytest.mark.extended
-def test_wheel_has_a_file_for_each_module_of_the_last_release_and_hides_none(hook, monkeypatch):
-    def modules(files):
-        names = (name.removesuffix(".py") for name in files if name.endswith(".py"))
-        return {name.removesuffix("/__init__") for name in names}
-
-    def git(*arguments):
-        return subprocess.check_output(["git", *arguments], cwd=ROOT, text=True, timeout=60).split()
-
-    if not (ROOT / ".git").exists() or git("rev-parse", "--is-shallow-repository") == ["true"]:
-        pytest.skip("needs the history of the repository")
-    released = modules(git("ls-tree", "-r", "--name-only", BASELINE, "dynamo_ray"))
-    monkeypatch.setenv("DYNAMO_RAY_NATIVE", "0")
-    added = modules(build(hook)["force_include"].values())
-    own = modules(str(path.relative_to(ROOT)) for path in ROOT.glob("dynamo_ray/**/*.py"))
-    assert released - own - added == set(), "list them in forwarded_files.txt"
-    assert own & added == set()
 
 
 @pytest.mark.parametrize("wanted", ["1", "strict", "sanitize"])
