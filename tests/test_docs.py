@@ -39,6 +39,7 @@ from dynamo_ray.sim.checkers.ordinary_keys import CHECKERS
 from dynamo_ray.sim.checkers.prefix_checks import check_prefixes
 from dynamo_ray.sim.workloads.exact import ExactHistory
 from tests.sim.guards.test_coverage import GUARDS
+from tests.support.forwarders import forwarders
 from tests.support.manual import PAGES, README, ROOT, RUN, program
 
 DATA = "/var/lib/dynamo_ray"
@@ -282,6 +283,7 @@ def test_links_have_existing_targets(page: str) -> None:
         path, _, anchor = target.partition("#")
         file = (ROOT / page).parent / path if path else ROOT / page
         assert file.exists(), f"{page} links to {target}"
+        assert page == "CONTRIBUTING.md" or not has_moved(file), f"{page} links to {target}"
         if anchor:
             assert anchor in anchors(file.read_text("utf-8")), f"{page} links to {target}"
 
@@ -315,6 +317,11 @@ def test_pages_named_in_code_and_messages_exist() -> None:
             assert named <= PAGES.keys(), file
 
 
+def has_moved(path: Path) -> bool:
+    """Return whether a file or a package is only a forwarder."""
+    return (path / "__init__.py" if path.is_dir() else path).resolve() in forwarders()
+
+
 def anchors(text: str) -> set[str]:
     """Return the link anchors of all headings in a Markdown text."""
     titles = re.findall(r"^#+ (.+)$", FENCE.sub("", text), re.MULTILINE)
@@ -329,7 +336,8 @@ def test_tests_and_files_named_in_docs_exist(page: str) -> None:
         assert not name or f"def {name}(" in (ROOT / path).read_text("utf-8"), f"{page}: {name}"
     packages = "|".join(one.name for one in (ROOT / "dynamo_ray").iterdir() if one.is_dir())
     for path in re.findall(rf"`((?:{packages})/[\w/]+\.(?:py|c))", text):
-        assert (ROOT / "dynamo_ray" / path).exists(), f"{page} names {path}"
+        file = ROOT / "dynamo_ray" / path
+        assert file.exists() and not has_moved(file), f"{page} names {path}"
 
 
 def test_functions_on_the_way_of_a_put_exist() -> None:

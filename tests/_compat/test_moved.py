@@ -92,6 +92,12 @@ def test_each_forwarder_names_the_module_that_its_path_imports():
         assert importlib.import_module(name_of(file.relative_to(ROOT))).__name__ == named, file
 
 
+def test_no_old_path_holds_code_that_the_import_hook_would_hide():
+    old = tuple(f"{path}." for path in MOVED)
+    files = {*ROOT.glob("dynamo_ray/**/*.py")} - {*forwarders()}
+    assert not [file for file in files if f"{name_of(file.relative_to(ROOT))}.".startswith(old)]
+
+
 def test_moved_modules_are_importable_by_old_names() -> None:
     """Old module names still work, because programs import them and pickles refer to them."""
     from dynamo_ray.client import AsyncClient as also

@@ -150,8 +150,8 @@ def test_members_avoid_the_calls_that_abort_a_process_when_the_head_shuts_down(p
 
 
 def test_only_this_module_calls_ray_nodes():
-    texts = {path.name: path.read_text("utf-8") for path in ROOT.glob("dynamo_ray/**/*.py")}
-    assert not [name for name, text in texts.items() if re.search(r"[^`]ray\.nodes\(", text)]
+    texts = {path: path.read_text("utf-8") for path in ROOT.glob("dynamo_ray/**/*.py")}
+    assert not [path for path, text in texts.items() if re.search(r"[^`]ray\.nodes\(", text)]
 
 
 @pytest.mark.ray

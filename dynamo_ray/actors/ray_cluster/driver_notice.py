@@ -1,7 +1,7 @@
 """A helper program that lets a subprocess of a Ray task print a message at the Ray driver.
 
 The subprocess cannot use the task's connection to Ray, and its output may not reach the driver.
-This program therefore opens its own connection. It is launched by first_seen/ray_task.py.
+This program therefore opens its own connection. It is launched by add_ons/first_seen/ray_task.py.
 """
 
 from __future__ import annotations

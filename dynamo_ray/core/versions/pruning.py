@@ -8,7 +8,7 @@ dot whose counter no writer reaches, which all releases preserve:
 
 The number voids the date if the writer mints again.
 
-A shared value (crdt/) has a row for each writer, which records that writer's removed items. Once
+A shared value (add_ons/crdt/) has a row for each writer, with that writer's removed items. Once
 the clock has lost any writer, clients drop all rows that have neither items nor a clock entry. So
 the entry must stay until no copy of those items can arrive (rule lasting-removals):
 

@@ -1,7 +1,7 @@
 """Decides which expired siblings of a shared value must stay (rule lasting-removals).
 
 One sibling may record the removal of an item that another still holds. If the first expired alone,
-the item would be back. Only the items' ids are read here; crdt/encoding.py describes the rows.
+the item would be back. Only the items' ids are read here; add_ons/crdt/encoding.py has the format.
 """
 
 from __future__ import annotations
