@@ -283,7 +283,8 @@ def test_links_have_existing_targets(page: str) -> None:
         path, _, anchor = target.partition("#")
         file = (ROOT / page).parent / path if path else ROOT / page
         assert file.exists(), f"{page} links to {target}"
-        assert page == "CONTRIBUTING.md" or not has_moved(file), f"{page} links to {target}"
+        is_example = (page, path) == ("CONTRIBUTING.md", "dynamo_ray/leftovers.py")
+        assert is_example or not has_moved(file), f"{page} links to {target}"
         if anchor:
             assert anchor in anchors(file.read_text("utf-8")), f"{page} links to {target}"
 
@@ -335,7 +336,7 @@ def test_tests_and_files_named_in_docs_exist(page: str) -> None:
         assert (ROOT / path).exists(), f"{page} names {path}"
         assert not name or f"def {name}(" in (ROOT / path).read_text("utf-8"), f"{page}: {name}"
     packages = "|".join(one.name for one in (ROOT / "dynamo_ray").iterdir() if one.is_dir())
-    for path in re.findall(rf"`((?:{packages})/[\w/]+\.(?:py|c))", text):
+    for path in re.findall(rf"`(?:dynamo_ray/)?((?:{packages})/[\w/]+\.(?:py|c))", text):
         file = ROOT / "dynamo_ray" / path
         assert file.exists() and not has_moved(file), f"{page} names {path}"
 

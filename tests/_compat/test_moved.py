@@ -93,8 +93,8 @@ def test_each_forwarder_names_the_module_that_its_path_imports():
 
 
 def test_no_old_path_holds_code_that_the_import_hook_would_hide():
-    old = tuple(f"{path}." for path in MOVED)
-    files = {*ROOT.glob("dynamo_ray/**/*.py")} - {*forwarders()}
+    old = tuple(f"{path}.".replace("dynamo_ray_cli", "cli") for path in MOVED)
+    files = {*ROOT.glob("dynamo_ray/**/*.py"), *ROOT.glob("cli/**/*.py")} - {*forwarders()}
     assert not [file for file in files if f"{name_of(file.relative_to(ROOT))}.".startswith(old)]
 
 

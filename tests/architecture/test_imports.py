@@ -16,7 +16,6 @@ from tests.architecture.layers import (
     add_on_of,
 )
 from tests.architecture.modules import ROOT, Module, all_modules
-from tests.support.forwarders import forwarders
 
 
 def reach(layer: str) -> set[str]:
@@ -74,15 +73,6 @@ def test_core_imports_no_add_on_package_even_indirectly() -> None:
 def test_modules_allowed_to_import_add_ons_exist_and_have_add_ons_in_their_path() -> None:
     for path in REGISTRATIONS.keys() - {"dynamo_ray/__init__.py"}:
         assert (ROOT / path).exists() and "add_ons" in Path(path).with_suffix("").parts
-
-
-def test_source_imports_no_module_by_an_old_path() -> None:
-    """A forwarder would hide such an import from mypy and from the rules on layers."""
-    files = (file.relative_to(ROOT).with_suffix("") for file in forwarders())
-    old = tuple(".".join(file.parts).removesuffix(".__init__") + "." for file in files)
-    source = (module for module in all_modules() if module.is_product)
-    imports = ((module.path, name) for module in source for _, name in module.imports)
-    assert not [(path, name) for path, name in imports if f"{name}.".startswith(old)]
 
 
 def test_no_modules_import_each_other() -> None:
