@@ -15,8 +15,6 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from dynamo_ray.native.sources import checksum_of
-
 if TYPE_CHECKING:
     from dynamo_ray.core.coordination.requests import RoutingContext
     from dynamo_ray.native._compiled import Coordinator, Library
@@ -56,11 +54,21 @@ def found() -> tuple[Library | None, str]:
         library: Any = import_module("dynamo_ray.native._compiled")
     except ImportError as error:
         return None, _import_problem(error)
-    if checksum_of(FOLDER) in (0, getattr(library, "SOURCES", None)):
+    if not _is_outdated(library):
         return library, ""
     why = "the C sources have changed since the library was built; run `make setup`"
     _log.warning("The C extension is not used: %s or `pip install --editable .`.", why)
     return None, why
+
+
+def _is_outdated(library: Library) -> bool:
+    """Return whether the C sources have changed since the build. A wheel has no sources."""
+    if not (FOLDER / "module.c").exists():
+        return False
+    # This imports every module that defines a format, and most processes need only some of them.
+    from dynamo_ray.native.sources import checksum_of
+
+    return checksum_of(FOLDER) != getattr(library, "SOURCES", None)
 
 
 def _import_problem(error: ImportError) -> str:

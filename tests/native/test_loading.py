@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import shutil
+import subprocess
+import sys
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -9,7 +12,7 @@ import pytest
 
 from dynamo_ray import native
 from dynamo_ray.admin.status import status
-from dynamo_ray.native import ENVIRONMENT, module
+from dynamo_ray.native import ENVIRONMENT, module, sources
 from tests.native.node_paths import compiled
 from tests.support.loopback import Loopback, run
 
@@ -26,9 +29,22 @@ def test_fast_path_built_from_other_sources_is_not_used(
 ) -> None:
     """After a `git pull`, the library is older than its sources until `make setup` runs."""
     assert native.found.__wrapped__() == (module(), "")
-    monkeypatch.setattr(native, "checksum_of", lambda folder: module().SOURCES + 1)
+    monkeypatch.setattr(sources, "checksum_of", lambda folder: module().SOURCES + 1)
     assert native.found.__wrapped__()[0] is None
     assert "run `make setup`" in caplog.text
+
+
+@compiled
+@pytest.mark.extended
+def test_node_from_a_wheel_has_the_fast_path_and_loads_no_client_code(tmp_path):
+    """Each module takes memory in every member."""
+    without = shutil.ignore_patterns("__pycache__", "*.c", "*.h")
+    shutil.copytree(native.FOLDER.parent, tmp_path / "dynamo_ray", ignore=without)
+    code = (
+        "import sys, dynamo_ray.server.node.server; from dynamo_ray import native;"
+        "assert native.module() and 'dynamo_ray.core.client' not in sys.modules"
+    )
+    subprocess.run([sys.executable, "-c", code], cwd=tmp_path, timeout=120, check=True)
 
 
 def test_reason_for_a_missing_fast_path_is_reported(
