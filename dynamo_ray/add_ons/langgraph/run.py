@@ -72,6 +72,7 @@ class GraphRun:
         self.activity, self.transcripts = Activity.of(thread), Transcripts()
         self._id = _process_name() + random_name()
         self._began = id_for_now()
+        self._made_after = self._began  # a checkpoint with an earlier id comes from elsewhere
         self._graph: Chain | None = None
         self._driver: Callable[[], object] = lambda: None  # the task or thread that began it
         self._predecessor = ""  # the run that its caller began before it
@@ -106,11 +107,12 @@ class GraphRun:
 
     def follow(self, previous: GraphRun) -> None:
         """Treat the last checkpoint that the `previous` run read as if this run had read it too."""
-        # `update_state` may read twice before it writes.
+        # `update_state` may read twice before it writes, and create its checkpoint in between.
         for namespace, checkpoint_id in previous._last_reads[-1:]:
             if checkpoint_id is not None:
                 self._last_reads.append((namespace, checkpoint_id))
                 self._known[namespace, checkpoint_id] = previous._known[namespace, checkpoint_id]
+                self._made_after = previous._began
 
     @property
     def is_followed(self) -> bool:
@@ -154,7 +156,7 @@ class GraphRun:
         is_child = parent is not None and (namespace, parent) in self._last_reads
         is_copy = (namespace, parent) == self._parent_of_read  # as `update_state` can make
         is_related = is_from_graph or is_child or is_copy
-        return is_related and self._began < checkpoint_id < id_for_now()
+        return is_related and self._made_after < checkpoint_id < id_for_now()
 
     def observe(self, state: State, namespace: str, checkpoint: CheckpointEntry | None) -> None:
         """Record a read. The run's first read is the baseline for detecting other writers."""
