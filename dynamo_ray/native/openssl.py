@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from dynamo_ray.native._compiled import Cipher, Library
 
 # The C code reads a private struct of `ssl`. Raise this after `make python-test` has passed.
-NEWEST_PYTHON = (3, 13)
+NEWEST_PYTHON = (3, 14)
 
 
 def native_cipher(tls: ssl.SSLObject) -> Cipher | None:
