@@ -10,7 +10,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from dynamo_ray.client.arguments import Columns, Row
 from dynamo_ray.client.blocking.direct import DirectCalls
@@ -126,9 +126,8 @@ class _SpannedOperations:
     async def many(self, columns: Columns, options: BatchOptions) -> list[Any]:
         count, work = len(columns[0]), self._kind.many
         name = name_of([column[0] for column in columns]) if count else "get"
-        results: list[Any]
         results = await self._spans.around(f"{name}_many", lambda: work(columns, options), count)
-        return results
+        return cast("list[Any]", results)
 
     async def find(self, keys: Sequence[bytes], options: BatchOptions, resolver: Any) -> list[Any]:
         work = partial(self._kind.find, keys, options, resolver)

@@ -79,7 +79,7 @@ class OperationKind(ABC):
 
     def __init__(self, traffic: FlowControl, driver: Driver = Request) -> None:
         self._traffic, self._driver = traffic, driver
-        self._batches: dict[Hashable, list[Batch]] = {}
+        self._batches: dict[tuple[object, ...], list[Batch]] = {}
         self._last: tuple[Hashable, BatchOptions, Batch] | None = None  # saves hashing the options
         self.timer, self.ends_at, self.unsent = traffic.timer, traffic.ends_at, traffic.unsent
         self.begin_burst, self.end_burst = traffic.begin_burst, traffic.end_burst
@@ -115,7 +115,7 @@ class OperationKind(ABC):
             last = self._last = client, options, self._batch(options, client)
         return last[2].add(row, options)
 
-    def _batch(self, options: BatchOptions, client: Hashable) -> Batch:
+    def _batch(self, options: BatchOptions, client: object) -> Batch:
         """Return the batch queue for this `client` and these `options`, creating it if needed."""
         timeout_s, request, is_update = options
         key = client, type(timeout_s), request, is_update

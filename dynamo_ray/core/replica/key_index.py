@@ -14,7 +14,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from heapq import merge
 from itertools import islice, takewhile
-from typing import Any
+from typing import Any, cast
 
 from dynamo_ray.core.messages.ranges import has_value, strip_values
 from dynamo_ray.core.pace import SLICE_KEYS
@@ -76,10 +76,9 @@ class KeyIndex:
 
     def ranged(self, prefix: bytes, after: bytes, most: int) -> tuple[list[bytes], list[bytes]]:
         self._was_used = True
-        found: tuple[list[bytes], list[bytes]]
         if self._tables:
-            found = self._tables[0].ranged(self._tables, prefix, after, most, True)
-            return found
+            keys, states = self._tables[0].ranged(self._tables, prefix, after, most, True)
+            return keys, states
         parts = [self._keys_in_order(p, prefix, after) for p in range(len(self._maps))]
         rows = list(islice(merge(*parts), most))
         return [key for key, _ in rows], [self._maps[partition][key] for key, partition in rows]
@@ -103,9 +102,8 @@ class KeyIndex:
         self._was_used = True
         if self._tables:
             most = max(MIN_SKIPPED, SKIPPED_KEYS // len(self._tables))
-            found: bytes | None
             found = self._tables[0].first_not_dead(self._tables, prefix, after, most, wall_ms)
-            return found
+            return cast("bytes | None", found)
         keys, states = self.ranged(prefix, after, KEYS_PER_SLICE + 1)
         rows = zip(keys, states, strict=True)
         live = (key for key, state in rows if has_value(state, wall_ms))

@@ -9,6 +9,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from packaging.requirements import Requirement
+
 ROOT = Path(__file__).parents[3]
 EMULATOR, COMPILER = "qemu-aarch64", "aarch64-linux-gnu-gcc"
 PROGRAMS = EMULATOR, COMPILER, "apt-get", "dpkg-deb"
@@ -40,11 +42,13 @@ def arm_python(folder: Path) -> Path:
     shutil.rmtree(folder, ignore_errors=True)
     _unpack_debs(folder / "apt", system)
     real = (system / "usr/bin/python3").resolve()
+    version = real.name.removeprefix("python")
+    (constraints := folder / "pins.txt").write_text(_pins_for(version))
     run(
         *(sys.executable, "-m", "pip", "install", "--quiet", "--no-compile", "--only-binary=:all:"),
-        *(f"--target={site}", f"--python-version={real.name.removeprefix('python')}"),
+        *(f"--target={site}", f"--python-version={version}"),
         *(f"--platform={one}" for one in PLATFORMS),
-        *("--constraint=constraints.txt", *WHEELS.split()),
+        *(f"--constraint={constraints}", *WHEELS.split()),
     )
     # The script names itself as the executable, so that tests can start further processes.
     emulated = shlex.join(map(str, (EMULATOR, "-L", system, "-0", python, real)))
@@ -54,6 +58,17 @@ def arm_python(folder: Path) -> Path:
     python.chmod(0o755)
     stamp.write_text(pins)
     return python
+
+
+def _pins_for(version: str) -> str:
+    """Return the constraints for another Python, since pip applies their markers to its own."""
+    lines = (ROOT / "constraints.txt").read_text().splitlines()
+    pins = [Requirement(line) for line in lines if not line.startswith("#")]
+    return "".join(
+        f"{pin.name}{pin.specifier}\n"
+        for pin in pins
+        if pin.marker is None or pin.marker.evaluate({"python_version": version})
+    )
 
 
 def _unpack_debs(state: Path, system: Path) -> None:
