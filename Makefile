@@ -22,8 +22,9 @@ c_files := dynamo_ray/native/*.[ch] dynamo_ray/native/*/*.[ch]
 seeds ?= 20000
 cut ?= 12
 only ?= slow
-ray ?= 2.49.0
-python ?= python3.13
+# The oldest Ray that has a build for Python 3.14.
+ray ?= 2.55.0
+python ?= python3.11
 
 .PHONY: help docs demo test release-check test-all test-extended test-simulations test-ray fault-test slow-test check format ray-test sanitize lint bench chaos cluster-test redis-test soak clean setup python-test wheel packages
 

@@ -39,7 +39,7 @@ initialization_commands:
 
 # Pin the image: all machines and drivers need the same Ray release and Python minor version.
 docker:
-  image: rayproject/ray:2.61.0-py311
+  image: rayproject/ray:2.61.0-py314
   container_name: dynamo_ray
   pull_before_run: true
   run_options:

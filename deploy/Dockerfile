@@ -2,8 +2,8 @@
 #
 #   docker build -f deploy/Dockerfile -t REGISTRY/dynamo-ray:TAG .
 #
-# BASE must have apt, and Python 3.11 to 3.14 with its headers. Encryption needs Python 3.13.
-ARG BASE=python:3.13-slim
+# BASE must have apt, and Python 3.11 to 3.14 with its headers. Encryption needs 3.13 or later.
+ARG BASE=python:3.14-slim
 
 FROM $BASE AS build
 RUN apt-get update && apt-get install --yes --no-install-recommends gcc libc6-dev tini

@@ -18,8 +18,6 @@ jobs:
           fetch-depth: 0 # the upgrade tests run earlier commits
       - uses: actions/setup-python@v7
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - uses: mamba-org/setup-micromamba@v3 # for the S3 server of the backup tests
       - run: .ci/run
-        env:
-          PYTHON: python3.11

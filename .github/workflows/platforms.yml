@@ -17,9 +17,9 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - { runner: ubuntu-24.04-arm, python: "3.12" }
-          - { runner: macos-15, python: "3.13" }
-          - { runner: ubuntu-24.04, python: "3.14" }
+          - { runner: ubuntu-24.04-arm, python: "3.14" }
+          - { runner: macos-15, python: "3.14" }
+          - { runner: ubuntu-24.04, python: "3.11" }
     steps:
       - uses: actions/checkout@v7
         with:

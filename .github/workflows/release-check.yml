@@ -20,10 +20,13 @@ jobs:
       - uses: actions/setup-python@v7
         with:
           python-version: |
-            3.14
-            3.13
-            3.12
             3.11
+            3.12
+            3.13
+            3.14
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - uses: mamba-org/setup-micromamba@v3
       # Root may create namespaces and cut the connections of other processes.
-      - run: sudo chown -R root . && sudo --set-home env PATH="$PATH" make release-check PYTHON=python3.11
+      - run: sudo chown -R root . && sudo --set-home env PATH="$PATH" make release-check

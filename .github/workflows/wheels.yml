@@ -23,7 +23,7 @@ jobs:
       - uses: actions/checkout@v7
       - uses: actions/setup-python@v7
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - run: python -m pip install build cibuildwheel==4.4.0 twine
       - run: python -m build --sdist --outdir build/packages
       # Building from the source archive shows that it is complete.

@@ -11,7 +11,7 @@
 #
 # To encrypt all connections of the store (docs/operating/security.md), add `--encrypt ray` where KubeRay gives
 # the pods certificates (RayClusterMTLS, which sets RAY_TLS_SERVER_CERT and the like), or `--encrypt
-# secret` with an image that has Python 3.13.
+# secret` with an image that has Python 3.13 or later.
 #
 # For Redis clients, add `--redis-port 6379` and a Service (docs/reference/kuberay.md). They connect to the
 # workers' pods: port 6379 of the head's pod is Ray's.
@@ -53,7 +53,7 @@ spec:
         containers:
           - name: ray-head
             # With a wheel in `dist`, as in docs/operating/machines.md:
-            # FROM rayproject/ray:2.61.0-py311
+            # FROM rayproject/ray:2.61.0-py314
             # COPY dist /tmp/dist
             # RUN pip install "$(ls /tmp/dist/dynamo_ray-0.11.0.dev0-*.whl)[lua]"
             image: &image registry.example/dynamo-ray:0.11.0.dev0

@@ -26,9 +26,8 @@ pytestmark = [
 
 REAL = ("Makefile", ".ci/run", ".ci/release-check", ".ci/stages", ".ci/when-idle")
 FAKE = (
-    ".ci/setup .ci/sanitize .ci/install-plain .ci/with-python .ci/with-ray .ci/conda-tool"
-    " .ci/debian-tool .venv/bin/python .venv/bin/dynamo-ray .venv/bin/clang-format bin/spin"
-    " bin/apt-get .ci/test-with-python"
+    ".ci/setup .ci/sanitize .ci/install-plain .ci/test-with-python .ci/conda-tool .ci/debian-tool"
+    " .venv/bin/python .venv/bin/dynamo-ray .venv/bin/clang-format bin/spin bin/apt-get"
 ).split()
 PROGRAM = """#!/usr/bin/env bash
 call="${0##*/} ${*@Q}"
@@ -170,7 +169,7 @@ def test_stage_of_slow_tests_does_not_pass_with_a_skip(checkout):
 def test_release_check_runs_make_test_with_each_supported_python(checkout):
     supported = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
     has_passed, table = checkout.run("make", "release-check", FAILS="test-with-python '3.14'")
-    assert re.findall(r"test-with-python '(.*)'", checkout.calls) == supported
+    assert re.findall(r"test-with-python '(\S*)'\n", checkout.calls) == supported
     assert not has_passed and failed(table) == ["python-3.14"]
     assert checkout.run("make", "release-check", "stages=python-3.14")[0]
 

@@ -56,11 +56,13 @@ def test_unsupported_python_is_refused_with_the_cause(chosen, version, cause) ->
     assert not Path(".venv").exists()
 
 
-def test_supported_python_is_found_beside_a_newer_one() -> None:
+def test_python_of_the_project_is_chosen_among_newer_and_older_ones() -> None:
     python("3.15.0", "python3")
-    python("3.14.2", "python3.14")
+    for minor in range(11, 16):
+        python(f"3.{minor}.2", f"python3.{minor}")
     set_up()
-    assert Path("installed").read_text().startswith("3.14.2")
+    wanted = (ROOT / ".python-version").read_text().strip()
+    assert Path("installed").read_text().startswith(f"{wanted}.2")
 
 
 def test_advised_retry_after_a_failed_installation_uses_the_other_python() -> None:

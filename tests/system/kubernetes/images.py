@@ -1,6 +1,6 @@
 """Builds the images for the tests with buildah, without a registry.
 
-The base is what `python:3.13-slim` is too: a minimal Debian, with a Python in /usr/local.
+The base is what `python:3.14-slim` is too: a minimal Debian, with a Python in /usr/local.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class Images:
         run(
             *("micromamba", "create", "--yes", "--prefix", python, "--always-copy"),
             *("--relocate-prefix", "/usr/local", "--override-channels", "--channel=conda-forge"),
-            *("python=3.13", "pip"),
+            *("python=3.14", "pip"),
         )
         run("cp", "--archive", f"{python}/.", folder / "usr/local")
         shutil.rmtree(python)
@@ -109,7 +109,7 @@ class Images:
         key = repr([wanted, ANOTHER_RAY]) + (ROOT / "constraints.txt").read_text()
         if not stamp.exists() or stamp.read_text() != key:
             download = [sys.executable, "-m", "pip", "download", "--dest", wheels]
-            download += ["--python-version=3.13", "--only-binary=:all:"]
+            download += ["--python-version=3.14", "--only-binary=:all:"]
             run(*download, "--constraint", ROOT / "constraints.txt", *wanted)
             run(*download, "--no-deps", f"ray=={ANOTHER_RAY}")
             stamp.write_text(key)

@@ -29,7 +29,7 @@ def install_python_clients() -> None:
 def install_node_clients() -> None:
     """Install npm's packages, and copy the tests beside them, where Node looks for imports."""
     if not shutil.which("npm"):
-        sys.exit("npm was not found; install Node.js 20 or newer.")
+        sys.exit("npm was not found; install Node.js 26 or newer.")
     shutil.copytree(HERE / "node", NODE, dirs_exist_ok=True)
     options = ["--loglevel=error", "--no-audit", "--no-fund", "--ignore-scripts"]
     subprocess.run(["npm", "install", *options], cwd=NODE, check=True, stdout=subprocess.DEVNULL)
