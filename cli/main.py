@@ -162,7 +162,8 @@ def _show_as_json(ending: ExitStatus) -> None:
 
 def _exit(code: Any) -> NoReturn:
     try:
-        sys.stdout.flush()
+        # Typer's wrapper hides a broken pipe, which Python would then report as it exits.
+        getattr(sys.stdout, "wrapped", sys.stdout).flush()
     except BrokenPipeError:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     except OSError as error:

@@ -95,7 +95,9 @@ def test_interrupt_during_imports_exits_130_silently(dr_in_a_process: Command) -
     assert (done.code, done.out, done.err) == (130, b"", "")
 
 
-def test_closed_output_pipe_causes_no_traceback(carts: Threaded) -> None:
+@pytest.mark.parametrize("unbuffered", ["", "1"])
+def test_closed_output_pipe_causes_no_traceback(carts: Threaded, monkeypatch, unbuffered) -> None:
+    monkeypatch.setenv("PYTHONUNBUFFERED", unbuffered)
     read, write = os.pipe()
     child = subprocess.Popen(
         [sys.executable, "-c", IN_A_PROCESS.format(root=str(ROOT)), "ring", "--all"],
