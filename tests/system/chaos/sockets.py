@@ -16,11 +16,12 @@ import errno
 import os
 import socket
 import struct
+import sys
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-PIDFD_GETFD = 438
+PIDFD_OPEN, PIDFD_GETFD = 434, 438
 SO_ATTACH_FILTER, SO_DETACH_FILTER = 26, 27
 RETURN_NOTHING = struct.pack("HBBI", 0x06, 0, 0, 0)
 # The flags are the 14th byte of a TCP header. A packet with SYN but no ACK opens a connection.
@@ -37,12 +38,19 @@ NO_NEW_CONNECTIONS = b"".join(
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
+def _pidfd_open(pid: int) -> int:
+    """Return a descriptor of a process. A Python that was built for old kernels lacks this call."""
+    if (held := _libc.syscall(PIDFD_OPEN, pid, 0)) < 0:
+        raise OSError(number := ctypes.get_errno(), os.strerror(number))
+    return held
+
+
 def hindrance(pid: int) -> str:
     """Return the reason why the process's sockets cannot be accessed here, or "" if they can."""
-    if not hasattr(os, "pidfd_open"):
+    if sys.platform != "linux":
         return "this system has no pidfd_open"
     try:
-        held = os.pidfd_open(pid)
+        held = _pidfd_open(pid)
     except OSError as error:
         return f"pidfd_open fails on this system ({error.strerror})"
     found, number = _libc.syscall(PIDFD_GETFD, held, 0, 0), ctypes.get_errno()
@@ -56,7 +64,7 @@ def hindrance(pid: int) -> str:
 
 def sockets_of(pid: int) -> Iterator[socket.socket]:
     """Yield duplicates of a process's TCP sockets. The caller must close them."""
-    held = os.pidfd_open(pid)
+    held = _pidfd_open(pid)
     try:
         for entry in Path(f"/proc/{pid}/fd").iterdir():
             with suppress(OSError):
