@@ -297,9 +297,10 @@ def test_program_using_client_exits_without_warnings(cluster: Threaded, end: str
 def test_idle_async_client_runs_no_task(cluster: Threaded) -> None:
     async def work() -> None:
         where = {"address": cluster.address, "token": cluster.cluster.token}
+        before = asyncio.all_tasks()
         async with await dynamo_ray.connect_async(**where) as client:
             await client.put(fresh(), b"x")
-        await until(lambda: len(asyncio.all_tasks()) == 2)  # this task and its timeout wrapper
+        await until(lambda: asyncio.all_tasks() == before)
 
     run(work())
 
