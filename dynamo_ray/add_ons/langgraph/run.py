@@ -72,7 +72,7 @@ class GraphRun:
         self.activity, self.transcripts = Activity.of(thread), Transcripts()
         self._id = _process_name() + random_name()
         self._began = id_for_now()
-        self._made_after = self._began  # a checkpoint with an earlier id comes from elsewhere
+        self._first_read_began = self._began  # or when the run that it follows began
         self._graph: Chain | None = None
         self._driver: Callable[[], object] = lambda: None  # the task or thread that began it
         self._predecessor = ""  # the run that its caller began before it
@@ -107,12 +107,12 @@ class GraphRun:
 
     def follow(self, previous: GraphRun) -> None:
         """Treat the last checkpoint that the `previous` run read as if this run had read it too."""
-        # `update_state` may read twice before it writes, and create its checkpoint in between.
+        # `update_state` may read twice before it writes.
         for namespace, checkpoint_id in previous._last_reads[-1:]:
             if checkpoint_id is not None:
                 self._last_reads.append((namespace, checkpoint_id))
                 self._known[namespace, checkpoint_id] = previous._known[namespace, checkpoint_id]
-                self._made_after = previous._began
+                self._first_read_began = previous._began
 
     @property
     def is_followed(self) -> bool:
@@ -144,7 +144,12 @@ class GraphRun:
         return name in self._known or name in self._last_reads
 
     def has_made(
-        self, namespace: str, checkpoint_id: str, parent: str | None, is_from_graph: bool
+        self,
+        namespace: str,
+        checkpoint_id: str,
+        parent: str | None,
+        is_from_graph: bool,
+        is_direct: bool,
     ) -> bool:
         """Return whether the checkpoint being saved is a new one that this graph run produced.
 
@@ -156,7 +161,10 @@ class GraphRun:
         is_child = parent is not None and (namespace, parent) in self._last_reads
         is_copy = (namespace, parent) == self._parent_of_read  # as `update_state` can make
         is_related = is_from_graph or is_child or is_copy
-        return is_related and self._made_after < checkpoint_id < id_for_now()
+        # `update_state` may create its checkpoint between its two reads. A checkpoint of that age
+        # which the program puts itself may be anyone's.
+        since = self._began if is_direct else self._first_read_began
+        return is_related and since < checkpoint_id < id_for_now()
 
     def observe(self, state: State, namespace: str, checkpoint: CheckpointEntry | None) -> None:
         """Record a read. The run's first read is the baseline for detecting other writers."""

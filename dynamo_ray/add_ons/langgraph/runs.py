@@ -140,7 +140,9 @@ class Runs:
             return invocation.run
         read = _read_of(thread)
         if read is not None and (run := read.run) is not None:
-            is_made = run.has_made(namespace, child, checkpoint_id, is_from_graph=False)
+            is_made = run.has_made(
+                namespace, child, checkpoint_id, is_from_graph=False, is_direct=is_direct(config)
+            )
             if is_made or run.has_seen(namespace, checkpoint_id):
                 return run
         return self._new_run(thread, config)

@@ -306,7 +306,8 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
             run.reusable(namespace, parent, old_versions),
         )
         draft = run.share_lists(draft, lists)
-        if not run.has_made(namespace, draft.id, parent, is_from_graph=invocation is not None):
+        is_from_graph = invocation is not None
+        if not run.has_made(namespace, draft.id, parent, is_from_graph, is_direct(config)):
             draft = draft._replace(is_unordered=True)
         elif invocation is not None:
             run.activity.checkpoint = draft.id

@@ -1,7 +1,9 @@
 """Checkpoints that are put again, or imported in any order, take their place in the history."""
 
+import asyncio
 import itertools
 import random
+from contextvars import Context
 
 import pytest
 from langgraph.checkpoint.memory import InMemorySaver
@@ -121,5 +123,27 @@ def test_rewriting_an_old_checkpoint_does_not_make_it_the_latest_even_if_its_id_
         await saver.aget_tuple(first)
         await saver.aput(first, ahead, {"step": 1, "rating": 5}, {})
         assert (await saver.aget_tuple(on())).config == fork
+
+    in_virtual_time(scenario)
+
+
+@pytest.mark.parametrize("is_imported", [False, True])
+def test_checkpoint_that_another_made_between_two_reads_does_not_become_the_latest(
+    in_virtual_time, is_imported
+):
+    async def scenario(saver):
+        def run_elsewhere(word):
+            work = chain(saver, answer).ainvoke({"log": [word]}, on())
+            return asyncio.create_task(work, context=Context())
+
+        await run_elsewhere("first")
+        parent = (await saver.aget_tuple(on())).config
+        child = checkpoint_of()
+        if not is_imported:
+            await asyncio.create_task(saver.aput(parent, child, {"step": 2}, {}), context=Context())
+        await run_elsewhere("second")
+        latest = (await saver.aget_tuple(on())).config
+        await saver.aput(parent, child, {"step": 2, "rating": 5}, {})
+        assert (await saver.aget_tuple(on())).config == latest
 
     in_virtual_time(scenario)
