@@ -127,5 +127,7 @@ class Snapshot:
         parts: list[Any] = []
         for kind in self._classes.kinds:
             own = vars(kind)
-            parts += _latest(kind), *own.values(), *own.get("__annotations__", {}).values()
+            # Python 3.14 evaluates annotations at their first use, and keeps them in a cache.
+            annotations = own.get("__annotations__") or own.get("__annotations_cache__") or {}
+            parts += _latest(kind), *own.values(), *annotations.values()
         return parts

@@ -227,3 +227,13 @@ def test_codec_that_release_0_8_has_pickled_still_works():
     del vars(typed)["classes"], typed.converter.removed, typed.converter.length
     loaded = pickle.loads(cloudpickle.dumps(old))
     assert loaded.decode(loaded.encode(kind(1))) == kind(1)
+
+
+def test_new_codec_follows_an_annotation_that_was_changed_in_place():
+    @dataclass
+    class Cart:
+        n: int
+
+    codec(Cart)
+    Cart.__annotations__["n"] = str
+    assert codec(Cart).decode(codec(Cart).encode(Cart("one"))) == Cart("one")
