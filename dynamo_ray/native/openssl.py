@@ -15,7 +15,7 @@ from dynamo_ray.native import module
 if TYPE_CHECKING:
     from dynamo_ray.native._compiled import Cipher, Library
 
-# The C code reads a private struct of `ssl`. Raise this after `make python-test` has passed.
+# The C code reads a private struct of `ssl`. Raise this only if tests/wire/tls then passes.
 NEWEST_PYTHON = (3, 14)
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 HERE = Path(__file__).parent
 BUILD = HERE.parents[2] / "build/redis-clients"
-PYTHON = BUILD / "venv/bin/python"
+PYTHON = BUILD / f"venv-3.{sys.version_info.minor}/bin/python"
 NODE = BUILD / "node"
 
 PYPI_VERSIONS = dict(re.findall(r"(?m)^([\w-]+)==(\S+)", (HERE / "requirements.txt").read_text()))
