@@ -138,10 +138,13 @@ class Choices:
         if written.count(b"\0") >= self._most_failures:
             return False
         loop = asyncio._get_running_loop()
+        task = loop and asyncio.current_task(loop)
         if child := os.fork():
             os.waitpid(child, 0)
         else:
             asyncio._set_running_loop(loop)  # which a fork makes asyncio forget
+            if task and not asyncio.current_task(loop):  # Python 3.14 forgets that too
+                asyncio._enter_task(loop, task)
             self.on_fork()
         return not child
 
