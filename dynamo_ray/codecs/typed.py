@@ -302,6 +302,15 @@ def _hints(kind: Any) -> dict[str, Any]:
         return typing.get_type_hints(kind, localns={kind.__name__: kind}, include_extras=True)
 
 
+def _check_annotated(kind: Any, names: abc.Iterable[str], hints: dict[str, Any]) -> None:
+    """Raise BadRequestError if a class has lost its annotations, as cloudpickle does on 3.14."""
+    if not hints.keys() >= set(names):
+        raise BadRequestError(
+            f"the class {_name(kind)} has lost the types of its fields on its way to this process;"
+            " import it from a module, or create the codec where the class is defined"
+        )
+
+
 def _model(kind: Any) -> tuple[records.Record, dict[str, Any]]:
     # With 2.11.0, a model that was sent to a Ray task returns instances without any fields.
     if tuple(map(int, sys.modules["pydantic"].VERSION.split(".")[:2])) < (2, 12):
@@ -312,6 +321,7 @@ def _model(kind: Any) -> tuple[records.Record, dict[str, Any]]:
 
 def _typed_dict(kind: Any) -> tuple[records.Record, dict[str, Any]]:
     record, hints = records.Record(), _hints(kind)
+    _check_annotated(kind, kind.__required_keys__ | kind.__optional_keys__, hints)
     record.required = set(kind.__required_keys__)
     # __required_keys__ overlooks the qualifiers in annotations that are strings.
     for name, hint in hints.items():
@@ -328,6 +338,8 @@ def _dataclass(kind: Any) -> tuple[records.Record, dict[str, Any]]:
     redefined.check_bases(kind)
     names = kind._fields if hasattr(kind, "_fields") else [f.name for f in dataclasses.fields(kind)]
     parameters, hints = dict(inspect.signature(kind).parameters), _hints(kind)
+    if typing.NamedTuple in getattr(kind, "__orig_bases__", ()):
+        _check_annotated(kind, names, hints)
     hints = {name: hints.get(name, Any) for name in names}
     if records.is_pydantic(kind):  # whose signature has the aliases
         by_alias = {

@@ -1,6 +1,7 @@
 """A class that is redefined or reloaded is stored whole, or refused with that cause."""
 
 import pickle
+import subprocess
 import sys
 from collections import deque
 from contextlib import suppress
@@ -237,3 +238,20 @@ def test_new_codec_follows_an_annotation_that_was_changed_in_place():
     codec(Cart)
     Cart.__annotations__["n"] = str
     assert codec(Cart).decode(codec(Cart).encode(Cart("one"))) == Cart("one")
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("base", ["TypedDict", "NamedTuple"])
+@pytest.mark.parametrize("has_codec", [False, True])
+def test_class_that_is_sent_to_another_process_keeps_its_types_or_is_refused(base, has_codec):
+    send = f"""
+import cloudpickle, dynamo_ray, sys, typing
+class Cart(typing.{base}):
+    n: int
+{"dynamo_ray.codec(Cart)" * has_codec}
+sys.stdout.buffer.write(cloudpickle.dumps(Cart))
+"""
+    kind = pickle.loads(subprocess.check_output([sys.executable, "-c", send], timeout=60))
+    said = "must be int" if has_codec else "must be int|has lost the types of its fields"
+    with pytest.raises(BadRequestError, match=said):
+        codec(kind).encode(kind(n="one"))
