@@ -7,8 +7,6 @@ The agent plans a trip, one day per step. A real one would call a model where th
 list. Each step is saved as a checkpoint, so a new actor continues where the old one died.
 """
 
-# Ray sends the classes of a main program by value, and LangGraph cannot resolve their annotations
-# if they are strings. So this file must not have `from __future__ import annotations`.
 import operator
 import tempfile
 import time
@@ -25,13 +23,14 @@ THREAD = "trip to Portugal"
 CONFIG = {"configurable": {"thread_id": THREAD}}
 
 
-class Trip(TypedDict):
-    plan: Annotated[list[list[str]], operator.add]  # [sight, the actor that chose it]
-
-
 @ray.remote(num_cpus=0)
 class Agent:
     def __init__(self, client: dynamo_ray.Client, name: str) -> None:
+        # On Python 3.14, Ray loses the annotations of a `class` in the main program.
+        # A real agent imports its state from a module.
+        days = Annotated[list[list[str]], operator.add]  # [sight, the actor that chose it]
+        Trip = TypedDict("Trip", {"plan": days})  # noqa: UP013
+
         def plan_a_day(trip: Trip) -> Trip:
             time.sleep(0.2)
             return {"plan": [[SIGHTS[len(trip["plan"])], name]]}
