@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 from pathlib import Path
 
 import pytest
@@ -39,13 +40,16 @@ def test_benchmark_data_directory_has_all_keys_in_its_snapshot_or_log_as_request
 def test_memory_overhead_per_key_is_below_target(
     monkeypatch: pytest.MonkeyPatch, native: str, most: int
 ) -> None:
-    """The overhead beyond a 16-byte key and its value is bounded, and the GC tracks no key map."""
+    """The overhead beyond a 16-byte key and its value is bounded, and the GC tracks no entry."""
     monkeypatch.setenv(ENVIRONMENT, native)
     replica = storage_cost.new_replica()
     for _ in storage_cost.minted(replica, 60_000, 1000):
         pass
     found = storage_cost._per_key(replica.maps, 0)
-    assert found["maps_tracked_by_gc"] == 0
+    if native == "0" and gc.is_tracked({}):  # Python 3.14 tracks every dict, whatever it holds
+        assert not any(gc.is_tracked(one) for one in gc.get_referents(*replica.maps))
+    else:
+        assert found["maps_tracked_by_gc"] == 0
     assert most / 2 < found["counted_overhead"] < most
 
 

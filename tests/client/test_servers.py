@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from functools import partial
@@ -19,6 +20,10 @@ from tests.wire.tls.conftest import _nothing_is_remembered, write  # noqa: F401 
 pytestmark = pytest.mark.extended
 
 PROGRAMS = Path(__file__).with_name("server_programs.py")
+# Since Python 3.13, gevent prints this at a fork if any thread was started before its patch.
+GEVENTS_OWN = re.compile(
+    r"Traceback .*\n(  File .*/gevent/threading.py.*\n    .*\n)+TypeError: .*_set_done\(\) takes no"
+)
 
 
 def run_program(cluster, *arguments):
@@ -26,7 +31,7 @@ def run_program(cluster, *arguments):
     command = [sys.executable, "-P", "-W", "ignore", PROGRAMS, *arguments, *where]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert (done.returncode, done.stdout) == (0, "ok\n"), done.stderr
-    assert "Traceback" not in done.stderr, done.stderr
+    assert "Traceback" not in GEVENTS_OWN.sub("", done.stderr), done.stderr
 
 
 @pytest.fixture(scope="module")

@@ -17,7 +17,7 @@ NEAR_MS = 512 * BUCKET_MS  # buckets that are closer than this have the minimum 
 
 class DueIndex:
     def __init__(self) -> None:
-        # These dicts hold only bytes and ints, so the garbage collector never traverses them.
+        # These dicts hold only bytes and ints, which Python's garbage collector does not track.
         self._bucket_of: dict[int, dict[bytes, int]] = defaultdict(dict)  # by partition and key
         self._buckets: dict[int, dict[bytes, int]] = defaultdict(dict)  # each key's partition
         self._first = 0  # no bucket is earlier
