@@ -202,8 +202,8 @@ def is_nested(configurable: Configurable) -> bool:
 
 
 def is_direct(config: RunnableConfig) -> bool:
-    """Return whether the caller is user code, not LangGraph (which sets `recursion_limit`)."""
-    return "recursion_limit" not in config
+    """Return whether the caller is user code, not LangGraph, which fills in every default."""
+    return not config.keys() >= {"recursion_limit", "tags", "metadata", "callbacks"}
 
 
 def writes_only_at_exit(configurable: Configurable) -> bool:

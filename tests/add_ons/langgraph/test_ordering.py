@@ -127,9 +127,10 @@ def test_rewriting_an_old_checkpoint_does_not_make_it_the_latest_even_if_its_id_
     in_virtual_time(scenario)
 
 
+@pytest.mark.parametrize("options", [{}, {"recursion_limit": 50}])
 @pytest.mark.parametrize("is_imported", [False, True])
 def test_checkpoint_that_another_made_between_two_reads_does_not_become_the_latest(
-    in_virtual_time, is_imported
+    in_virtual_time, is_imported, options
 ):
     async def scenario(saver):
         def run_elsewhere(word):
@@ -143,7 +144,7 @@ def test_checkpoint_that_another_made_between_two_reads_does_not_become_the_late
             await asyncio.create_task(saver.aput(parent, child, {"step": 2}, {}), context=Context())
         await run_elsewhere("second")
         latest = (await saver.aget_tuple(on())).config
-        await saver.aput(parent, child, {"step": 2, "rating": 5}, {})
+        await saver.aput(parent | options, child, {"step": 2, "rating": 5}, {})
         assert (await saver.aget_tuple(on())).config == latest
 
     in_virtual_time(scenario)
