@@ -304,7 +304,7 @@ def _hints(kind: Any) -> dict[str, Any]:
 
 def _check_annotated(kind: Any, names: abc.Iterable[str], hints: dict[str, Any]) -> None:
     """Raise BadRequestError if a class has lost its annotations, as cloudpickle does on 3.14."""
-    if not hints.keys() >= set(names):
+    if not hints.keys() >= set(names) and not getattr(kind, "__no_type_check__", False):
         raise BadRequestError(
             f"the class {_name(kind)} has lost the types of its fields on its way to this process;"
             " import it from a module, or create the codec where the class is defined"
@@ -338,7 +338,7 @@ def _dataclass(kind: Any) -> tuple[records.Record, dict[str, Any]]:
     redefined.check_bases(kind)
     names = kind._fields if hasattr(kind, "_fields") else [f.name for f in dataclasses.fields(kind)]
     parameters, hints = dict(inspect.signature(kind).parameters), _hints(kind)
-    if typing.NamedTuple in getattr(kind, "__orig_bases__", ()):
+    if any(typing.NamedTuple in vars(one).get("__orig_bases__", ()) for one in kind.__mro__):
         _check_annotated(kind, names, hints)
     hints = {name: hints.get(name, Any) for name in names}
     if records.is_pydantic(kind):  # whose signature has the aliases

@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass, make_dataclass
 from enum import Enum, Flag
 from types import ModuleType, SimpleNamespace
-from typing import Literal, TypedDict
+from typing import Literal, NamedTuple, TypedDict, no_type_check
 
 import cloudpickle
 import pydantic
@@ -241,13 +241,20 @@ def test_new_codec_follows_an_annotation_that_was_changed_in_place():
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("base", ["TypedDict", "NamedTuple"])
+@pytest.mark.parametrize(
+    "source",
+    [
+        "class Cart(TypedDict): n: int",
+        "class Cart(NamedTuple): n: int",
+        "class Base(NamedTuple, Generic[TypeVar('T')]): n: int\nclass Cart(Base[int]): pass",
+    ],
+)
 @pytest.mark.parametrize("has_codec", [False, True])
-def test_class_that_is_sent_to_another_process_keeps_its_types_or_is_refused(base, has_codec):
+def test_class_that_is_sent_to_another_process_keeps_its_types_or_is_refused(source, has_codec):
     send = f"""
-import cloudpickle, dynamo_ray, sys, typing
-class Cart(typing.{base}):
-    n: int
+import cloudpickle, dynamo_ray, sys
+from typing import *
+{source}
 {"dynamo_ray.codec(Cart)" * has_codec}
 sys.stdout.buffer.write(cloudpickle.dumps(Cart))
 """
@@ -255,3 +262,11 @@ sys.stdout.buffer.write(cloudpickle.dumps(Cart))
     said = "must be int" if has_codec else "must be int|has lost the types of its fields"
     with pytest.raises(BadRequestError, match=said):
         codec(kind).encode(kind(n="one"))
+
+
+def test_class_that_hides_its_annotations_on_purpose_takes_any_value():
+    @no_type_check
+    class Cart(NamedTuple):
+        n: int
+
+    assert codec(Cart).decode(codec(Cart).encode(Cart("one"))) == Cart("one")
