@@ -80,7 +80,8 @@ def sources(commit: str | None, folder: Path) -> Path:
                     f"commit {commit} is not available: the git history is shallow or missing"
                 )
         with tarfile.open(archived if commit else FIRST_RELEASE) as archive:
-            archive.extractall(source, filter="data")
+            archive.extraction_filter = getattr(tarfile, "data_filter", None)  # not in 3.11.2
+            archive.extractall(source)
         (folder / "sitecustomize.py").write_text(OFFLINE_RAY)
     (folder / "dynamo_ray").symlink_to(source / "dynamo_ray")
     (folder / "dynamo_ray_cli").symlink_to(source / "cli")
