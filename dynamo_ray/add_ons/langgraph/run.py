@@ -55,6 +55,7 @@ class Waiting:
 
     entry: Entry  # a draft at first; after the commit, the entry as it was stored
     is_direct: bool = False  # it comes from the program itself, and not from LangGraph
+    may_be_stored: bool = False  # it is a checkpoint that the program may have put before
     is_done: bool = False
     wake: Callable[[], object] | None = None  # ends its caller's wait for the step's checkpoint
 
@@ -69,10 +70,11 @@ class GraphRun:
         self.thread, self._turn = thread, turn
         self.open_answer: OpenAnswer | None = None
         self.is_answering = False  # it works on an answer, and has stored no checkpoint since
+        self.is_updating = False  # `update_state` has begun it, and has not put its checkpoint yet
         self.activity, self.transcripts = Activity.of(thread), Transcripts()
         self._id = _process_name() + random_name()
         self._began = id_for_now()
-        self._first_read_began = self._began  # or when the run that it follows began
+        self._made_after = self._began  # a checkpoint with an earlier id comes from elsewhere
         self._graph: Chain | None = None
         self._driver: Callable[[], object] = lambda: None  # the task or thread that began it
         self._predecessor = ""  # the run that its caller began before it
@@ -107,12 +109,13 @@ class GraphRun:
 
     def follow(self, previous: GraphRun) -> None:
         """Treat the last checkpoint that the `previous` run read as if this run had read it too."""
-        # `update_state` may read twice before it writes.
+        # `update_state` may read twice before it writes, and create its checkpoint in between.
+        if self.is_updating and previous.is_updating:
+            self._made_after = previous._made_after
         for namespace, checkpoint_id in previous._last_reads[-1:]:
             if checkpoint_id is not None:
                 self._last_reads.append((namespace, checkpoint_id))
                 self._known[namespace, checkpoint_id] = previous._known[namespace, checkpoint_id]
-                self._first_read_began = previous._began
 
     @property
     def is_followed(self) -> bool:
@@ -144,12 +147,7 @@ class GraphRun:
         return name in self._known or name in self._last_reads
 
     def has_made(
-        self,
-        namespace: str,
-        checkpoint_id: str,
-        parent: str | None,
-        is_from_graph: bool,
-        is_direct: bool,
+        self, namespace: str, checkpoint_id: str, parent: str | None, is_from_graph: bool
     ) -> bool:
         """Return whether the checkpoint being saved is a new one that this graph run produced.
 
@@ -161,10 +159,7 @@ class GraphRun:
         is_child = parent is not None and (namespace, parent) in self._last_reads
         is_copy = (namespace, parent) == self._parent_of_read  # as `update_state` can make
         is_related = is_from_graph or is_child or is_copy
-        # `update_state` may create its checkpoint between its two reads. A checkpoint of that age
-        # which the program puts itself may be anyone's.
-        since = self._began if is_direct else self._first_read_began
-        return is_related and since < checkpoint_id < id_for_now()
+        return is_related and self._made_after < checkpoint_id < id_for_now()
 
     def observe(self, state: State, namespace: str, checkpoint: CheckpointEntry | None) -> None:
         """Record a read. The run's first read is the baseline for detecting other writers."""
@@ -238,13 +233,16 @@ class GraphRun:
             else:
                 self._failure = ThreadMovedOnError(self.thread.id, reason.value)
 
-    async def add_checkpoint(self, entry: CheckpointEntry, is_direct: bool) -> CheckpointEntry:
+    async def add_checkpoint(
+        self, entry: CheckpointEntry, is_from_graph: bool, is_direct: bool
+    ) -> CheckpointEntry:
         """Commit a checkpoint, and return its stored form, where references replace large values.
 
         `is_direct` means that user code, not LangGraph, made the call. Such a call may succeed
         even if another run has since written to the conversation.
         """
-        name, waiting = (entry.namespace, entry.id), Waiting(entry, is_direct)
+        may_be_stored, self.is_updating = not (is_from_graph or self.is_updating), False
+        name, waiting = (entry.namespace, entry.id), Waiting(entry, is_direct, may_be_stored)
         with self._mutex:
             # One that is put again may be its own parent, whose removal must still be noticed.
             self._known.setdefault(name, None)
@@ -313,13 +311,14 @@ class GraphRun:
             if await heartbeat.is_alive(self.thread, self._rival):
                 raise ThreadMovedOnError(self.thread.id, Refusal.ANSWERED.value)
         with self._mutex:
-            drafts = [waiting.entry for waiting in self._queue]
-            is_direct = self._graph is None and all(one.is_direct for one in self._queue)
+            queued = list(self._queue)
+        is_direct = self._graph is None and all(one.is_direct for one in queued)
         state, attempts = self._state, Attempts(self.thread)
         stored: list[Entry] = []
         while not stored:
             await attempts.next()
             try:
+                drafts = [await self._draft_of(one, state.head) for one in queued]
                 await self._admit(state.head, drafts, is_direct)
                 state, stored = await self._attempt(state, drafts)
             except StaleSnapshotError:
@@ -336,6 +335,18 @@ class GraphRun:
             self._has_cleaned_up = True
             with suppress(DynamoError):  # the entries are stored, and the next run tries again
                 self._state = await self.thread.clean_up(state)
+
+    async def _draft_of(self, waiting: Waiting, head: Head) -> Entry:
+        """Return the queued entry, with `is_unordered` set if it overwrites a stored checkpoint.
+
+        `has_made` goes by ids, and the id of an old checkpoint from a fast clock can look new.
+        """
+        draft = waiting.entry
+        if waiting.may_be_stored and isinstance(draft, CheckpointEntry) and not draft.is_unordered:
+            snapshot = self.thread.snapshot(head, draft.namespace)
+            if await snapshot.find(draft.namespace, draft.id):
+                return draft._replace(is_unordered=True)
+        return draft
 
     def _update_heartbeat(self, stored: list[Entry]) -> None:
         """Start or stop the heartbeat that tells other processes that this graph run is alive.

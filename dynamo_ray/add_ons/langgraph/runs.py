@@ -11,6 +11,7 @@
 
 from __future__ import annotations
 
+import inspect
 import re
 import threading
 from collections.abc import Mapping
@@ -18,6 +19,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import cache
 from importlib import metadata
+from traceback import walk_stack
 from typing import Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
@@ -34,6 +36,7 @@ from dynamo_ray.errors import BadRequestError
 
 RUNTIME, TASK_ID, DURABILITY = "__pregel_runtime", "__pregel_task_id", "__pregel_durability"
 OLDEST_LANGGRAPH = "1.2.0"  # the first whose Runtime has a control
+UPDATES = "bulk_update_state", "abulk_update_state"  # which `update_state` calls
 REMEMBERED_READS = 8  # of different threads, in one context
 
 Configurable = Mapping[str, Any]
@@ -117,6 +120,7 @@ class Runs:
         earlier = _read_of(thread)
         previous = None if earlier is None else earlier.run
         run = self._new_run(thread, config)
+        run.is_updating = _is_from_update()
         if previous is not None:
             run.follow(previous)
         others = [read for read in _reads.get() if read.run is not None]
@@ -140,9 +144,7 @@ class Runs:
             return invocation.run
         read = _read_of(thread)
         if read is not None and (run := read.run) is not None:
-            is_made = run.has_made(
-                namespace, child, checkpoint_id, is_from_graph=False, is_direct=is_direct(config)
-            )
+            is_made = run.has_made(namespace, child, checkpoint_id, is_from_graph=False)
             if is_made or run.has_seen(namespace, checkpoint_id):
                 return run
         return self._new_run(thread, config)
@@ -202,8 +204,8 @@ def is_nested(configurable: Configurable) -> bool:
 
 
 def is_direct(config: RunnableConfig) -> bool:
-    """Return whether the caller is user code, not LangGraph, which fills in every default."""
-    return not config.keys() >= {"recursion_limit", "tags", "metadata", "callbacks"}
+    """Return whether the caller is user code, not LangGraph (which sets `recursion_limit`)."""
+    return "recursion_limit" not in config
 
 
 def writes_only_at_exit(configurable: Configurable) -> bool:
@@ -219,6 +221,18 @@ def check_langgraph() -> None:
         return
     if _release(installed) < _release(OLDEST_LANGGRAPH):
         raise _too_old(f"LangGraph {installed}")
+
+
+def _is_from_update() -> bool:
+    """Return whether the caller is LangGraph's `update_state`.
+
+    Only the call stack shows this. A program that reads twice, and then imports a checkpoint that
+    another has made in between, can make the same calls with the same config.
+    """
+    return any(
+        frame.f_code.co_name in UPDATES and frame.f_globals.get("__package__") == "langgraph.pregel"
+        for frame, _ in walk_stack(inspect.currentframe())
+    )
 
 
 def _release(version: str) -> list[int]:

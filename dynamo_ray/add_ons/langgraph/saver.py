@@ -307,13 +307,14 @@ class DynamoRaySaver(BaseCheckpointSaver[Any]):
         )
         draft = run.share_lists(draft, lists)
         is_from_graph = invocation is not None
-        if not run.has_made(namespace, draft.id, parent, is_from_graph, is_direct(config)):
+        if not run.has_made(namespace, draft.id, parent, is_from_graph):
             draft = draft._replace(is_unordered=True)
         elif invocation is not None:
             run.activity.checkpoint = draft.id
 
         async def store() -> RunnableConfig:
-            run.offer_for_reuse(await run.add_checkpoint(draft, is_direct(config)), versions, small)
+            stored = await run.add_checkpoint(draft, is_from_graph, is_direct(config))
+            run.offer_for_reuse(stored, versions, small)
             return history.config_of(thread.id, namespace, draft.id)
 
         return run, store()

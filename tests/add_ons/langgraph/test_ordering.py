@@ -3,12 +3,17 @@
 import asyncio
 import itertools
 import random
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from contextvars import Context
+from types import SimpleNamespace
 
 import pytest
+from langgraph.checkpoint.base import id as checkpoint_ids
 from langgraph.checkpoint.memory import InMemorySaver
 
 from dynamo_ray.add_ons.langgraph.threads import paging
+from dynamo_ray.langgraph import DynamoRaySaver, ThreadMovedOnError
 from tests.add_ons.langgraph.harness import (
     chain,
     checkpoint_of,
@@ -16,12 +21,25 @@ from tests.add_ons.langgraph.harness import (
     leftovers,
     on,
     record_requests,
+    step,
 )
 
 
 @pytest.fixture(autouse=True)
 def small_pages(monkeypatch):
     monkeypatch.setattr(paging, "FLUSH_BYTES", 1500)
+
+
+@pytest.fixture
+def set_clock(monkeypatch):
+    """Return a function that sets the time, in seconds, from which checkpoints get their ids."""
+
+    def set_to(second):
+        clock = SimpleNamespace(time_ns=lambda: int((1_800_000_000 + second) * 1e9))
+        monkeypatch.setattr(checkpoint_ids, "time", clock)
+        monkeypatch.setattr(checkpoint_ids, "_last_v6_timestamp", None)
+
+    return set_to
 
 
 async def answer(state):
@@ -127,24 +145,175 @@ def test_rewriting_an_old_checkpoint_does_not_make_it_the_latest_even_if_its_id_
     in_virtual_time(scenario)
 
 
-@pytest.mark.parametrize("options", [{}, {"recursion_limit": 50}])
+# A program's config may have every default, as those of LangGraph do.
+any_config = pytest.mark.parametrize(
+    "options", [{}, {"recursion_limit": 50, "tags": [], "metadata": {}, "callbacks": None}]
+)
+
+
+def elsewhere(work):
+    return asyncio.create_task(work, context=Context())
+
+
+def in_a_thread(function, *arguments):
+    with ThreadPoolExecutor() as pool:
+        pool.submit(Context().run, function, *arguments).result()
+
+
+@any_config
 @pytest.mark.parametrize("is_imported", [False, True])
 def test_checkpoint_that_another_made_between_two_reads_does_not_become_the_latest(
     in_virtual_time, is_imported, options
 ):
     async def scenario(saver):
         def run_elsewhere(word):
-            work = chain(saver, answer).ainvoke({"log": [word]}, on())
-            return asyncio.create_task(work, context=Context())
+            return elsewhere(chain(saver, answer).ainvoke({"log": [word]}, on()))
 
         await run_elsewhere("first")
         parent = (await saver.aget_tuple(on())).config
         child = checkpoint_of()
         if not is_imported:
-            await asyncio.create_task(saver.aput(parent, child, {"step": 2}, {}), context=Context())
+            await elsewhere(saver.aput(parent, child, {"step": 2}, {}))
         await run_elsewhere("second")
         latest = (await saver.aget_tuple(on())).config
         await saver.aput(parent | options, child, {"step": 2, "rating": 5}, {})
         assert (await saver.aget_tuple(on())).config == latest
+
+    in_virtual_time(scenario)
+
+
+@any_config
+@pytest.mark.parametrize("is_own", [False, True])
+@pytest.mark.parametrize("when", ["before both reads", "between them", "after both"])
+def test_checkpoint_imported_after_two_reads_is_sorted_by_its_id(
+    in_virtual_time, set_clock, options, is_own, when
+):
+    async def scenario(saver):
+        set_clock(0)
+        parent = await elsewhere(step(saver))
+        for second, moment in enumerate(["before both reads", "between them", "after both"], 1):
+            if moment == when:
+                set_clock(100)
+                work = saver.aput(parent, checkpoint_of(), {}, {})
+                latest = await (work if is_own else elsewhere(work))
+            if moment == "between them":
+                set_clock(1.5)
+                imported = checkpoint_of()
+            set_clock(second)
+            if moment != "after both":
+                await saver.aget_tuple(parent)
+        is_stale = when == "after both" and not is_own
+        with pytest.raises(ThreadMovedOnError) if is_stale else nullcontext():
+            await saver.aput(parent | options, imported, {}, {})
+        assert (await saver.aget_tuple(on())).config == latest
+
+    in_virtual_time(scenario)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("is_blocking", [False, True])
+@pytest.mark.parametrize("meanwhile", ["nothing", "writes", "a step"])
+def test_update_of_an_old_checkpoint_becomes_the_latest_if_the_clock_is_behind(
+    saver, monkeypatch, set_clock, is_blocking, meanwhile
+):
+    graph, reads, read = chain(saver, "a"), itertools.count(), saver._get_tuple
+    set_clock(100)
+    graph.invoke({"log": ["first"]}, on())
+    last, old, *_ = [one.config for one in graph.get_state_history(on())]
+
+    def interrupted_read(config):
+        is_second = next(reads) == 1
+        if is_second and meanwhile == "writes":
+            in_a_thread(saver.put_writes, last, [("log", ["written"])], "task")
+        if is_second and meanwhile == "a step":
+            in_a_thread(saver.put, last, checkpoint_of(), {}, {})
+        return read(config)
+
+    set_clock(0)
+    monkeypatch.setattr(saver, "_get_tuple", interrupted_read)
+    update = old, {"log": ["update"]}, "n0"
+    new = graph.update_state(*update) if is_blocking else asyncio.run(graph.aupdate_state(*update))
+    assert next(reads) == 2
+    assert saver.get_tuple(on()).config == new
+
+
+@any_config
+@pytest.mark.parametrize("reads_again", [False, True])
+@pytest.mark.parametrize("has_imports", [False, True])
+@pytest.mark.parametrize("later", [1, 12], ids=["in the head", "in a page"])
+def test_rewriting_a_checkpoint_from_a_fast_clock_does_not_make_it_the_latest(
+    in_virtual_time, set_clock, options, reads_again, has_imports, later
+):
+    async def scenario(saver):
+        set_clock(0)
+        old = checkpoint_of()
+        parent = await elsewhere(step(saver))
+        if has_imports:
+            await elsewhere(saver.aput(on(), old, {}, {}))
+        set_clock(20)
+        child = (await elsewhere(saver.aget_tuple(await elsewhere(step(saver))))).checkpoint
+        for _ in range(later):
+            latest = await elsewhere(step(saver))
+
+        set_clock(10)
+        await saver.aget_tuple(parent)
+        set_clock(30)
+        if reads_again:
+            await saver.aget_tuple(on())
+        await saver.aput(parent | options, child, {"rating": 5}, {})
+        assert (await saver.aget_tuple(on())).config == latest
+        assert [one.checkpoint async for one in saver.alist(on(), filter={"rating": 5})] == [child]
+
+    in_virtual_time(scenario)
+
+
+class Importing(DynamoRaySaver):
+    """Imports a missing thread from `source`, newest first, when it is read."""
+
+    async def aget_tuple(self, config):
+        if await super().aget_tuple(on()) is None:
+            for found in self.source.list(on()):
+                await put(self, found)
+        return await super().aget_tuple(config)
+
+
+class Annotating(DynamoRaySaver):
+    """Puts the parent of each checkpoint again, with more metadata."""
+
+    async def aput(self, config, *arguments):
+        parent = await super().aget_tuple(config)
+        child = await super().aput(config, *arguments)
+        await super().aput(parent.parent_config, parent.checkpoint, {"has_child": True}, {})
+        return child
+
+
+class Shielding(DynamoRaySaver):
+    """Puts in another task."""
+
+    async def aput(self, *arguments):
+        return await asyncio.shield(super().aput(*arguments))
+
+
+@pytest.mark.parametrize(
+    "kind, is_fork",
+    [(Importing, False), (Annotating, False), (Shielding, False), (Shielding, True)],
+)
+def test_update_through_a_subclass_becomes_the_latest(in_virtual_time, set_clock, kind, is_fork):
+    async def scenario(saver):
+        subclass = kind(saver._connection.client)
+        subclass.source = InMemorySaver()
+        graph = chain(subclass.source if kind is Importing else saver, answer)
+        set_clock(100)
+        await elsewhere(graph.ainvoke({"log": ["first"]}, on()))
+        first = (await elsewhere(graph.aget_state(on()))).config
+        await elsewhere(graph.ainvoke({"log": ["second"]}, on()))
+
+        set_clock(0)
+        await chain(subclass, answer).aupdate_state(
+            first if is_fork else on(), {"log": ["u"]}, "n0"
+        )
+        second = [] if is_fork else ["second", "answer"]
+        state = await chain(saver, answer).aget_state(on())
+        assert state.values == {"log": ["first", "answer", *second, "u"]}
 
     in_virtual_time(scenario)
