@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import multiprocessing
 
 import pytest
 
@@ -14,6 +15,7 @@ from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.core.membership import rolling
 from dynamo_ray.sim.black_box.calls import OK
 from dynamo_ray.storage import archive
+from tests.sim.bad_disks import FORKS
 from tests.sim.day import EVENTS, Day
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(0)]
@@ -35,8 +37,17 @@ def failed_calls(day):
     ]
 
 
+@FORKS
 @pytest.mark.parametrize("machines", [4, pytest.param(91, marks=pytest.mark.slow)])
 def test_promises_hold_through_a_day(machines):
+    # A large day leaves its process with 2 GB, which would slow down every fork of later tests.
+    child = multiprocessing.get_context("fork").Process(target=check, args=[machines], daemon=True)
+    child.start()
+    child.join()
+    assert child.exitcode == 0, "the captured output says what has failed"
+
+
+def check(machines):
     day, result = simulate(machines)
     print(result.report(), f"{len(day.calls().gets)} reads", dict(day.counts), sep="\n")
     assert result.ok
