@@ -238,11 +238,11 @@ def test_update_of_an_old_checkpoint_becomes_the_latest_if_the_clock_is_behind(
 
 
 @any_config
-@pytest.mark.parametrize("reads_again", [False, True])
+@pytest.mark.parametrize("before", ["a read", "two reads", "an update"])
 @pytest.mark.parametrize("has_imports", [False, True])
 @pytest.mark.parametrize("later", [1, 12], ids=["in the head", "in a page"])
 def test_rewriting_a_checkpoint_from_a_fast_clock_does_not_make_it_the_latest(
-    in_virtual_time, set_clock, options, reads_again, has_imports, later
+    in_virtual_time, set_clock, options, before, has_imports, later
 ):
     async def scenario(saver):
         set_clock(0)
@@ -256,13 +256,28 @@ def test_rewriting_a_checkpoint_from_a_fast_clock_does_not_make_it_the_latest(
             latest = await elsewhere(step(saver))
 
         set_clock(10)
-        await saver.aget_tuple(parent)
+        if before == "an update":
+            latest = await chain(saver, answer).aupdate_state(parent, {"log": ["u"]}, "n0")
+        else:
+            await saver.aget_tuple(parent)
         set_clock(30)
-        if reads_again:
+        if before == "two reads":
             await saver.aget_tuple(on())
         await saver.aput(parent | options, child, {"rating": 5}, {})
         assert (await saver.aget_tuple(on())).config == latest
         assert [one.checkpoint async for one in saver.alist(on(), filter={"rating": 5})] == [child]
+
+    in_virtual_time(scenario)
+
+
+def test_checkpoint_imported_after_an_update_does_not_undo_it(in_virtual_time):
+    async def scenario(saver):
+        parent = await elsewhere(step(saver))
+        await saver.aget_tuple(on())
+        imported = checkpoint_of()
+        latest = await chain(saver, answer).aupdate_state(on(), {"log": ["u"]}, "n0")
+        await saver.aput(parent, imported, {}, {})
+        assert (await saver.aget_tuple(on())).config == latest
 
     in_virtual_time(scenario)
 
