@@ -6,12 +6,14 @@ import random
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from contextvars import Context
+from importlib.metadata import version
 from types import SimpleNamespace
 
 import pytest
 from langgraph.checkpoint.base import id as checkpoint_ids
 from langgraph.checkpoint.memory import InMemorySaver
 
+from dynamo_ray.add_ons.langgraph.runs import OLDEST_LANGGRAPH
 from dynamo_ray.add_ons.langgraph.threads import paging
 from dynamo_ray.langgraph import DynamoRaySaver, ThreadMovedOnError
 from tests.add_ons.langgraph.harness import (
@@ -233,7 +235,7 @@ def test_update_of_an_old_checkpoint_becomes_the_latest_if_the_clock_is_behind(
     monkeypatch.setattr(saver, "_get_tuple", interrupted_read)
     update = old, {"log": ["update"]}, "n0"
     new = graph.update_state(*update) if is_blocking else asyncio.run(graph.aupdate_state(*update))
-    assert next(reads) == 2
+    assert next(reads) == (1 if version("langgraph") == OLDEST_LANGGRAPH else 2)
     assert saver.get_tuple(on()).config == new
 
 
