@@ -703,7 +703,8 @@ class Threads:
         if process.is_dead:
             return
         if process.is_paused:
-            process.due.append(ScheduledCall(None, self._resume, (thread,)))
+            thread.wakeup = ScheduledCall(None, self._resume, (thread,))  # `wake` may cancel it
+            process.due.append(thread.wakeup)
             return
         self._world.enter(process)
         if thread.has_begun or not thread.future.cancelled():

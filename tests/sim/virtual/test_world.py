@@ -217,6 +217,31 @@ def test_killing_a_simulated_process_from_one_of_its_threads_lets_that_thread_fi
     assert events == ["restart scheduled"]
 
 
+@pytest.mark.parametrize("then_sleep_s", [0, 5])
+def test_thread_resumes_once_if_it_is_woken_after_a_pause_that_outlasted_its_timeout(then_sleep_s):
+    world, waiting, events = World(1), [], []
+    process = world.process("n1", "n1")
+
+    def wake():
+        world.threads.sleep(0.1)
+        world.threads.wake(waiting)
+
+    def wait():
+        world.threads.wait(lambda: False, waiting, timeout_s=0.2)
+        if then_sleep_s:
+            world.threads.sleep(then_sleep_s)
+        events.append(round(world.now))
+
+    process.run_in_executor(None, wake)
+    process.run_in_executor(None, wait)
+    world.run(0.05)
+    process.pause()
+    world.run(1)
+    process.resume()
+    world.run(10)
+    assert events == [1 + then_sleep_s]
+
+
 def test_timer_advances_the_clock_even_by_less_than_the_rounding_error() -> None:
     pair, times = Pair(), []
     pair.world.now, pair.one.monotonic_offset_s = 22631.84411018923, 1772.9009999999998
