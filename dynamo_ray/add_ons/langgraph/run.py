@@ -241,7 +241,9 @@ class GraphRun:
         `is_direct` means that user code, not LangGraph, made the call. Such a call may succeed
         even if another run has since written to the conversation.
         """
-        may_be_stored, self.is_updating = not (is_from_graph or self.is_updating), False
+        may_be_stored = not (is_from_graph or self.is_updating)
+        # The update has put its checkpoint, so any further one comes from the program.
+        self.is_updating, self._made_after = False, self._began
         name, waiting = (entry.namespace, entry.id), Waiting(entry, is_direct, may_be_stored)
         with self._mutex:
             # One that is put again may be its own parent, whose removal must still be noticed.

@@ -12,6 +12,7 @@ from types import SimpleNamespace
 import pytest
 from langgraph.checkpoint.base import id as checkpoint_ids
 from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.errors import InvalidUpdateError
 
 from dynamo_ray.add_ons.langgraph.runs import OLDEST_LANGGRAPH
 from dynamo_ray.add_ons.langgraph.threads import paging
@@ -272,10 +273,15 @@ def test_rewriting_a_checkpoint_from_a_fast_clock_does_not_make_it_the_latest(
     in_virtual_time(scenario)
 
 
-def test_checkpoint_imported_after_an_update_does_not_undo_it(in_virtual_time):
+@pytest.mark.parametrize("first", ["a read", "an update that fails"])
+def test_checkpoint_imported_after_an_update_does_not_undo_it(in_virtual_time, first):
     async def scenario(saver):
         parent = await elsewhere(step(saver))
-        await saver.aget_tuple(on())
+        if first == "a read":
+            await saver.aget_tuple(on())
+        else:
+            with pytest.raises(InvalidUpdateError):
+                await chain(saver, answer).aupdate_state(on(), {}, "no such node")
         imported = checkpoint_of()
         latest = await chain(saver, answer).aupdate_state(on(), {"log": ["u"]}, "n0")
         await saver.aput(parent, imported, {}, {})
