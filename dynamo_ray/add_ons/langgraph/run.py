@@ -70,7 +70,8 @@ class GraphRun:
         self.thread, self._turn = thread, turn
         self.open_answer: OpenAnswer | None = None
         self.is_answering = False  # it works on an answer, and has stored no checkpoint since
-        self.is_updating = False  # `update_state` has begun it, and has not put its checkpoint yet
+        # Identifies the call of `update_state` that has begun it, until that puts its checkpoint.
+        self.update: object | None = None
         self.activity, self.transcripts = Activity.of(thread), Transcripts()
         self._id = _process_name() + random_name()
         self._began = id_for_now()
@@ -110,7 +111,7 @@ class GraphRun:
     def follow(self, previous: GraphRun) -> None:
         """Treat the last checkpoint that the `previous` run read as if this run had read it too."""
         # `update_state` may read twice before it writes, and create its checkpoint in between.
-        if self.is_updating and previous.is_updating:
+        if self.update is not None and self.update is previous.update:
             self._made_after = previous._made_after
         for namespace, checkpoint_id in previous._last_reads[-1:]:
             if checkpoint_id is not None:
@@ -241,9 +242,9 @@ class GraphRun:
         `is_direct` means that user code, not LangGraph, made the call. Such a call may succeed
         even if another run has since written to the conversation.
         """
-        may_be_stored = not (is_from_graph or self.is_updating)
+        may_be_stored = not is_from_graph and self.update is None
         # The update has put its checkpoint, so any further one comes from the program.
-        self.is_updating, self._made_after = False, self._began
+        self.update, self._made_after = None, self._began
         name, waiting = (entry.namespace, entry.id), Waiting(entry, is_direct, may_be_stored)
         with self._mutex:
             # One that is put again may be its own parent, whose removal must still be noticed.

@@ -120,7 +120,8 @@ class Runs:
         earlier = _read_of(thread)
         previous = None if earlier is None else earlier.run
         run = self._new_run(thread, config)
-        run.is_updating = _is_from_update()
+        if _is_from_update():
+            run.update = config.get("metadata")  # LangGraph copies this dict once for each update
         if previous is not None:
             run.follow(previous)
         others = [read for read in _reads.get() if read.run is not None]

@@ -290,6 +290,23 @@ def test_checkpoint_imported_after_an_update_does_not_undo_it(in_virtual_time, f
     in_virtual_time(scenario)
 
 
+def test_checkpoint_imported_after_two_updates_that_fail_is_sorted_by_its_id(in_virtual_time):
+    async def scenario(saver):
+        async def fail():
+            with pytest.raises(InvalidUpdateError):
+                await chain(saver, answer).aupdate_state(parent, {}, "no such node")
+
+        parent = await elsewhere(step(saver))
+        await fail()
+        imported = checkpoint_of()
+        latest = await elsewhere(step(saver))
+        await fail()
+        await saver.aput(parent, imported, {}, {})
+        assert (await saver.aget_tuple(on())).config == latest
+
+    in_virtual_time(scenario)
+
+
 class Importing(DynamoRaySaver):
     """Imports a missing thread from `source`, newest first, when it is read."""
 
