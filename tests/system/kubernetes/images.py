@@ -40,7 +40,6 @@ class Images:
         if not self._buildah("images", "--quiet", BASE, check=False).stdout:
             self._build_base()
         self._build(FIRST, ROOT / "deploy/Dockerfile", ROOT)
-        self._derive(SECOND, "RUN touch /home/ray/second")
         other_ray = f"pip install --no-cache-dir --no-deps ray=={ANOTHER_RAY}"
         self._derive(OTHER_RAY, f"USER 0\nRUN {other_ray}\nUSER 1000")
         self._buildah("rmi", "--prune")

@@ -61,7 +61,7 @@ class Host:
         self.name, self.number, self.zone = f"host{number}", number, zone
         self.folder, self.address = platform.folder / self.name, f"10.99.0.{10 + number}"
         self.network, self.pods = f"{platform.network}-{number}", f"10.98.{number}"
-        self._process, self._boots = None, 0
+        self._process, self._boots, self._archives = None, 0, set()
 
     def cgroups(self):
         rows = (line.split(":", 2) for line in Path("/proc/self/cgroup").read_text().split())
@@ -113,6 +113,12 @@ class Host:
         children = Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children").read_text()
         inside = "nsenter", "--mount", "--pid", "--net", "--target", children.split()[0]
         return run(*inside, "ctr", "--namespace", "k8s.io", *arguments)
+
+    def load(self, archive):
+        """Import an image, unless the host has it already."""
+        if archive not in self._archives:
+            self.ctr("images", "import", archive)
+            self._archives.add(archive)
 
     def _configure(self):
         (self.folder / "cni").mkdir(parents=True, exist_ok=True)
@@ -189,7 +195,7 @@ class Platform:
 
     def load(self, archive, hosts=None):
         with ThreadPoolExecutor(2) as threads:
-            [*threads.map(lambda host: host.ctr("images", "import", archive), hosts or self.hosts)]
+            [*threads.map(lambda host: host.load(archive), hosts or self.hosts)]
 
     def stop(self):
         for host in self.hosts:

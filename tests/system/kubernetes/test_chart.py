@@ -144,8 +144,9 @@ def test_scaling_moves_the_data_while_the_store_serves(store):
     store.check_application()
 
 
-def test_another_image_and_its_rollback_replace_one_pod_at_a_time(store, images):
-    store.platform.load(images.archive(SECOND), store.platform.hosts[:-1])
+def test_another_image_and_its_rollback_replace_one_pod_at_a_time(store):
+    for host in store.platform.hosts:  # Kubernetes replaces pods if the image has another name
+        host.ctr("images", "tag", FIRST, SECOND)
     with one_pod_at_a_time(store):
         store.apply("upgrade", image=SECOND)
     with one_pod_at_a_time(store):
