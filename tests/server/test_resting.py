@@ -166,7 +166,8 @@ def test_pong_with_news_goes_to_python_at_once(tmp_path, monkeypatch, news):
                 connection.remote_ms += -600 if news == "clock ahead" else 20
             await asyncio.sleep(0.16)
             assert times and times[0] - began < 0.16 and connection.condition == 0
-            assert connection.remote_expiry(0) == pytest.approx(runtime.monotonic() * 1000, abs=3)
+            # The estimate lags by a link's delay of up to 1.7 ms, and is rounded down twice.
+            assert 0 <= runtime.monotonic() * 1000 - connection.remote_expiry(0) < 1.7 + 2
 
     run(scenario())
 
