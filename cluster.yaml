@@ -61,9 +61,9 @@ rsync_exclude: ["**/.git", "**/.venv"]
 # Install the newest wheel of this release, because older builds may remain in the directory.
 # The extra `lua` runs the scripts, and so the locks, of Redis clients.
 setup_commands:
-  - pip install "$(ls -t ~/dynamo_ray/dynamo_ray-0.11.0-*.whl | head -1)[lua]"
+  - pip install "$(ls -t ~/dynamo_ray/dynamo_ray-0.12.0.dev0-*.whl | head -1)[lua]"
   # Force a reinstall, because pip would skip a rebuilt wheel that has the same version number.
-  - pip install --force-reinstall --no-deps $(ls -t ~/dynamo_ray/dynamo_ray-0.11.0-*.whl | head -1)
+  - pip install --force-reinstall --no-deps $(ls -t ~/dynamo_ray/dynamo_ray-0.12.0.dev0-*.whl | head -1)
 
 # Why each Ray setting is needed:
 #   RAY_gcs_storage=rocksdb            Lets the head restart without losing all actors.

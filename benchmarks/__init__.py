@@ -1,5 +1,1 @@
 """Benchmarks that compare dynamo_ray with minimal baselines and with other stores."""
-
-from benchmarks.moved import remember
-
-remember()

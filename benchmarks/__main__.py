@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 
-from benchmarks import catalog, moved
+from benchmarks import catalog
 
 DEFAULT = "speed_beside_peers"
 USAGE = f"""\
@@ -21,8 +21,6 @@ def main(argv: Sequence[str]) -> None:
             print(USAGE, catalog.listing(), sep="\n")
         case [name, *_] if name in catalog.QUESTIONS:
             catalog.run(*argv)
-        case [name, *_] if name in moved.COMMANDS:
-            moved.run(*argv)
         case [name, *_] if not name.startswith("-"):
             sys.exit(f"there is no benchmark {name}; choose one of these:\n\n{catalog.listing()}")
         case _:

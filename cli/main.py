@@ -119,7 +119,7 @@ def run(arguments: Sequence[str] | None = None) -> NoReturn:
         streams.prepare()
         # Otherwise Ray under `uv run` copies the whole current directory to its workers.
         os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")
-        from dynamo_ray._compat.ray_options import keep_quiet
+        from dynamo_ray.ray_adapter.ray_options import keep_quiet
 
         keep_quiet()
         # A command ties its context to the cluster that it has found.

@@ -18,7 +18,6 @@ from __future__ import annotations
 import os as _os
 from typing import TYPE_CHECKING
 
-from dynamo_ray._compat import moved
 from dynamo_ray.core import release
 from dynamo_ray.process.lazy_imports import names_from
 
@@ -188,8 +187,6 @@ def __dir__() -> list[str]:
 
 
 __getattr__ = names_from(__name__, _HOMES)
-moved.remember()
-_forward = moved.forward  # imported from here, so that a forwarder waits for the line above
 
 if _os.environ.get("DYNAMO_RAY_TESTING"):  # a test's child may start tasks before it connects
     from dynamo_ray.cluster.finding import redirection as _redirection

@@ -39,7 +39,6 @@ from dynamo_ray.sim.checkers.ordinary_keys import CHECKERS
 from dynamo_ray.sim.checkers.prefix_checks import check_prefixes
 from dynamo_ray.sim.workloads.exact import ExactHistory
 from tests.sim.guards.test_coverage import GUARDS
-from tests.support.forwarders import forwarders
 from tests.support.manual import PAGES, README, ROOT, RUN, program
 
 DATA = "/var/lib/dynamo_ray"
@@ -84,7 +83,7 @@ def test_every_public_name_is_documented(name: str) -> None:
     "kind", [dynamo_ray.Client, dynamo_ray.Cluster, dynamo_ray.Found, dynamo_ray.ExactKeys]
 )
 def test_every_public_member_is_documented(kind: type) -> None:
-    names = {name for name in dir(kind) if not name.startswith("_")} - {"ask", "all_of"}
+    names = {name for name in dir(kind) if not name.startswith("_")} - {"all_of"}
     described = re.findall(r"^- `(\w+).*`(?::|\n\n ) \S", api_section(kind.__name__), re.M)
     assert names - set(described) == set()
 
@@ -283,8 +282,6 @@ def test_links_have_existing_targets(page: str) -> None:
         path, _, anchor = target.partition("#")
         file = (ROOT / page).parent / path if path else ROOT / page
         assert file.exists(), f"{page} links to {target}"
-        is_example = (page, path) == ("CONTRIBUTING.md", "dynamo_ray/leftovers.py")
-        assert is_example or not has_moved(file), f"{page} links to {target}"
         if anchor:
             assert anchor in anchors(file.read_text("utf-8")), f"{page} links to {target}"
 
@@ -318,11 +315,6 @@ def test_pages_named_in_code_and_messages_exist() -> None:
             assert named <= PAGES.keys(), file
 
 
-def has_moved(path: Path) -> bool:
-    """Return whether a file or a package is only a forwarder."""
-    return (path / "__init__.py" if path.is_dir() else path).resolve() in forwarders()
-
-
 def anchors(text: str) -> set[str]:
     """Return the link anchors of all headings in a Markdown text."""
     titles = re.findall(r"^#+ (.+)$", FENCE.sub("", text), re.MULTILINE)
@@ -337,8 +329,7 @@ def test_tests_and_files_named_in_docs_exist(page: str) -> None:
         assert not name or f"def {name}(" in (ROOT / path).read_text("utf-8"), f"{page}: {name}"
     packages = "|".join(one.name for one in (ROOT / "dynamo_ray").iterdir() if one.is_dir())
     for path in re.findall(rf"`(?:dynamo_ray/)?((?:{packages})/[\w/]+\.(?:py|c))", text):
-        file = ROOT / "dynamo_ray" / path
-        assert file.exists() and not has_moved(file), f"{page} names {path}"
+        assert (ROOT / "dynamo_ray" / path).exists(), f"{page} names {path}"
 
 
 def test_functions_on_the_way_of_a_put_exist() -> None:

@@ -5,15 +5,11 @@ from __future__ import annotations
 import inspect
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 import dynamo_ray
 from dynamo_ray import AsyncClient, Client
-from dynamo_ray.core.membership.membership import View
-from dynamo_ray.core.settings import Settings
-from tests.support.loopback import Loopback, run
 
 
 def test_public_names_are_unique_and_exist() -> None:
@@ -63,15 +59,6 @@ def test_sync_and_async_clients_have_same_signatures() -> None:
     assert awaited == theirs.keys() - {"with_options", "keys", "scan"} - shared_values
 
 
-def test_client_methods_made_private_still_work_under_their_old_names_which_dir_omits() -> None:
-    steps = {"begin_update", "write_back", "more_keys", "more_rows"}
-    old = {Client: {"ask"}, AsyncClient: {"ask", "share", *steps}, dynamo_ray.AsyncExactKeys: steps}
-    for kind, names in old.items():
-        client = kind.__new__(kind)
-        assert "get" in dir(client) and names.isdisjoint(dir(client))
-        assert all(getattr(client, name) == getattr(client, f"_{name}") for name in names)
-
-
 def test_connect_and_connect_async_have_same_parameters() -> None:
     one, other = (inspect.signature(f) for f in (dynamo_ray.connect, dynamo_ray.connect_async))
     assert one.parameters == other.parameters
@@ -95,15 +82,3 @@ def test_importing_the_client_api_imports_neither_ray_nor_arrow(use: str) -> Non
         check=True,
     )
     assert done.stdout.strip() == "[]"
-
-
-def test_membership_attributes_keep_their_names_from_release_0_5(tmp_path: Path) -> None:
-    async def story() -> None:
-        async with Loopback(
-            tmp_path, nodes=1, coordinators=1, settings=Settings(1, 1, 1)
-        ) as cluster:
-            record = cluster.nodes["n1"].fact
-            assert record is cluster.nodes["n1"].record and record.name == "n1"
-            assert View().with_facts([record]) == View().with_records([record])
-
-    run(story())

@@ -11,9 +11,11 @@ from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 from typing import Any
 
-from dynamo_ray.actors.local_ray import RAY_SETTINGS, start_here  # a path that all releases have
-
 import dynamo_ray
+from dynamo_ray.actors.ray_cluster.local_ray import (  # a path that all releases have
+    RAY_SETTINGS,
+    start_here,
+)
 
 BATCH = 500
 

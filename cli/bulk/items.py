@@ -11,7 +11,6 @@ from itertools import count
 from typing import Any
 from unicodedata import normalize
 
-from dynamo_ray.add_ons.rows.encoding import *  # noqa: F403 (programs import these names from here)
 from dynamo_ray.add_ons.rows.encoding import (
     DECOMPOSED,
     KEPT_BYTES,

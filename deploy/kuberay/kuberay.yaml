@@ -55,7 +55,7 @@ spec:
             # With a wheel in `dist`, as in docs/operating/machines.md:
             # FROM rayproject/ray:2.61.0-py314
             # COPY dist /tmp/dist
-            # RUN pip install "$(ls /tmp/dist/dynamo_ray-0.11.0-*.whl)[lua]"
+            # RUN pip install "$(ls /tmp/dist/dynamo_ray-0.12.0.dev0-*.whl)[lua]"
             image: &image registry.example/dynamo-ray:0.11.0
             # KubeRay copies this to the init containers that it adds.
             securityContext: &unprivileged {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}

@@ -5,8 +5,6 @@
     fleet/                    creating, finding and stopping the actors of a cluster
     keeper/                   restarting the actors that die
 
-Ray tasks of other releases call members.py and the other flat files by name, so those stay here.
-
 Importing Ray is slow, and Ray ignores later changes to its environment variables. So other packages
 access submodules as attributes, such as `actors.fleet`, which are imported only on first use.
 """

@@ -15,8 +15,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from dynamo_ray._compat import ray_internals
 from dynamo_ray.errors import BadRequestError
+from dynamo_ray.ray_adapter import ray_internals
 
 MAX_PROCESSES = 20
 MAX_BYTES = 256 * 1024  # of each file

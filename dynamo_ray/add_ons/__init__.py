@@ -3,11 +3,8 @@
 redis/        the Redis port
 crdt/         shared sets, dicts and flags
 first_seen/   deduplication
-langgraph/    a checkpointer and a store for LangGraph
 rows/         tables as keys and values
 keys.py       recognises the keys that these features store
+
+The add-on for LangGraph is dynamo_ray/langgraph/, because programs import it by that name.
 """
-
-from dynamo_ray._compat import moved
-
-moved.keep_names(__name__, "keys")

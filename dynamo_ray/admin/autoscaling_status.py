@@ -9,8 +9,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from dynamo_ray._compat.moved import keep_pickled_path
-
 STALE_S = 120.0  # twice the time after which another coordinator takes over
 STALE = "Ray's machines are not being checked, so no node is added or replaced; check Ray's head"
 
@@ -45,6 +43,3 @@ def autoscaling_status(coordinators: Sequence[Mapping[str, Any]]) -> FollowingSt
         [problem] if problem else list(latest["waiting"]),
         latest.get("max_machines", 0),
     )
-
-
-keep_pickled_path("dynamo_ray.admin.following_status")

@@ -10,7 +10,6 @@ import contextlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, Unpack, overload
 
-from dynamo_ray._compat.old_names import with_old_names
 from dynamo_ray.client.add_ons import AsyncClientAddOns
 from dynamo_ray.client.arguments import (
     K,
@@ -61,7 +60,6 @@ T = TypeVar("T")
 Restore = tuple[Callable[..., Any], Sequence[Any]]  # the call that unpickling makes
 
 
-@with_old_names("ask", "begin_update", "more_keys", "more_rows", "share", "write_back")
 class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
     """An asyncio client of one cluster. Create it with `async_client` or `connect_async`.
 

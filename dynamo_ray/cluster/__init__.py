@@ -1,8 +1,4 @@
-"""Cluster management: start, attach, stop, data directories, node changes and Ray datasets.
-
-Ray tasks and pickles name some modules by their paths on machines with an earlier release. So
-these stay outside the folders: the datasets, deleting, directory, node_changes and rotating.
-"""
+"""Cluster management: start, attach, stop, data directories, node changes and Ray datasets."""
 
 from typing import TYPE_CHECKING
 

@@ -42,8 +42,6 @@ from dynamo_ray.codecs import CodecName
 from dynamo_ray.codecs import codec as codec_named
 from dynamo_ray.errors import BadRequestError, DynamoError, WrongTypeError
 
-# A driver of an earlier release pickles these names, `tables` and `write_tables` into its tasks.
-Reading, Writing = ReadSpec, WriteSpec
 KEY_AND_VALUE = ("key", "value")
 BYTES = frozenset(("binary", "large_binary", "binary_view", "fixed_size_binary"))
 

@@ -470,9 +470,6 @@ def set_nodes_aside(nodes: Sequence[Path]) -> Path | None:
     return None
 
 
-remove = set_nodes_aside  # the name by which earlier releases call it
-
-
 def _exists(path: Path) -> bool:
     try:
         return path.exists()

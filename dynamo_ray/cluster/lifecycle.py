@@ -27,7 +27,6 @@ from functools import cache, partial
 from typing import Any, Literal, Unpack
 
 from dynamo_ray import actors
-from dynamo_ray._compat.ray_options import AttachOptions, StartOptions
 from dynamo_ray.actors.ray_cluster import address_lookup, failed_starts, ray_selection
 from dynamo_ray.actors.ray_cluster.process_state import is_connected
 from dynamo_ray.actors.ray_cluster.signal_shield import uninterrupted
@@ -60,6 +59,7 @@ from dynamo_ray.core.settings import Limits, Times, check_names
 from dynamo_ray.errors import ClusterExistsError, ClusterNotFoundError, WrongTypeError, steps
 from dynamo_ray.profiles import files, locks, lookup, stop_marks
 from dynamo_ray.profiles.other_machines import check_not_elsewhere, is_out_of_reach, other_machine
+from dynamo_ray.ray_adapter.ray_options import AttachOptions, StartOptions
 
 _log = logging.getLogger("dynamo_ray.start")
 

@@ -2,4 +2,4 @@
 
 from __future__ import annotations
 
-VERSION = "0.11.0"
+VERSION = "0.12.0.dev0"

@@ -1,20 +1,23 @@
-"""A checkpointer and a store for LangGraph, on exact keys. See docs/using/langgraph.md.
+"""A checkpointer and a store for LangGraph, on exact keys. See docs/using/langgraph.md."""
 
-Pickles name modules below this one. So it is a package, or a thread could not import them while
-another is still importing it.
-"""
+try:
+    import langgraph.checkpoint.base  # noqa: F401
+except ModuleNotFoundError as error:
+    raise ModuleNotFoundError(
+        "dynamo_ray.langgraph needs the package langgraph-checkpoint; run: pip install langgraph",
+        name=error.name,
+    ) from error
 
-from dynamo_ray._compat import moved
-from dynamo_ray.add_ons.langgraph.errors import (
+from dynamo_ray.langgraph.errors import (
     ThreadBusyError,
     ThreadConflictError,
     ThreadMovedOnError,
     TurnLostError,
     UnreadableDataError,
 )
-from dynamo_ray.add_ons.langgraph.saver import DynamoRaySaver
-from dynamo_ray.add_ons.langgraph.store import DynamoRayStore
-from dynamo_ray.add_ons.langgraph.turn import Turn
+from dynamo_ray.langgraph.saver import DynamoRaySaver
+from dynamo_ray.langgraph.store import DynamoRayStore
+from dynamo_ray.langgraph.turn import Turn
 
 __all__ = [
     "DynamoRaySaver",
@@ -26,5 +29,3 @@ __all__ = [
     "TurnLostError",
     "UnreadableDataError",
 ]
-
-moved.keep_submodules(__name__)

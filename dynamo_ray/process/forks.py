@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
-from dynamo_ray._compat import ray_internals
+from dynamo_ray.ray_adapter import ray_internals
 
 T = TypeVar("T")
 FORKED_WITHOUT_EXEC = 0x40  # Linux's PF_FORKNOEXEC

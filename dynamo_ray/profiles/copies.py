@@ -17,9 +17,9 @@ from dataclasses import asdict, dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any
 
-from dynamo_ray._compat import ray_internals
 from dynamo_ray.core.secret_shares import masked, secret_id, share_of
 from dynamo_ray.profiles.files import CONFIG_FILE, sync_folder, write_private
+from dynamo_ray.ray_adapter import ray_internals
 
 # With this name, older releases regard a directory that has nothing else as empty.
 COPY_FILE = f".{CONFIG_FILE}.copy"

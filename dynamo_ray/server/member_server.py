@@ -135,11 +135,6 @@ class MemberServer:
         return self._own_record.record
 
     @property
-    def fact(self) -> MemberRecord | None:
-        """This member's membership record. An alias of `record`, kept for compatibility."""
-        return self.record
-
-    @property
     def view(self) -> View:
         return self.placement.view
 

@@ -10,9 +10,9 @@ import re
 from contextlib import suppress
 from pathlib import Path
 
-from dynamo_ray._compat.ray_internals import TOKENS, has, session_dir, uses_token
 from dynamo_ray.core.membership.sites import disk_warnings
 from dynamo_ray.process.mounts import device_of, mount_of
+from dynamo_ray.ray_adapter.ray_internals import TOKENS, has, session_dir, uses_token
 from dynamo_ray.server.ray_settings import missing
 
 RAYLET = "RAY_RAYLET_PID"

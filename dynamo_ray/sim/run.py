@@ -60,8 +60,6 @@ FAULTS_S_MAX = 120.0
 SETTLE_S_MAX = 30.0
 UPGRADE_S_MAX = 120.0
 MIXED = "mixed"  # the workload with ordinary keys, exact keys, prefix queries and Redis clients
-# The names that some fields of `Plan` had in earlier releases.
-OLD_FIELDS = dict(weather="link_quality", leases="inline_serving", fold_period="compaction_period")
 
 
 @dataclass(frozen=True, slots=True)
@@ -242,10 +240,6 @@ class Run(ExitStack):
         self._read("last reader", is_final=True)
         self.applications.final_check()
 
-    def calm(self) -> None:
-        """Run the recovery phase. An alias of `heal`, kept for compatibility."""
-        self.heal()
-
     def _end_faults(self, pause_s: float) -> bool:
         """Undo all faults, wait at least `pause_s`, and return whether the cluster became idle."""
         run, cluster = self.world.run, self.cluster
@@ -388,8 +382,6 @@ def run_seed(
     The seed determines `plan` (the parameters) and `schedule` (the faults) unless given. `changes`
     overrides the plan's fields. With `ladder`, a failed run is repeated to draw a sequence diagram.
     """
-    schedule = changes.pop("tape", schedule)  # its name in earlier releases
-    changes = {OLD_FIELDS.get(name, name): value for name, value in changes.items()}
     if "faults" in changes:
         changes["faults"] = frozenset(changes["faults"])
         # These fields cause faults too, which the caller has not named.

@@ -8,8 +8,8 @@ from itertools import count
 import ray
 from dynamo_ray_cli.entry import run
 
-from dynamo_ray._compat import ray_internals
 from dynamo_ray.actors.ray_cluster import scheduling
+from dynamo_ray.ray_adapter import ray_internals
 
 CUT = 137
 CHANGING_CALLS = "stop", "leave", "learn", "weigh"

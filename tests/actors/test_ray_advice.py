@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import dynamo_ray
-from dynamo_ray._compat.ray_internals import TOKENS, has
+from dynamo_ray.ray_adapter.ray_internals import TOKENS, has
 from dynamo_ray.server.ray_worker import NO_TOKENS
 
 pytestmark = pytest.mark.ray

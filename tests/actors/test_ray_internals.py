@@ -15,15 +15,15 @@ import pytest
 import ray
 
 from dynamo_ray import BadRequestError
-from dynamo_ray._compat import ray_internals
 from dynamo_ray.actors.ray_cluster import placement, scheduling
 from dynamo_ray.core.membership.machines import Machine
+from dynamo_ray.ray_adapter import ray_internals
 
 ROOT = Path(__file__).resolve().parents[2]
 USES = {
     name: one
     for name, one in inspect.getmembers(ray_internals, inspect.isfunction)
-    if one.__module__ in (ray_internals.__name__, ray_internals.PICKLED_AS)
+    if one.__module__ == ray_internals.__name__
     and name[0] != "_"
     and name not in ("has", "packages_of")
 }

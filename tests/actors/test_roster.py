@@ -10,8 +10,6 @@ import pytest
 
 from cli.cluster import stop
 from dynamo_ray import ClusterNotFoundError
-from dynamo_ray._compat import ray_internals
-from dynamo_ray._compat.ray_internals import ActorRecord
 from dynamo_ray.actors import fleet
 from dynamo_ray.actors.keeper import memory_kills, roster
 from dynamo_ray.actors.ray_cluster import scheduling
@@ -22,6 +20,8 @@ from dynamo_ray.core.keeper.restarts import pause_s
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.profiles import restarts
 from dynamo_ray.profiles.files import Profile
+from dynamo_ray.ray_adapter import ray_internals
+from dynamo_ray.ray_adapter.ray_internals import ActorRecord
 from tests.actors.autoscaling.test_driver import Store
 
 INFO = fleet.ClusterInfo(StartArguments({}, 1, (), ()).config("carts"), View(), [], environment={})

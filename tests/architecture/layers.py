@@ -35,16 +35,13 @@ BASE = PURE | {"errors", "errors.steps", "process.leftovers", "uris"}
 GREEN, WORKER_THREAD, MEMORY = "process.green", "process.worker_thread", "process.memory"
 RUNTIME, LAZY_IMPORTS = "process.runtime", "process.lazy_imports"
 LEASES, MOUNTS = "process.leases", "process.mounts"
-RAY_INTERNALS, RAY_OPTIONS = "_compat.ray_internals", "_compat.ray_options"
+RAY_INTERNALS, RAY_OPTIONS = "ray_adapter.ray_internals", "ray_adapter.ray_options"
 SYSTEM = {GREEN, WORKER_THREAD, MEMORY, "process.forks", "process.subprocesses"}
 PROFILES = {"profiles", "profiles.restarts"}
 # Each module of these packages is a layer, as is each package in core/.
-DIVIDED = {"process", "_compat"}
-LAYERS |= {
-    name: set() for name in (*DIVIDED, GREEN, MEMORY, LAZY_IMPORTS, RAY_OPTIONS, "_compat.moved")
-}
-LAYERS["_compat.setup_worker"] = set()  # a script
-LAYERS["_compat.old_names"] = set()
+DIVIDED = {"process", "ray_adapter"}
+LAYERS |= {name: set() for name in (*DIVIDED, GREEN, MEMORY, LAZY_IMPORTS, RAY_OPTIONS)}
+LAYERS["ray_adapter.setup_worker"] = set()  # a script
 LAYERS |= {
     RUNTIME: SYSTEM,
     WORKER_THREAD: {GREEN},
@@ -75,7 +72,7 @@ LAYERS |= {
     | SYSTEM
     | BASE,
     "client": {"native", "wire", "codecs", "codecs.add_ons", "resolvers"}
-    | {LAZY_IMPORTS, RUNTIME, RAY_INTERNALS, "_compat.old_names"}
+    | {LAZY_IMPORTS, RUNTIME, RAY_INTERNALS}
     | SYSTEM
     | BASE,
     "sim.virtual": {"server", "client", "wire", "storage", "native", RUNTIME} | BASE,

@@ -8,7 +8,6 @@ from functools import cache, cached_property
 from pathlib import Path
 
 from tests.architecture.layers import DIVIDED, PURE, layer_of
-from tests.support.forwarders import forwarders
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -78,9 +77,7 @@ def dotted(node: ast.AST) -> str:
 
 @cache
 def all_modules() -> list[Module]:
-    """Return all Python files of the checkout, except the forwarders."""
+    """Return all Python files of the checkout."""
     folders = ("dynamo_ray", "cli", "tests", "benchmarks", "examples")
-    files = sorted(
-        {file for one in folders for file in (ROOT / one).rglob("*.py")} - {*forwarders()}
-    )
+    files = sorted(file for one in folders for file in (ROOT / one).rglob("*.py"))
     return [Module(str(file.relative_to(ROOT)), file.read_text("utf-8")) for file in files]

@@ -16,7 +16,6 @@ from pathlib import Path
 
 import pytest
 
-from dynamo_ray._compat.moved import MOVED
 from tests.architecture.layers import (
     EXTERNAL,
     LAYERS,
@@ -95,10 +94,6 @@ def layers(module: Module) -> Complaints:
         yield 1, f"{module.layer} is new: give it a row in LAYERS, on purpose"
         return
     allowed = {None, module.layer, *LAYERS[module.layer], *REGISTRATIONS.get(module.path, ())}
-    if module.path.endswith("__init__.py"):
-        allowed.add("_compat.moved")
-    if re.search("/(add_ons|ray_data|admin)/(?!.*/logic/)", module.path):  # keep_pickled_path
-        allowed.add("_compat.moved")
     for line, name in module.imports:
         if layer_of(name) not in allowed:
             yield line, f"{module.layer} may not import {layer_of(name)} ({name})"
@@ -110,13 +105,6 @@ def add_ons_are_known_only_where_registered(module: Module) -> Complaints:
     for line, name in module.imports:
         if add_on_of(layer_of(name)) not in (None, add_on_of(module.layer)):
             yield line, f"{name} belongs to an add-on: reach it through an add_ons.py"
-
-
-def no_old_module_path_is_imported(module: Module) -> Complaints:
-    for line, name in module.imports if module.is_product else ():
-        parts = re.sub(r"^cli\b", "dynamo_ray_cli", name).split(".")
-        for old in MOVED.keys() & {".".join(parts[: end + 1]) for end in range(len(parts))}:
-            yield line, f"{old} is now {MOVED[old]}"
 
 
 def events_are_typed(module: Module) -> Complaints:
@@ -257,7 +245,6 @@ def clients_work_at_exit(module: Module) -> Complaints:
 RULES: list[Rule] = [
     layers,
     add_ons_are_known_only_where_registered,
-    no_old_module_path_is_imported,
     events_are_typed,
     third_parties,
     private_ray_is_in_one_module,
@@ -313,12 +300,10 @@ BREAKS = [
         LOGIC,
         "from dynamo_ray.add_ons.crdt.logic import header",
     ),
-    (no_old_module_path_is_imported, SIM, "from dynamo_ray import runtime"),
-    (no_old_module_path_is_imported, CLI, "from .reach import connected"),
     (events_are_typed, CORE, "def on_reply(self, message: Any): ..."),
     (events_are_typed, LOGIC, "def on_reply(self, *, rows: list[typing.Any]): ..."),
     (logic_is_pure, LOGIC, "import asyncio"),
-    (logic_is_pure, "dynamo_ray/add_ons/langgraph/logic/new.py", "from .. import connection"),
+    (logic_is_pure, "dynamo_ray/langgraph/logic/new.py", "from .. import connection"),
     (repeatable, "dynamo_ray/add_ons/crdt/sim/clients.py", "import time"),
     (layers, "dynamo_ray/client/add_ons.py", "from dynamo_ray.add_ons.first_seen import server"),
     (layers, "dynamo_ray/sim/virtual/world.py", "from .. import cluster"),
@@ -374,7 +359,6 @@ BREAKS = [
 
 KEEPS = [
     (add_ons_are_known_only_where_registered, LOGIC, "from . import jobs"),
-    (no_old_module_path_is_imported, SIM, "from dynamo_ray.process import runtime"),
     (events_are_typed, CORE, "def on_reply(self, message: Reply): ..."),
     (private_ray_is_in_one_module, CLI, "ray.__version__, dynamo_ray.core, ray.util.f()"),
     (layers, CORE, "from . import claim\nfrom dynamo_ray.core.membership.claim import Path"),

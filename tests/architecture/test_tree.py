@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from tests.architecture.modules import ROOT, all_modules
-from tests.support.forwarders import forwarders
 
 INVARIANTS = ROOT / "docs" / "internals" / "invariants.md"
 TOP_LEVEL = set(
@@ -23,7 +22,7 @@ WITHOUT_SOURCE = {"architecture", "benchmarks", "scenarios", "stored", "support"
 def files_in(*folders: str) -> list[Path]:
     found = (path for folder in folders for path in (ROOT / folder).rglob("*") if path.is_file())
     own = (path for path in found if path.suffix not in {".pyc", ".so"})
-    return [path.relative_to(ROOT) for path in own if path not in forwarders()]
+    return [path.relative_to(ROOT) for path in own]
 
 
 def folders_without_source(tests: list[Path], source: list[Path]) -> set[str]:
@@ -82,7 +81,7 @@ def test_c_code_uses_no_private_names_of_cpython() -> None:
     ]
 
 
-def test_package_has_few_entries_besides_forwarders() -> None:
+def test_package_has_few_entries() -> None:
     """A new feature goes into add_ons/, so that the store's parts stay easy to find."""
     assert len({file.parts[1] for file in files_in("dynamo_ray")}) <= 23
 

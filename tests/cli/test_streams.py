@@ -14,7 +14,7 @@ from cli import render, streams
 NOTICE = """
 import sys, threading, ray
 from dynamo_ray.actors.ray_cluster.attaching import attach_ray
-from dynamo_ray._compat import ray_internals, ray_options
+from dynamo_ray.ray_adapter import ray_internals, ray_options
 
 ray_options.keep_quiet()
 attach_ray(sys.argv[1])

@@ -708,12 +708,12 @@ async def update_is_refused_if_resolver_returns_no_bytes(make: Maker) -> None:
 @clause
 async def status_and_where_requests_are_answered(make: Maker) -> None:
     client, key = await make(), fresh()
-    (status,) = await client.ask(STATUS, ())
+    (status,) = await client._ask(STATUS, ())
     assert status["role"] in ("coordinator", "") and status["suspected"] == {}
-    (place,) = await client.ask(WHERE, (key.encode(),))
+    (place,) = await client._ask(WHERE, (key.encode(),))
     assert len(place["owners"]) == 3 and not set(place["owners"]) & set(place["stand_ins"])
     with pytest.raises(dynamo_ray.DynamoError):
-        await client.ask(WHERE, ())
+        await client._ask(WHERE, ())
 
 
 @clause

@@ -51,7 +51,7 @@ CALLS: dict[str, Callable[[Any], Any]] = {
     "staleness": lambda client: client.staleness(0.05),
     "usage": lambda client: client.usage(timeout_s=TIMEOUT_S),
     "activity": lambda client: client.activity(0.05),
-    "ask": lambda client: client.ask(STATUS, ()),
+    "_ask": lambda client: client._ask(STATUS, ()),
     "shared_set": lambda client: client.shared_set(fresh()).add("item"),
     "shared_dict": lambda client: client.shared_dict(fresh()).update(field=1),
     "shared_flag": lambda client: client.shared_flag(fresh()).clear(),
@@ -97,7 +97,7 @@ def hold(lock: Any) -> Any:
 def test_every_client_method_has_a_deadline_test() -> None:
     names = {name for name in dir(dynamo_ray.Client) if not name.startswith("_")} - NO_CALLS
     exact = {f"exact.{name}" for name in dir(ExactKeys) if not name.startswith("_")}
-    assert names | exact == CALLS.keys()
+    assert names | exact | {"_ask"} == CALLS.keys()
 
 
 def patiently(connect: Callable[[], T]) -> T:
@@ -306,7 +306,7 @@ def test_async_client_is_refused_in_other_event_loops(site: Site) -> None:
     for end in in_threads(works) + in_a_fork(works):
         assert isinstance(end.error, dynamo_ray.BadRequestError) and end.took_s < LATE_S
         assert "belongs to another event loop" in str(end.error)
-    (end,) = site.threaded.run(together(["ask"], client))
+    (end,) = site.threaded.run(together(["_ask"], client))
     assert not isinstance(end.error, dynamo_ray.ClosedError)
 
 

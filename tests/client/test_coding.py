@@ -251,7 +251,7 @@ def test_reprs_of_results_and_scans_show_decoded_and_shortened_values(blocking):
 
 
 def test_locks_and_langgraph_ignore_the_codec(blocking):
-    from dynamo_ray.add_ons.langgraph.store import DynamoRayStore
+    from dynamo_ray.langgraph.store import DynamoRayStore
 
     with blocking.exact.lock(key := fresh()), pytest.raises(dynamo_ray.LockBusyError):
         blocking.exact.lock(key, wait_s=0).__enter__()

@@ -146,12 +146,12 @@ def test_read_and_write_steps_of_an_update_each_accept_a_timeout(tmp_path: Path)
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
             client = await cluster.connect()
-            lock, found = await client.begin_update("k", bytes, None, timeout_s=5.0)
+            lock, found = await client._begin_update("k", bytes, None, timeout_s=5.0)
             with lock:
-                await client.write_back("k", b"ordinary", found)
-            lock, exact = await client.exact.begin_update("k", bytes, None, timeout_s=None)
+                await client._write_back("k", b"ordinary", found)
+            lock, exact = await client.exact._begin_update("k", bytes, None, timeout_s=None)
             with lock:
-                await client.exact.write_back("k", b"exact", exact, 1, None, timeout_s=5.0)
+                await client.exact._write_back("k", b"exact", exact, 1, None, timeout_s=5.0)
             assert (await client.get("k")).value == b"ordinary"
             assert (await client.exact.get("k")).value == b"exact"
 

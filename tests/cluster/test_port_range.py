@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 import dynamo_ray
-from dynamo_ray._compat import ray_internals
 from dynamo_ray.actors.ports import bind_error
 from dynamo_ray.cluster import directory
 from dynamo_ray.cluster.starting import preparing
 from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.core.settings import SettingsError
+from dynamo_ray.ray_adapter import ray_internals
 
 
 def arguments(**options):

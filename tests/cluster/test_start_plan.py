@@ -11,12 +11,12 @@ import pytest
 
 import dynamo_ray
 from cli.cluster.start_options import SiteOptions, StartOptions
-from dynamo_ray._compat import ray_options
 from dynamo_ray.actors import fleet
 from dynamo_ray.cluster import lifecycle
 from dynamo_ray.cluster.changing import autoscaling
 from dynamo_ray.cluster.starting.start_rules import RULES
 from dynamo_ray.profiles.files import load_profile
+from dynamo_ray.ray_adapter import ray_options
 from tests.cli.conftest import ROOT, dr  # noqa: F401 (a fixture)
 
 NAME = "planned"

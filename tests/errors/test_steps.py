@@ -10,10 +10,10 @@ from dynamo_ray import Cluster, errors
 from dynamo_ray.actors import fleet
 from dynamo_ray.actors.upgrading import rolling_restart
 from dynamo_ray.add_ons.first_seen.stored_sets import StoredSet
-from dynamo_ray.add_ons.langgraph.threads import rewriting
 from dynamo_ray.cluster import node_changes
 from dynamo_ray.cluster.changing import upgrading
 from dynamo_ray.errors import steps
+from dynamo_ray.langgraph.threads import rewriting
 from tests.support.named_clusters import CONFIG
 
 

@@ -28,7 +28,6 @@ from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run, run_seed
 from dynamo_ray.sim.runs import WORKLOADS
 from dynamo_ray.sim.soak import soak
-from dynamo_ray.sim.virtual.network import LinkQuality
 from dynamo_ray.sim.workloads.clients import Worker
 
 pytestmark = pytest.mark.extended
@@ -111,24 +110,11 @@ def test_gracefully_stopped_members_recover_complete_logs() -> None:
         assert result.ok, result.report()
 
 
-def test_run_seed_still_works_under_its_old_module_path() -> None:
-    from dynamo_ray.virtual.run import run_seed as by_old_name
-
-    result = by_old_name(15, faults=["stop", "power"])
+def test_run_seed_injects_only_the_given_kinds_of_faults() -> None:
+    result = run_seed(15, faults=["stop", "power"])
     assert result.ok and result.wrong == []
     kinds = set(re.findall(r"kind='(\w+)'", " ".join(result.faults)))
     assert kinds and kinds <= {"stop", "power"}
-
-
-def test_simulator_accepts_the_argument_and_method_names_of_earlier_releases() -> None:
-    plan, links = Plan(operations=1, faults=frozenset({"crash"})), LinkQuality(delay_us=7)
-    result = run_seed(1, plan, tape=[], weather=links, leases=True, fold_period=3)
-    renamed = replace(plan, link_quality=links, inline_serving=True, compaction_period=3)
-    with Run(1, renamed, []) as run:
-        run.begin()
-        run.work()
-        run.calm()
-        assert run.result() == result
 
 
 def test_exception_in_a_simulated_client_fails_the_run(monkeypatch) -> None:

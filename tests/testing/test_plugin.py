@@ -22,7 +22,7 @@ import sys
 
 def test_store_is_neither_loaded_nor_recompiled():
     ours = [name for name in sys.modules if name.startswith("dynamo_ray")]
-    needed = "_compat.moved", "core.release", "process.lazy_imports", "testing.plugin"
+    needed = "core.release", "process.lazy_imports", "testing.plugin"
     assert "dynamo_ray.testing.plugin" in ours
     assert all(any(f"dynamo_ray.{one}".startswith(name) for one in needed) for name in ours)
     import dynamo_ray.uris

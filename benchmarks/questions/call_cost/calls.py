@@ -10,11 +10,7 @@ from typing import Any, NamedTuple
 
 from benchmarks.harness.workloads import KEYS, KEYS_PER_CALL, VALUE, VALUE_BYTES, key_of
 from dynamo_ray import last_write_wins
-
-try:
-    from dynamo_ray.crdt.logic.policy import COMPACTION_PERIOD
-except ImportError:  # an earlier checkout is being measured
-    from dynamo_ray.core.crdt.policy import FOLD_PERIOD as COMPACTION_PERIOD
+from dynamo_ray.add_ons.crdt.logic.policy import COMPACTION_PERIOD
 
 LIFETIME_S = 3600
 ZIPF_WEIGHTS = list(itertools.accumulate(rank**-0.99 for rank in range(1, KEYS + 1)))

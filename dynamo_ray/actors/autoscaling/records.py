@@ -10,9 +10,9 @@ from dataclasses import astuple
 
 import msgpack
 
-from dynamo_ray._compat import ray_internals
 from dynamo_ray.core.autoscaling.journal import Journal, journal_from
 from dynamo_ray.core.autoscaling.setting import AutoscalingSetting
+from dynamo_ray.ray_adapter import ray_internals
 
 NAMESPACE = b"dynamo_ray/following"
 

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 import ray
 
-from dynamo_ray._compat import ray_internals
+from dynamo_ray.ray_adapter import ray_internals
 
 Name = TypeVar("Name")
 

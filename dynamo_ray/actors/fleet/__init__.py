@@ -8,7 +8,6 @@ Ray never retries an actor call, but a call that was reported as failed may stil
 wait for an actor's reply in this package has a timeout.
 """
 
-from dynamo_ray._compat.moved import keep_names
 from dynamo_ray.actors.fleet import (
     announcing,
     cluster_info,
@@ -39,5 +38,3 @@ __all__ = [
     "stopping",
     "timeouts",
 ]
-
-keep_names(__name__, *(name for name in __all__ if name.islower()))

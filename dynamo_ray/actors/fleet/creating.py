@@ -14,7 +14,6 @@ from typing import Any
 
 import ray
 
-from dynamo_ray._compat import ray_internals
 from dynamo_ray.actors.fleet import cluster_info, registry
 from dynamo_ray.actors.fleet.cluster_info import ClusterInfo
 from dynamo_ray.actors.fleet.registry import COORDINATOR, NODE
@@ -27,6 +26,7 @@ from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.errors import ClusterExistsError
+from dynamo_ray.ray_adapter import ray_internals
 
 TRY_VARIABLE = "DYNAMO_RAY_TRY"
 CLASSES = {

@@ -17,9 +17,9 @@ from typing import Any, TypeVar, cast
 
 import msgpack
 
-from dynamo_ray._compat.ray_internals import keep_output_from_drivers
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.ray_adapter.ray_internals import keep_output_from_drivers
 from dynamo_ray.server.fail_stop import enable_fail_stop, stop_if_invariant_failed
 from dynamo_ray.wire import open_files
 from dynamo_ray.wire.calls import FIRST_RAY_CALL, FIRST_RAY_CALL_0_8

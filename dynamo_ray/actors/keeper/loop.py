@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any
 
 import ray
 
-from dynamo_ray._compat import ray_internals
 from dynamo_ray.actors import fleet, pool
 from dynamo_ray.actors.autoscaling import records
 from dynamo_ray.actors.autoscaling.driver import NodeChanger
@@ -33,6 +32,7 @@ from dynamo_ray.core.keeper.keeper import Action, Keeper, RequestMachines
 from dynamo_ray.core.keeper.observation import KEEPER_ACTOR, Actor, Death, Observation, Survey
 from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.core.membership.slots import placed
+from dynamo_ray.ray_adapter import ray_internals
 
 if TYPE_CHECKING:
     from dynamo_ray.server.member_server import MemberServer

@@ -11,9 +11,9 @@ from typing import Any
 
 import ray
 
-from dynamo_ray._compat import ray_internals
 from dynamo_ray.actors.ray_cluster import placement, scheduling
 from dynamo_ray.core.membership.machines import RAY_MARKET
+from dynamo_ray.ray_adapter import ray_internals
 
 NO_SPOT = {RAY_MARKET: "!in(spot,preemptible)"}
 

@@ -23,11 +23,11 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from dynamo_ray._compat import ray_internals
 from dynamo_ray.actors.ray_cluster import scheduling
 from dynamo_ray.core.keeper.observation import Death
 from dynamo_ray.core.keeper.restarts import failures_after
 from dynamo_ray.errors import UnavailableError
+from dynamo_ray.ray_adapter import ray_internals
 
 NAMESPACE = b"dynamo_ray/roster"
 LIFE = "life"  # the key under which an actor finds its Life in its first argument

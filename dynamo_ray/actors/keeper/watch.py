@@ -13,11 +13,11 @@ from typing import Any
 
 import ray
 
-from dynamo_ray._compat import ray_internals
 from dynamo_ray.actors.calls import briefing
 from dynamo_ray.actors.ray_cluster import placement
 from dynamo_ray.actors.ray_cluster.scheduling import named_actor
 from dynamo_ray.core.keeper.observation import Actor
+from dynamo_ray.ray_adapter import ray_internals
 
 HOLD_S = 15.0  # how long an actor holds a call; one whose caller has died takes a thread till then
 # Calls end in groups: all at once they delay clients, and one by one a large cluster's would keep

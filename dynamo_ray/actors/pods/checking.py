@@ -13,7 +13,6 @@ from dataclasses import replace
 
 import ray
 
-from dynamo_ray._compat import ray_internals, ray_options
 from dynamo_ray.actors import fleet
 from dynamo_ray.actors.ray_cluster import attaching, local_ray
 from dynamo_ray.core.autoscaling.readiness import readiness
@@ -23,6 +22,7 @@ from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.errors import ClusterNotFoundError, DynamoError
 from dynamo_ray.profiles.files import load_all
 from dynamo_ray.profiles.pod import OTHER_VARIABLES, Pod, pod_of
+from dynamo_ray.ray_adapter import ray_internals, ray_options
 
 POLL_S, MAX_POLL_S = 0.5, 2.0
 CONFIRMATIONS = 2  # the statuses of one round are not of one moment

@@ -12,7 +12,6 @@ from typing import Any
 
 import ray
 
-from dynamo_ray._compat import ray_internals
 from dynamo_ray.actors.hosting.server_thread import HostedServer
 from dynamo_ray.actors.pods import profile, risks
 from dynamo_ray.actors.ray_cluster.placement import TASK_S
@@ -22,6 +21,7 @@ from dynamo_ray.core.membership.sites import SPILLING
 from dynamo_ray.process.polling import follow_changes
 from dynamo_ray.profiles.files import NODES, home
 from dynamo_ray.profiles.pod import BEAT_S, Pod, pod_of
+from dynamo_ray.ray_adapter import ray_internals
 from dynamo_ray.server.ray_worker import RAYLET, takes_spills
 from dynamo_ray.storage.disk import LOCK, disk_at
 from dynamo_ray.storage.errors import StorageError

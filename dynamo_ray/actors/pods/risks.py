@@ -10,7 +10,6 @@ from pathlib import Path
 
 import ray
 
-from dynamo_ray._compat import ray_internals
 from dynamo_ray.actors.ray_cluster import placement, scheduling
 from dynamo_ray.actors.ray_cluster.placement import TASK_S
 from dynamo_ray.core.membership.machines import RAY_MARKET, is_spot
@@ -19,6 +18,7 @@ from dynamo_ray.core.membership.sites import UNKNOWN_ZONE
 from dynamo_ray.errors import UnavailableError
 from dynamo_ray.process.mounts import MOUNTS, mount_of
 from dynamo_ray.profiles.pod import pods_here
+from dynamo_ray.ray_adapter import ray_internals
 from dynamo_ray.server.ray_worker import RAYLET, warnings_for_disk
 
 EPHEMERAL = (

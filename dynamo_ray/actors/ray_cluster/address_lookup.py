@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgpack
 
-from dynamo_ray._compat import ray_options
 from dynamo_ray.actors.ray_cluster.ray_selection import attach_to_ray_of, is_chosen
 from dynamo_ray.core.cluster_state import InRay
 from dynamo_ray.errors import AuthenticationError, ClusterNotFoundError, DynamoError
 from dynamo_ray.process import subprocesses
 from dynamo_ray.profiles.files import Profile, existing_ray, load_profile, update_profile
 from dynamo_ray.profiles.lookup import SilentClusterError, similar
+from dynamo_ray.ray_adapter import ray_options
 
 if TYPE_CHECKING:
     from dynamo_ray.actors.fleet import ClusterInfo

@@ -15,8 +15,6 @@ from typing import Any
 
 import ray
 
-from dynamo_ray._compat import ray_internals
-from dynamo_ray._compat.ray_options import IMPLICIT, QUIET, with_defaults
 from dynamo_ray.actors.ray_cluster.local_ray import (
     MAPPED_LOOPBACK,
     TOKEN,
@@ -29,6 +27,8 @@ from dynamo_ray.actors.ray_cluster.process_state import check_process, wanted_ad
 from dynamo_ray.errors import AuthenticationError, BadRequestError, ClusterNotFoundError
 from dynamo_ray.profiles.files import LOCAL_ADDRESS
 from dynamo_ray.profiles.ray_addresses import is_same_ray
+from dynamo_ray.ray_adapter import ray_internals
+from dynamo_ray.ray_adapter.ray_options import IMPLICIT, QUIET, with_defaults
 from dynamo_ray.server.ray_settings import DAY_S
 from dynamo_ray.uris import masked
 

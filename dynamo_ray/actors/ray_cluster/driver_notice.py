@@ -11,7 +11,7 @@ import signal
 
 import ray  # noqa: F401 (ray_internals does not load it)
 
-from dynamo_ray._compat.ray_internals import tell_ancestors_driver
+from dynamo_ray.ray_adapter.ray_internals import tell_ancestors_driver
 
 LIMIT_S = 20
 

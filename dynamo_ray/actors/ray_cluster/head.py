@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import ray
 
-from dynamo_ray._compat import ray_internals
 from dynamo_ray.actors.ports import bind_error
 from dynamo_ray.actors.ray_cluster.scheduling import HEAD
 from dynamo_ray.errors import DataDirectoryError
+from dynamo_ray.ray_adapter import ray_internals
 
 
 def _addresses(only_head: bool = False) -> set[str]:

@@ -25,14 +25,14 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 
-from dynamo_ray._compat import ray_internals
-from dynamo_ray._compat.ray_options import QUIET, with_defaults
 from dynamo_ray.actors.ray_cluster import failed_starts, interpreter, ray_processes
 from dynamo_ray.actors.ray_cluster.log_filter import protect_stdout
 from dynamo_ray.actors.ray_cluster.offline_ray import RAY_COMMAND, offline
 from dynamo_ray.actors.ray_cluster.ray_processes import command_of as command_of
 from dynamo_ray.errors import StepFailedError
 from dynamo_ray.profiles.files import write_private
+from dynamo_ray.ray_adapter import ray_internals
+from dynamo_ray.ray_adapter.ray_options import QUIET, with_defaults
 from dynamo_ray.server.host import cores
 
 OBJECT_STORE_BYTES = 100 * 1024 * 1024

@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterable
 from typing import Any
 
-from dynamo_ray._compat import ray_internals, ray_options
+from dynamo_ray.ray_adapter import ray_internals, ray_options
 
 _DIED = re.compile(r"A worker died or was killed .*?Worker PID: (\d+)", re.DOTALL)
 _MANY = re.compile(r"^WARNING: \d+ PYTHON worker processes have been started on node")

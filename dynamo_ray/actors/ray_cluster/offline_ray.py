@@ -34,7 +34,7 @@ def _ray_internals() -> Any:
     """Load ray_internals.py by path, as `import dynamo_ray` may fail or find another release."""
     import ray  # noqa: F401 (ray_internals does not load it)
 
-    path = Path(__file__).parents[2] / "_compat/ray_internals.py"
+    path = Path(__file__).parents[2] / "ray_adapter/ray_internals.py"
     spec = spec_from_file_location("ray_internals", path)
     assert spec is not None and spec.loader is not None
     spec.loader.exec_module(module := module_from_spec(spec))

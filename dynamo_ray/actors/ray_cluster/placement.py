@@ -27,8 +27,6 @@ from typing import Any
 
 import ray
 
-from dynamo_ray._compat import ray_internals
-from dynamo_ray._compat.ray_internals import FALLBACK_STRATEGY, ActorRecord, has
 from dynamo_ray.actors import disk_names
 from dynamo_ray.actors.calls.replies import replies
 from dynamo_ray.actors.ray_cluster import head, scheduling
@@ -47,6 +45,8 @@ from dynamo_ray.core.membership.machines import (
 )
 from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.errors import DataDirectoryError, DynamoError, StepFailedError
+from dynamo_ray.ray_adapter import ray_internals
+from dynamo_ray.ray_adapter.ray_internals import FALLBACK_STRATEGY, ActorRecord, has
 from dynamo_ray.server.host import cores
 
 LOOPBACK = "127.0.0.1"

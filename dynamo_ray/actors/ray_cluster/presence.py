@@ -17,7 +17,6 @@ from typing import Any
 
 import ray
 
-from dynamo_ray._compat import ray_internals
 from dynamo_ray.actors import fleet
 from dynamo_ray.actors.disk_names import name_prefix
 from dynamo_ray.actors.fleet import NODE, ClusterInfo
@@ -34,6 +33,7 @@ from dynamo_ray.core.membership.machines import ADDRESS, MACHINE, Machine
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.errors import ClusterNotFoundError, StepFailedError
+from dynamo_ray.ray_adapter import ray_internals
 
 REPROBE_S = 15.0
 RayNodes = Mapping[str, Mapping[str, Any]]  # the entries of `ray.nodes()`, by id

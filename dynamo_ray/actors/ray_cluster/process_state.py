@@ -6,11 +6,11 @@ import os
 import sys
 from contextlib import suppress
 
-from dynamo_ray._compat import ray_internals
 from dynamo_ray.actors.ray_cluster import joining
 from dynamo_ray.actors.ray_cluster.local_ray import reachable
 from dynamo_ray.errors import BadRequestError, ClusterNotFoundError
 from dynamo_ray.process import forks, green
+from dynamo_ray.ray_adapter import ray_internals
 
 
 class _Forked:

@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from typing import Any
 
-from dynamo_ray._compat.ray_options import IMPLICIT, StartOptions
 from dynamo_ray.actors.calls import identity
 from dynamo_ray.actors.ray_cluster import joining, local_ray
 from dynamo_ray.actors.ray_cluster.process_state import check_process, is_connected, wanted_address
@@ -17,6 +16,7 @@ from dynamo_ray.errors import BadRequestError, ClusterNotFoundError, WrongTypeEr
 from dynamo_ray.profiles.files import LOCAL_ADDRESS, load_profile
 from dynamo_ray.profiles.lookup import OtherClusterError, is_kept, missing, mount_missing, similar
 from dynamo_ray.profiles.other_machines import is_out_of_reach, other_machine
+from dynamo_ray.ray_adapter.ray_options import IMPLICIT, StartOptions
 
 # The options with which `start` or `attach` last joined Ray, as text, by the id of that driver.
 _applied: dict[str, dict[str, str]] = {}

@@ -11,22 +11,22 @@ Three options have reasons that are not obvious:
 - The scheduling strategy is explicit, or a Tune trial's placement group would capture the members.
 - PRIORITY is in the `runtime_env`, because a worker lowers its own priority at its start, and could
   not raise it again without privileges. Setting it for the whole Ray would give tasks the members'
-  priority. A `runtime_env` doubles a worker's start time, which _compat/setup_worker.py avoids.
+  priority. A `runtime_env` doubles a worker's start time, which ray_adapter/setup_worker.py
+  avoids.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import cache, lru_cache, partial
-from importlib import import_module
 from types import SimpleNamespace
 from typing import Any, TypeVar
 
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from dynamo_ray._compat import ray_internals
 from dynamo_ray.errors import StepFailedError
+from dynamo_ray.ray_adapter import ray_internals
 
 T = TypeVar("T")
 Where = Mapping[str, Any]
@@ -158,7 +158,6 @@ def in_ray(function: Callable[..., T], *args: Any) -> T:
     """Call a function that uses Ray's private state. Through `ray://`, that takes a task."""
     if not ray_internals.is_client():
         return function(*args)
-    import_module(ray_internals.PICKLED_AS)  # cloudpickle names only a module that is imported
     try:
         result: T = ray.get(task(function, {}).remote(*args), timeout=CLIENT_S)
     except ValueError:  # the function's own

@@ -14,8 +14,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from dynamo_ray._compat import ray_internals
 from dynamo_ray.actors.ray_cluster.interpreter import COPY
+from dynamo_ray.ray_adapter import ray_internals
 from dynamo_ray.wire.tls import encryption
 
 RENEW_S = 3600.0

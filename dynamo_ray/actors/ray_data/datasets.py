@@ -9,7 +9,6 @@ from typing import Any
 import pyarrow as pa
 import ray
 
-from dynamo_ray._compat.moved import keep_pickled_path
 from dynamo_ray.actors.ray_cluster.attaching import attach_ray
 from dynamo_ray.actors.ray_cluster.process_state import wanted_address
 from dynamo_ray.actors.ray_cluster.ray_selection import attach_to_ray_of, ensure
@@ -103,6 +102,3 @@ def write_to(dataset: Any, write: Write) -> list[Any]:
     sink = ClusterSink(write)
     dataset.write_datasink(sink)
     return sink.results
-
-
-keep_pickled_path("dynamo_ray.actors.datasets")

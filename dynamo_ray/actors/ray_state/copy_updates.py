@@ -13,8 +13,8 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from dynamo_ray._compat import ray_internals
 from dynamo_ray.profiles.copies import Content, editing, without_secrets
+from dynamo_ray.ray_adapter import ray_internals
 
 NAMESPACE = b"dynamo_ray/cluster_file"
 POLL_S = 10.0

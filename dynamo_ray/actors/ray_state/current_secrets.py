@@ -10,8 +10,8 @@ import logging
 import threading
 from collections.abc import Callable
 
-from dynamo_ray._compat import ray_internals
 from dynamo_ray.process.polling import follow_changes, pauses
+from dynamo_ray.ray_adapter import ray_internals
 from dynamo_ray.wire.keys import SECRET_BYTES
 
 NAMESPACE = b"dynamo_ray/secrets"

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import os
 
-from dynamo_ray._compat import ray_internals
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
+from dynamo_ray.ray_adapter import ray_internals
 
 NAMESPACE = b"dynamo_ray/deployment"
 ID_BYTES = 8

@@ -12,9 +12,9 @@ import threading
 from collections.abc import Callable
 from typing import NamedTuple
 
-from dynamo_ray._compat import ray_internals
 from dynamo_ray.core.membership.cluster_config import ClusterConfig, config_from
 from dynamo_ray.process.polling import follow_changes, pauses
+from dynamo_ray.ray_adapter import ray_internals
 
 NAMESPACE = b"dynamo_ray/live_settings"
 _log = logging.getLogger("dynamo_ray.server")

@@ -6,7 +6,7 @@ automatically, because an operator may have chosen that number.
 
 from __future__ import annotations
 
-from dynamo_ray._compat import ray_internals
+from dynamo_ray.ray_adapter import ray_internals
 
 NAMESPACE = b"dynamo_ray/pool"
 

@@ -10,10 +10,10 @@ import threading
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
-from dynamo_ray._compat import ray_internals
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.setting_changes import RATE_LIMITS, with_values
 from dynamo_ray.process.polling import follow_changes, pauses
+from dynamo_ray.ray_adapter import ray_internals
 
 NAMESPACE = b"dynamo_ray/rate_limits"
 _log = logging.getLogger("dynamo_ray.server")

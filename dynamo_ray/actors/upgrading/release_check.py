@@ -24,8 +24,8 @@ _LEVELS = "dynamo_ray.core.membership.levels"
 # Import everything that a member loads, to notice a half-finished installation.
 _IMPORT_CODE = (
     " import dynamo_ray, dynamo_ray.actors.members;"
-    " from dynamo_ray.server.node import open_node;"  # a module once, now a lazy package
-    " from dynamo_ray.server.coordinator import open_coordinator;"
+    " from dynamo_ray.server.node.server import open_node;"  # a module once, now a lazy package
+    " from dynamo_ray.server.coordinator.server import open_coordinator;"
     f" print(dynamo_ray.__version__, int(getattr(sys.modules.get({_LEVELS!r}), 'LATEST', 0)))"
 )
 _PREFLIGHT_CODE = " from dynamo_ray.actors.tls_preflight import answer; answer()"

@@ -19,7 +19,6 @@ from typing import Any
 
 import ray
 
-from dynamo_ray._compat import ray_internals
 from dynamo_ray.actors import fleet, pool
 from dynamo_ray.actors.calls.replies import replies
 from dynamo_ray.actors.fleet import COORDINATOR, NODE, ClusterInfo
@@ -43,6 +42,7 @@ from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.core.setting_changes import rate_limits_of, with_values
 from dynamo_ray.core.settings import settings_from
 from dynamo_ray.errors import ClusterNotFoundError, StepFailedError
+from dynamo_ray.ray_adapter import ray_internals
 
 ANSWER_S = 5.0
 # Extra time for a live member to report its release, which is slow on a busy machine.

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import AsyncIterator, Iterable, Mapping
 from typing import Any
 
-from dynamo_ray._compat.moved import keep_pickled_path
 from dynamo_ray.add_ons.crdt.change_queue import ChangeQueue
 from dynamo_ray.add_ons.crdt.contents import (
     checked_fields,
@@ -271,6 +270,3 @@ class AsyncSharedValues:
         outcomes = [*zip(keys, await asyncio.gather(*checks, return_exceptions=True), strict=True)]
         refused = {key: one for key, one in outcomes if isinstance(one, DynamoError)}
         return refused, {key for key, one in outcomes if one is True}
-
-
-keep_pickled_path("dynamo_ray.crdt.async_types")

@@ -20,7 +20,6 @@ from collections.abc import (
 from collections.abc import Set as AbstractSet
 from typing import Any, NoReturn, Self
 
-from dynamo_ray._compat.moved import keep_pickled_path
 from dynamo_ray.add_ons.crdt.async_types import (
     NO_DEFAULT,
     AsyncSharedDict,
@@ -345,6 +344,3 @@ class SharedValues(BlockingMethods):
     @documented_like(AsyncSharedValues.shared_flag)
     def shared_flag(self, key: Key, *, ttl_s: float | None = None) -> SharedFlag:
         return SharedFlag(self._raw, key, ttl_s)
-
-
-keep_pickled_path("dynamo_ray.crdt.blocking_types")

@@ -12,9 +12,6 @@ import msgpack
 
 from dynamo_ray.add_ons.crdt.logic.entries import Field, Item
 from dynamo_ray.add_ons.crdt.logic.names import BLOCK
-from dynamo_ray.add_ons.crdt.payloads import (
-    shared_contents as shared_contents,  # old pickles look here
-)
 from dynamo_ray.add_ons.crdt.payloads import unpacked
 from dynamo_ray.client.bounds import MEMBER_BYTES, read_dict, read_distinct, read_into
 from dynamo_ray.errors import BadRequestError, ValueTooLargeError, WrongTypeError

@@ -29,7 +29,6 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any, NamedTuple, Protocol
 
-from dynamo_ray._compat.moved import keep_pickled_path
 from dynamo_ray.add_ons.crdt.contents import TOO_MANY
 from dynamo_ray.add_ons.crdt.degraded import DegradedFlag
 from dynamo_ray.add_ons.crdt.deleting import Deletion, Writer, is_deleted
@@ -708,6 +707,3 @@ class TooLargeError(ValueTooLargeError):
             f"the shared value would have {size:,} bytes but the limit is {limit:,}; {advice}, or"
             " raise the setting limits.value_bytes",
         )
-
-
-keep_pickled_path("dynamo_ray.crdt.key")

@@ -7,7 +7,6 @@ from typing import Any
 
 import msgpack
 
-from dynamo_ray._compat.moved import keep_pickled_path
 from dynamo_ray.add_ons.crdt.encoding import DAMAGED, decode, encode
 from dynamo_ray.add_ons.crdt.logic.entries import FLAG, Field, Item, fields_in, items_in, shown_kind
 from dynamo_ray.add_ons.crdt.logic.header import is_shared
@@ -80,6 +79,3 @@ def check_plain(values: Sequence[bytes], is_delete: bool = False) -> None:
             else "change it through shared_set, shared_dict or shared_flag, or use another key"
         )
         raise WrongTypeError(f"the key holds a shared set, dict or flag; {advice}")
-
-
-keep_pickled_path("dynamo_ray.crdt.payloads")

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from dynamo_ray._compat.moved import keep_pickled_path
 from dynamo_ray.add_ons.first_seen.client import (
     PreparedCall,
     SeenSet,
@@ -91,6 +90,3 @@ class FirstSeen(BlockingMethods):
     @wraps_async(AsyncFirstSeen.forget_seen)
     def forget_seen(self, name: Key = "default", **options: Any) -> Any:
         return self._call(AsyncFirstSeen.forget_seen, name, **options)
-
-
-keep_pickled_path("dynamo_ray.first_seen.api")

@@ -11,7 +11,6 @@ from hashlib import blake2b
 from operator import index
 from typing import Any, NamedTuple
 
-from dynamo_ray._compat.moved import keep_pickled_path
 from dynamo_ray.add_ons.first_seen.logic.callers import (
     CALL_BYTES,
     PROCESS_BYTES,
@@ -284,6 +283,3 @@ class SeenSet:
             self._may_have_added |= may_have_run
             await runtime.sleep(PAUSE_S)
         raise OperationTimeoutError(0, 0, True, problem, REPEAT)
-
-
-keep_pickled_path("dynamo_ray.first_seen.client")

@@ -16,7 +16,6 @@ from typing import Any
 
 import pyarrow as pa
 
-from dynamo_ray._compat.moved import keep_pickled_path
 from dynamo_ray.add_ons.first_seen.client import PreparedCall, digests_of, prepare_call
 from dynamo_ray.client.arguments import Key
 from dynamo_ray.client.bulk_write import RETRY_FOR_S
@@ -107,6 +106,3 @@ async def _add_keys(arguments: ConnectArguments, call: PreparedCall) -> list[boo
         )
     finally:
         await client.close(0)
-
-
-keep_pickled_path("dynamo_ray.first_seen.datasets")

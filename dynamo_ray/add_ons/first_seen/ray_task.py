@@ -13,9 +13,8 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any, NamedTuple
 
-from dynamo_ray._compat import ray_internals
-from dynamo_ray._compat.moved import keep_pickled_path
 from dynamo_ray.process import forks, runtime, subprocesses
+from dynamo_ray.ray_adapter import ray_internals
 
 CANNOT_KNOW = "first_seen cannot recognise a rerun, which would find its own keys seen, because "
 NO_TASK = (
@@ -95,6 +94,3 @@ def _doubt(context: Any) -> str | None:
 def _descends_from_a_task() -> bool:
     # The driver of a submitted job is started by an actor too, but Ray never repeats it.
     return "RAY_RAYLET_PID" in os.environ and "RAY_JOB_CONFIG_JSON_ENV_VAR" not in os.environ
-
-
-keep_pickled_path("dynamo_ray.first_seen.ray_task")

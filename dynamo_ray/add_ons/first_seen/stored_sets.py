@@ -13,7 +13,6 @@ from collections.abc import AsyncIterable, AsyncIterator
 from contextlib import suppress
 from typing import Protocol
 
-from dynamo_ray._compat.moved import keep_pickled_path
 from dynamo_ray.add_ons.first_seen.logic import keys
 from dynamo_ray.add_ons.first_seen.logic.checksums import (
     decode_record,
@@ -210,6 +209,3 @@ class StoredSet:
     async def _put(self, key: bytes, value: bytes, version: int) -> int:
         with self._budget.step() as left_s:
             return (await self._exact.put(key, value, if_version=version, timeout_s=left_s)).version
-
-
-keep_pickled_path("dynamo_ray.first_seen.stored_sets")

@@ -11,8 +11,8 @@ import logging
 import threading
 from collections.abc import Callable
 
-from dynamo_ray._compat import ray_internals
 from dynamo_ray.process.polling import follow_changes, pauses
+from dynamo_ray.ray_adapter import ray_internals
 
 NAMESPACE = b"dynamo_ray/redis_port"
 OFF = b"off"

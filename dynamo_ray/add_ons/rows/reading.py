@@ -12,7 +12,6 @@ from typing import Any
 
 import pyarrow as pa
 
-from dynamo_ray._compat.moved import keep_pickled_path
 from dynamo_ray.add_ons.rows.arrays import MISMATCH, typed_array
 from dynamo_ray.add_ons.rows.column_types import (
     BYTES,
@@ -65,13 +64,6 @@ class TableBuilder:
     to_dict: Callable[[Any], Any] | None  # for the instances of a codec by type
     others: tuple[bytes, ...] = ()  # the prefixes of other tables, which overlap `prefixes`
     columns: ColumnTypes | None = None  # of the whole table, once its rows have been seen
-
-    # Drivers and tasks of earlier releases pickle the first six fields as a list.
-    def __getstate__(self) -> list[Any]:
-        return [getattr(self, one.name) for one in dataclasses.fields(self)]
-
-    def __setstate__(self, state: list[Any]) -> None:
-        vars(self).update(zip((one.name for one in dataclasses.fields(self)), state, strict=False))
 
     def owns(self, key: bytes, decoded: Callable[[], Any]) -> bool:
         """Return whether a stored row belongs to this table rather than to one of the `others`.
@@ -201,6 +193,3 @@ def _from_text(kind: ColumnType, cell: Any) -> Any:
         with suppress(ValueError):
             return _DECODER.decode(cell.lower() if kind[0] == "bool" else cell)
     return cell or None
-
-
-keep_pickled_path("dynamo_ray.rows.reading")

@@ -16,7 +16,6 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Generic, Literal, Unpack, overload
 
-from dynamo_ray._compat.old_names import with_old_names
 from dynamo_ray.client.add_ons import ClientAddOns
 from dynamo_ray.client.arguments import (
     K,
@@ -65,7 +64,6 @@ from dynamo_ray.errors import (
 from dynamo_ray.resolvers import Resolver, V
 
 
-@with_old_names("ask")
 class Client(ClientAddOns, Generic[V]):
     """A synchronous, thread-safe client of one cluster. Create it with `connect`.
 
@@ -352,5 +350,5 @@ class Client(ClientAddOns, Generic[V]):
 def _restored(
     function: Callable[..., Client], args: tuple[Any, ...], options: dict[str, Any]
 ) -> Client:
-    """Unpickle a Client. Pickles name this function, so that earlier releases can read them too."""
+    """Unpickle a Client. Stored pickles name this function."""
     return restored(function, args, options)

@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import Any, Generic, Literal, Unpack, overload
 
-from dynamo_ray._compat.old_names import with_old_names
 from dynamo_ray.client.add_ons import AsyncExactAddOns, ExactAddOns
 from dynamo_ray.client.arguments import (
     Checked,
@@ -64,7 +63,6 @@ PAUSE_S = 0.002
 MAX_PAUSE_S = 0.5
 
 
-@with_old_names("begin_update", "more_keys", "more_rows", "write_back")
 class AsyncExactKeys(ExactWriter, AsyncExactAddOns, Generic[V]):
     """The methods of ExactKeys as coroutines, available as `exact` of an AsyncClient."""
 

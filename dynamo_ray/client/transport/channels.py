@@ -16,7 +16,6 @@ from dynamo_ray.core.messages.messages import Refused
 from dynamo_ray.native import module
 from dynamo_ray.process import runtime
 from dynamo_ray.wire.calls import Channel as Channel
-from dynamo_ray.wire.calls import OnFailure as OnFailure
 from dynamo_ray.wire.calls import OnReply as OnReply
 from dynamo_ray.wire.peers import Peer
 

@@ -29,18 +29,13 @@ from dynamo_ray.client.moving import Mover
 from dynamo_ray.client.options import ConnectOptions, TypedCodec
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.client.transport.shared_sessions import SharedSession, share_session
-from dynamo_ray.cluster.connecting.arguments import TRANSPORTS as TRANSPORTS
 from dynamo_ray.cluster.connecting.arguments import ConnectArguments as ConnectArguments
 from dynamo_ray.cluster.connecting.arguments import connect_args as connect_args
-from dynamo_ray.cluster.connecting.locations import CACHED_ADDRESS_S as CACHED_ADDRESS_S
-from dynamo_ray.cluster.connecting.locations import CONNECT_S as CONNECT_S
+from dynamo_ray.cluster.connecting.locations import CACHED_ADDRESS_S, locations_of
 from dynamo_ray.cluster.connecting.locations import Location as Location
-from dynamo_ray.cluster.connecting.locations import locations_of as locations_of
 from dynamo_ray.cluster.connecting.locations import with_address as with_address
 from dynamo_ray.cluster.connecting.naming import own_name
-from dynamo_ray.cluster.connecting.sessions import NO_ADDRESS as NO_ADDRESS
-from dynamo_ray.cluster.connecting.sessions import OPTIONS as OPTIONS
-from dynamo_ray.cluster.connecting.sessions import RAY_REQUERY_S as RAY_REQUERY_S
+from dynamo_ray.cluster.connecting.sessions import OPTIONS
 from dynamo_ray.cluster.connecting.sessions import connect_first as connect_first
 from dynamo_ray.cluster.connecting.threads import iterate as iterate
 from dynamo_ray.cluster.connecting.threads import run_in_thread as run_in_thread
@@ -52,7 +47,6 @@ from dynamo_ray.resolvers import Resolver
 from dynamo_ray.wire.keys import Credentials
 
 T = TypeVar("T")
-Way = ConnectArguments  # its name in the clients that earlier releases have pickled
 
 
 # Unlike a WeakSet, this can be listed while other threads connect.

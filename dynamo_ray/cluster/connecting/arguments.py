@@ -62,12 +62,8 @@ class ConnectArguments:
         return self.name, self.address, self.token, self.coordination, self.transport, origin
 
 
-# The pickles of earlier releases lack the last fields, which then get their defaults.
+# Stored pickles of earlier releases lack the last fields, which then get their defaults.
 ConnectArguments.__setstate__ = lambda self, state: self.__init__(*state)  # type: ignore[attr-defined]
-# Those releases fail on further fields, and no client that is pickled has one.
-ConnectArguments.__getstate__ = lambda self: [getattr(self, one) for one in self.__slots__[:-2]]  # type: ignore[method-assign, attr-defined]
-# They also know it only by this path.
-ConnectArguments.__module__ = __name__.rpartition(".")[0]
 
 
 def connect_args(

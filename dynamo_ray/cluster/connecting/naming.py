@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 import sys
 
-from dynamo_ray._compat import ray_internals
 from dynamo_ray.actors.ray_cluster.process_state import is_connected
 from dynamo_ray.core.coordination.activity import ClientName
+from dynamo_ray.ray_adapter import ray_internals
 
 REPLICA = "SERVE_REPLICA::"  # followed by APPLICATION#DEPLOYMENT#ID
 

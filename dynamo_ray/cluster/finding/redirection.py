@@ -12,9 +12,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cache
 
-from dynamo_ray._compat.ray_internals import pass_to_workers
 from dynamo_ray.errors import BadRequestError, ClusterNotFoundError
 from dynamo_ray.process.import_hooks import when_imported
+from dynamo_ray.ray_adapter.ray_internals import pass_to_workers
 
 VARIABLE = "DYNAMO_RAY_TESTING"
 

@@ -428,6 +428,3 @@ def check_no_host(host: str | None, has_machines: bool) -> None:
             " because each member then listens at the address of the Ray node that it runs on; omit"
             " host"
         )
-
-
-plain_following = plain_follow_machines  # its name in release 0.10

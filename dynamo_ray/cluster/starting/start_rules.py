@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dynamo_ray._compat.ray_options import AttachOptions, StartOptions
+from dynamo_ray.ray_adapter.ray_options import AttachOptions, StartOptions
 
 APPLIED = "applied"  # it changes the cluster
 COMPARED = "compared"  # a value that the cluster does not have is refused

@@ -377,6 +377,3 @@ class ExactOwner:
             else:
                 out.append(effect)
         return out
-
-
-Healing = Repair  # its name in release 0.10

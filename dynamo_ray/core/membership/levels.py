@@ -33,7 +33,6 @@ class Level(IntEnum):
     """Exact keys are supported (since release 0.3)."""
     PUBLISHED = 4
     """Members publish their level."""
-    SAID = 4  # the name of PUBLISHED until release 0.6
     ENDS = 5
     """Puts may carry an absolute expiry time (since release 0.6)."""
     QUORUM_READS = 6

@@ -98,8 +98,6 @@ class View:
             latest[record.key] = max(record, latest.get(record.key, record))
         return merge_views(self, View(latest))
 
-    with_facts = with_records  # its name until release 0.5, kept for programs that embed servers
-
     def nodes(self) -> dict[bytes, MemberRecord]:
         """Return the storage nodes by id, without those that were removed or replaced."""
         return {f.member: f for f in self.records.values() if f.role == NODE_ROLE}

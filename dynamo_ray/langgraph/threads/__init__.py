@@ -1,5 +1,1 @@
-"""Moved to dynamo_ray.add_ons.langgraph.threads."""
-
-from dynamo_ray import _forward
-
-__getattr__ = _forward(__name__)
+"""The stored form of a LangGraph thread, and the code that reads and rewrites it."""

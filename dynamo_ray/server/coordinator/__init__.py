@@ -1,5 +1,1 @@
 """The coordinator's server, which does the I/O for core/coordination/."""
-
-from dynamo_ray._compat.moved import keep_names
-
-keep_names(__name__, "server")

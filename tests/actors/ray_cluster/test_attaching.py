@@ -16,10 +16,10 @@ from unittest.mock import patch
 import pytest
 import ray
 
-from dynamo_ray._compat import ray_options
-from dynamo_ray._compat.ray_internals import TOKENS, has
 from dynamo_ray.actors.ray_cluster import attaching, local_ray
 from dynamo_ray.errors import AuthenticationError, ClusterNotFoundError
+from dynamo_ray.ray_adapter import ray_options
+from dynamo_ray.ray_adapter.ray_internals import TOKENS, has
 
 # Ray takes half a minute to start on a busy machine, and `launch` may try twice.
 SLOWLY = pytest.mark.timeout(240)
@@ -27,7 +27,7 @@ NEEDS_TOKENS = pytest.mark.skipif(not has(TOKENS), reason="this release of Ray h
 
 JOIN = """
 import sys
-from dynamo_ray.actors import attaching
+from dynamo_ray.actors.ray_cluster import attaching
 {before}
 try:
     attaching.attach_ray(sys.argv[1])

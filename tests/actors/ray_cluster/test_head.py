@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from dynamo_ray._compat import ray_internals
 from dynamo_ray.actors import fleet
 from dynamo_ray.actors.ray_cluster import head, placement
 from dynamo_ray.cluster.starting import launch, preparing
@@ -12,6 +11,7 @@ from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.errors import DataDirectoryError
+from dynamo_ray.ray_adapter import ray_internals
 
 ARGUMENTS = StartArguments({}, 3, (), ())
 

@@ -61,7 +61,7 @@ note("processes", " ".join(sys.orig_argv[:4]))
 # The last line shows that the hook works. If it does not, the numeric address still sends nothing.
 PROGRAM = """
 import contextlib, os, socket
-from dynamo_ray.actors import local_ray
+from dynamo_ray.actors.ray_cluster import local_ray
 
 with contextlib.ExitStack() as stack:
     {start}
@@ -133,7 +133,7 @@ def test_local_ray_contacts_no_other_machine_and_leaves_the_home_directory_uncha
 def test_ray_launched_by_an_earlier_release_makes_no_external_connections(tmp_path: Path) -> None:
     old = sources("", tmp_path / "old")
     program = (
-        "from dynamo_ray.actors import local_ray; import pathlib;"
+        "from dynamo_ray.actors.ray_cluster import local_ray; import pathlib;"
         " pathlib.Path('temp_dir').write_text(local_ray.launch()['temp_dir'])"
     )
     # Python loads only the first sitecustomize on its path, so the hook must include this one.
@@ -244,7 +244,7 @@ def test_start_command_with_ray_address_local_launches_ray_in_the_background(
     tmp_path: Path,
 ) -> None:
     program = (
-        f"{STAND_IN}from dynamo_ray.cluster import running\n"
+        f"{STAND_IN}from dynamo_ray.cluster.finding import running\n"
         "running.launch = lambda: (os.write(1, b'launched'), os._exit(0))\n"
         f"{COMMAND}"
     )

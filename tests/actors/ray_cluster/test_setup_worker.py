@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from dynamo_ray._compat import setup_worker
+from dynamo_ray.ray_adapter import setup_worker
 
 REPORT = "import os, sys; print({who!r}, os.environ.get('NAME'), *sys.argv[1:])"
 

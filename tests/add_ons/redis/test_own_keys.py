@@ -8,13 +8,13 @@ import msgpack
 import pytest
 from langgraph.checkpoint.base import empty_checkpoint
 
-from dynamo_ray.add_ons.langgraph.layout import ThreadKeys
-from dynamo_ray.add_ons.langgraph.threads.heads import PackedEntries, encode_head
-from dynamo_ray.add_ons.langgraph.threads.records import Head
-from dynamo_ray.add_ons.langgraph.threads.thread import random_name
 from dynamo_ray.add_ons.redis import store
 from dynamo_ray.add_ons.redis.commands.table import COMMANDS
 from dynamo_ray.langgraph import DynamoRaySaver, DynamoRayStore
+from dynamo_ray.langgraph.layout import ThreadKeys
+from dynamo_ray.langgraph.threads.heads import PackedEntries, encode_head
+from dynamo_ray.langgraph.threads.records import Head
+from dynamo_ray.langgraph.threads.thread import random_name
 from tests.add_ons.redis.harness import Error, serving
 from tests.support.loopback import run
 

@@ -12,9 +12,9 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
-from cli.parquet_times import period_text
 
 from cli.exits import CommandError
+from dynamo_ray.add_ons.rows.times import period_text
 from tests.cli.bulk.loading import Loaded, loaded
 
 SPARK = "org.apache.spark."

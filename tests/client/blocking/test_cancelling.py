@@ -8,9 +8,9 @@ from queue import Empty
 import pytest
 
 import dynamo_ray
-from dynamo_ray.add_ons.langgraph.connection import connection_to
 from dynamo_ray.cluster.connecting import run_in_thread
 from dynamo_ray.core.settings import Settings
+from dynamo_ray.langgraph.connection import connection_to
 from dynamo_ray.process import green, runtime
 from tests.support.loopback import Threaded
 

@@ -136,7 +136,9 @@ def test_operations_are_not_traced_without_provider() -> None:
 
 @pytest.mark.extended
 def test_opentelemetry_is_not_imported_by_package() -> None:
-    code = "import sys, dynamo_ray; dynamo_ray.connect; from dynamo_ray.client import spans;"
+    code = (
+        "import sys, dynamo_ray; dynamo_ray.connect; from dynamo_ray.client.tracing import spans;"
+    )
     code += "print([name for name in sys.modules if name.startswith('opentelemetry')])"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "[]"

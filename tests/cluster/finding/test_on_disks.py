@@ -9,7 +9,6 @@ from types import SimpleNamespace
 import pytest
 
 import dynamo_ray
-from dynamo_ray._compat import ray_internals
 from dynamo_ray.actors.fleet import ClusterInfo
 from dynamo_ray.actors.ray_state import copy_updates
 from dynamo_ray.cluster import directory
@@ -19,6 +18,7 @@ from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.secret_shares import combine, secret_id, share_of
 from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.profiles.copies import COPY_FILE, read_copy
+from dynamo_ray.ray_adapter import ray_internals
 from tests.cluster.test_disks import RAY, Hosts
 
 NEW = b"\0new" * 8
@@ -238,5 +238,5 @@ def test_deletion_removes_the_copies(disks, is_lost):
 
 
 def test_undoing_a_start_removes_the_copy(disks):
-    directory.remove([disks.copy("a").parent / "n1"])
+    directory.set_nodes_aside([disks.copy("a").parent / "n1"])
     assert not disks.copy("a").exists()

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from dynamo_ray.server import closer as subject
+from dynamo_ray.server.node import log_sync_watchdog as subject
 from dynamo_ray.server.node.log_sync_watchdog import finalize_log
 from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.markers import ENDED, has_ended

@@ -26,7 +26,7 @@ slow = pytest.mark.slow
 Keep = Callable[[DrillResult], DrillResult]
 END = """
 import sys
-from dynamo_ray.actors import attaching, fleet
+from dynamo_ray.actors.ray_cluster import attaching, fleet
 attaching.attach_ray()
 fleet.stopping.end(*sys.argv[1:])
 """

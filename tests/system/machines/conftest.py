@@ -22,7 +22,7 @@ START = "dynamo-ray start carts --data-dir /var/lib/dynamo_ray/carts"
 
 ALIVE = """
 import json, ray
-from dynamo_ray._compat.ray_internals import print_messages_to_stderr
+from dynamo_ray.ray_adapter.ray_internals import print_messages_to_stderr
 print_messages_to_stderr()
 ray.init("auto", log_to_driver=False)
 print(json.dumps([n["Labels"].get("dynamo-ray/machine") for n in ray.nodes() if n["Alive"]]))

@@ -26,7 +26,7 @@ with dynamo_ray.connect("carts", timeout_s=10) as db:
 """
 RAY_NODE = """
 import ray
-from dynamo_ray._compat.ray_internals import print_messages_to_stderr
+from dynamo_ray.ray_adapter.ray_internals import print_messages_to_stderr
 print_messages_to_stderr()
 ray.init("auto", log_to_driver=False)
 print([n["NodeID"] for n in ray.nodes() if n["Alive"] and n["NodeManagerHostname"] == "{}"][0])

@@ -8,7 +8,6 @@ from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import quote
 
-from dynamo_ray._compat.moved import keep_pickled_path
 from dynamo_ray.errors import BadRequestError, UnavailableError
 
 DEFAULT_PORT = 6379  # of both Redis and Ray's head
@@ -115,6 +114,3 @@ def _closed_hosts(coordinators: Sequence[Coordinator]) -> Iterator[str]:
             hung = ", ".join(one["name"] for one in here if one["state"] == "silent")
             why = f"{hung} hangs and may hold the port" if hung else in_use_text(host, port)
         yield f"Redis clients cannot connect to {host}: {why}"
-
-
-keep_pickled_path("dynamo_ray.redis.admin.status")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from dynamo_ray._compat.moved import keep_pickled_path
 from dynamo_ray.cluster.connecting import connect_args
 from dynamo_ray.cluster.connecting.by_address import status_and_token
 
@@ -23,6 +22,3 @@ def redis_url(
     arguments = connect_args(name, address, token, None, "server", "wire", {})
     known, password = status_and_token(arguments)
     return known.redis.url_with(password)
-
-
-keep_pickled_path("dynamo_ray.redis.admin.urls")

@@ -1,5 +1,0 @@
-"""Moved to dynamo_ray.add_ons.first_seen."""
-
-from dynamo_ray import _forward
-
-__getattr__ = _forward(__name__)

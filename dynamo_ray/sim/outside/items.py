@@ -1,5 +1,0 @@
-"""Moved to dynamo_ray.sim.black_box.items."""
-
-from dynamo_ray import _forward
-
-__getattr__ = _forward(__name__)
