@@ -43,7 +43,7 @@ def _members(ctx: typer.Context, nodes_only: bool = False) -> list[str]:
 
     try:
         return asyncio.run(ask())
-    except (CommandError, DynamoError, OSError):  # a message would garble the user's command line
+    except CommandError, DynamoError, OSError:  # a message would garble the user's command line
         return []
 
 

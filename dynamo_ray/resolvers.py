@@ -9,18 +9,13 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Sequence
 from dataclasses import fields, is_dataclass
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar, cast
+from typing import Any, Generic, NamedTuple, TypeVar, cast
 
 from dynamo_ray.errors import BadRequestError, ConflictError, WrongTypeError, shown
 
-# The type of a client's values. Python 3.11 has no defaults, but type checkers know them.
-if TYPE_CHECKING:
-    import typing_extensions
-
-    V = typing_extensions.TypeVar("V", default=bytes)
-    V_co = typing_extensions.TypeVar("V_co", default=bytes, covariant=True)
-else:
-    V, V_co = TypeVar("V"), TypeVar("V_co", covariant=True)
+# The type of a client's values.
+V = TypeVar("V", default=bytes)
+V_co = TypeVar("V_co", default=bytes, covariant=True)
 
 
 class Sibling(NamedTuple, Generic[V_co]):
@@ -126,7 +121,7 @@ def _with_types(item: Any) -> Any:
 def _json_list(value: Any) -> list[Any]:
     try:
         found = json.loads(value)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         found = None
     if not isinstance(found, list):
         raise BadRequestError(

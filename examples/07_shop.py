@@ -26,7 +26,7 @@ from datetime import UTC, datetime
 from decimal import Decimal
 from functools import reduce
 from pathlib import Path
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import requests
 from fastapi import FastAPI, HTTPException
@@ -35,7 +35,6 @@ from ray import serve
 
 import dynamo_ray
 
-T = TypeVar("T")
 api = FastAPI()
 CATALOGUE = Path(__file__).with_name("catalogue.csv")
 SESSION_S = 3600  # a cart only grows, so each session has a new one
@@ -53,7 +52,7 @@ class Product:
     price: Decimal
 
 
-class Json(Generic[T]):
+class Json[T]:
     """A codec that reads the rows of `dynamo-ray load` into a class (docs/reference/values.md)."""
 
     def __init__(self, kind: type[T]) -> None:
@@ -82,7 +81,7 @@ def load_catalogue(cluster: str) -> None:
 class Cart:
     clicks: set[tuple[str, str, int]] = field(default_factory=set)  # id, item and count
 
-    def __or__(self, other: "Cart") -> "Cart":
+    def __or__(self, other: Cart) -> Cart:
         return Cart(self.clicks | other.clicks)
 
 

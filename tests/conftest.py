@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import asyncio
 import gc
 import os
@@ -140,12 +139,6 @@ def _collector_paused() -> Iterator[None]:
     finally:
         if was_enabled:
             gc.enable()
-
-
-if sys.version_info < (3, 11, 8):
-    # `ast.parse` raises SystemError there if the collector interrupts it with a finalizer that
-    # formats a traceback (CPython issue 106905). One test's garbage could then fail any later test.
-    ast.parse = _collector_paused()(ast.parse)
 
 
 # --- shared Ray cluster -----------------------------------------------------------------------

@@ -31,7 +31,7 @@ def worker_of(python: str, module: str, *arguments: str) -> Iterator[Ask]:
             )
         try:
             answer = ours.recv()
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             raise SystemExit(f"the worker of {python} has failed; see its error above") from None
         if isinstance(answer, Exception):
             raise answer

@@ -15,7 +15,7 @@ import sys
 import tempfile
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgpack
 
@@ -32,7 +32,6 @@ from dynamo_ray.server.coordinator.embedded import embedded_channel
 from dynamo_ray.server.node.server import NodeServer, open_node
 from dynamo_ray.wire.event_loop import new_event_loop
 
-T = TypeVar("T")
 ROOT = Path(__file__).resolve().parents[2]
 SERVE = "--serve"
 ANSWER_S = 300.0
@@ -134,7 +133,7 @@ async def load(node: Apart, space: workloads.Keyspace) -> None:
 # ---- code that runs in the child process
 
 
-def run_members(work: Coroutine[Any, Any, T]) -> T:
+def run_members[T](work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that starts members, on the same kind of event loop as their actors."""
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         return runner.run(work)

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import dynamo_ray
 
-T = TypeVar("T")
 PATIENCE_S, RETRY_S = 600.0, 0.5
 
 
-def patiently(call: Callable[[], T]) -> T:
+def patiently[T](call: Callable[[], T]) -> T:
     """Repeat a call while it fails for a reason that may pass, as on a busy machine."""
     deadline = time.monotonic() + PATIENCE_S
     while True:

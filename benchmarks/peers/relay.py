@@ -60,7 +60,7 @@ def _connect(held: ExitStack) -> socket.socket:
     source = Path(__file__).with_suffix(".c")
     try:
         subprocess.run(["cc", "-O2", source, "-o", program], check=True, timeout=COMPILE_S)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         raise Missing("it needs Linux and a C compiler") from None
 
     def run(*ports: str) -> str:

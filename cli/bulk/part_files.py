@@ -190,7 +190,7 @@ def _missing_parts(manifest: Path, name: PurePosixPath) -> Iterator[Refusal]:
                 ):
                     why = "the manifest lists this part, but it is missing; download it"
                     yield Refusal(str(name.parent / part), why)
-    except (OSError, ValueError, LookupError, TypeError):
+    except OSError, ValueError, LookupError, TypeError:
         yield Refusal(str(name), "the manifest cannot be read, so parts may be missing")
 
 

@@ -176,7 +176,7 @@ def _time(ms: int | None) -> str:
         return "never"
     try:
         return datetime.fromtimestamp(ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
-    except (OverflowError, ValueError):
+    except OverflowError, ValueError:
         return f"{ms} ms after 1970"
 
 

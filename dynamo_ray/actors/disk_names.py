@@ -30,7 +30,7 @@ def name_in(folder: Path) -> str:
     """Read the disk's identifying name from the data directory `folder`; "" if none is stored."""
     try:
         return (folder / NAME_FILE).read_text("ascii", "replace").strip()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return ""
 
 

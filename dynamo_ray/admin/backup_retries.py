@@ -9,7 +9,6 @@ from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import contextmanager
 from contextvars import ContextVar
 from itertools import count
-from typing import Generic, TypeVar
 
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.process import runtime
@@ -22,7 +21,6 @@ RETRY_FIRST_S, RETRY_MAX_S = 0.1, 2.0
 MAX_WAITING = 3  # attempts of one request
 POLL_S = 0.05
 
-T = TypeVar("T")
 _log = logging.getLogger("dynamo_ray.backup")
 _abandoned: ContextVar[threading.Event] = ContextVar("abandoned")
 
@@ -41,7 +39,7 @@ def ending_retries() -> Iterator[None]:
         _abandoned.reset(token)
 
 
-def retried(request: Request[T]) -> T:
+def retried[T](request: Request[T]) -> T:
     """Return the result of `request`. Raises OutageError if it keeps raising that."""
     pauses, abandoned = Backoff(RETRY_FIRST_S, RETRY_MAX_S), _abandoned.get(threading.Event())
     has_warned = False
@@ -64,7 +62,7 @@ class _SilenceError(OutageError):
     """The server has been silent for all the time that retries may take."""
 
 
-class _Watched(Generic[T]):
+class _Watched[T]:
     """Limits the time of a request that pyarrow can neither time out nor cancel.
 
     Attempts run in daemon threads. One that is given up ends with its connection or the process.

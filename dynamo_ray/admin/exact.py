@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, Iterator, Sequence
 from functools import partial
 from itertools import repeat
 from operator import itemgetter
-from typing import Any, TypeVar
+from typing import Any
 
 from dynamo_ray.add_ons.keys import KeyKind, is_value_of, kind_of
 from dynamo_ray.admin.scan import Reader, open_reader
@@ -45,7 +45,6 @@ __all__ = [
 ]
 
 BATCH_KEYS, BATCH_BYTES = 1000, 4 * 1024 * 1024
-T = TypeVar("T")
 
 OPTIONS = BatchOptions(5.0)
 RETRY_FOR_S, PAUSE_S = 15.0, 0.2
@@ -167,14 +166,14 @@ def _should_retry(result: ExactResult | DynamoError, deadline: float) -> bool:
 
 async def rows_of(
     reader: Reader, values: Values, partition: int, lost: set[int] | None = None
-) -> AsyncGenerator[list[ExactRow], None]:
+) -> AsyncGenerator[list[ExactRow]]:
     async for columns in columns_of(reader, values, partition, lost):
         yield columns.rows()
 
 
 async def columns_of(
     reader: Reader, values: Values, partition: int, lost: set[int] | None = None
-) -> AsyncGenerator[ExactColumns, None]:
+) -> AsyncGenerator[ExactColumns]:
     """Yield a partition's exact keys that have a value, in order. See `keys_of` for `lost`."""
     async for keys in keys_of(reader, partition, lost):
         if await reader.has_lost_logs(partition):  # a get may need a vote
@@ -187,7 +186,7 @@ async def columns_of(
 
 async def keys_of(
     reader: Reader, partition: int, lost: set[int] | None = None
-) -> AsyncGenerator[list[bytes], None]:
+) -> AsyncGenerator[list[bytes]]:
     """Yield a partition's linearizable keys, in batches small enough to read in one request.
 
     Raises UnavailableError unless a majority of the owners can list the keys. To tolerate lost
@@ -204,7 +203,7 @@ async def keys_of(
 
 async def liveness_of(
     reader: Reader, values: Values, partition: int
-) -> AsyncGenerator[dict[bytes, bool], None]:
+) -> AsyncGenerator[dict[bytes, bool]]:
     """Yield a partition's linearizable keys in pages of {key: True if live, False if deleted}."""
     majority = reader.config.settings.n // 2 + 1
     async for listed in pages_of(reader, partition):
@@ -221,7 +220,7 @@ async def liveness_of(
 
 async def pages_of(
     reader: Reader, partition: int, lost: set[int] | None = None
-) -> AsyncGenerator[Listed, None]:
+) -> AsyncGenerator[Listed]:
     """Yield the listing of a partition, with its tombstones. See `keys_of` for `lost`."""
     # Wait for owners that are still recovering their votes, unless a partition is already lost.
     async for page in reader.exact(partition, may_wait=not lost):
@@ -239,15 +238,13 @@ async def pages_of(
         yield page
 
 
-def parts_of(rows: Sequence[T], sizes: Sequence[int]) -> Iterator[list[T]]:
+def parts_of[T](rows: Sequence[T], sizes: Sequence[int]) -> Iterator[list[T]]:
     if 0 < len(rows) <= BATCH_KEYS and sum(sizes) <= BATCH_BYTES:
         return iter([list(rows)])
     return batches_of(zip(rows, sizes, strict=True), BATCH_KEYS, BATCH_BYTES)
 
 
-async def scan_exact(
-    session: Session, credentials: Credentials
-) -> AsyncGenerator[list[bytes], None]:
+async def scan_exact(session: Session, credentials: Credentials) -> AsyncGenerator[list[bytes]]:
     async with open_reader(session, credentials) as reader:
         for partition in range(reader.config.settings.partitions):
             async for keys in keys_of(reader, partition):

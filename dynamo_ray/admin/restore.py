@@ -360,7 +360,7 @@ class _Restorer:
     def _batches(self, partition: int, keys: list[bytes], states: list[bytes]) -> Iterator[_Batch]:
         # The key that fills a batch may take another half of a frame.
         max_bytes = min(BLOCK_BYTES, self._settings.limits.frame_bytes // 4)
-        sizes = [0, *accumulate(map(add, map(len, keys), map(len, states)))]
+        sizes = [0, *accumulate(map(add, map(len, keys), map(len, states), strict=False))]
         start = 0
         while start < len(keys):
             end = min(start + BLOCK_KEYS, bisect_left(sizes, sizes[start] + max_bytes))

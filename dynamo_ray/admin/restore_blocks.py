@@ -10,7 +10,6 @@ from collections import Counter
 from collections.abc import Sequence
 from itertools import compress, repeat
 from operator import eq, is_, ne, not_
-from typing import TypeVar
 
 from dynamo_ray.admin import restore_states
 from dynamo_ray.admin.restore_report import DryRunCounts, Outcome, RestoreResult
@@ -19,8 +18,6 @@ from dynamo_ray.codecs.add_ons import SHARED
 from dynamo_ray.core.versions.columns import Shape, rows_where, rows_with
 from dynamo_ray.core.versions.merge import merge
 from dynamo_ray.native.columns import overwriting_all, shapes_of, values_of
-
-T = TypeVar("T")
 
 # By the shape of the saved state, whether the key is absent, and whether it has the saved state.
 _EASY: dict[tuple[int, bool, bool], Outcome] = {
@@ -57,7 +54,10 @@ class Planner:
         rest = rows_where(map(not_, easy))
         outcomes = self._count_replaced(_at(rest, held), _at(rest, saved), now_ms)
         changed = list(compress(rest, outcomes))
-        replaced = [*_at(absent, saved), *map(merge, _at(changed, held), _at(changed, saved))]
+        replaced = [
+            *_at(absent, saved),
+            *map(merge, _at(changed, held), _at(changed, saved), strict=False),
+        ]
         rows = absent + changed
         new = overwriting_all(_at(rows, keys), replaced, _at(rows, saved), self._writer, now_ms)
         written = dict(zip(rows, new, strict=True))
@@ -65,7 +65,7 @@ class Planner:
             one = restore_states.overwrite(keys[row], held[row], saved[row], self._writer, now_ms)
             self._count(one)
             written[row] = one.state
-        return list(map(written.get, range(len(saved)), saved))
+        return list(map(written.get, range(len(saved)), saved, strict=False))
 
     def missing(
         self, keys: list[bytes], held: list[bytes], saved: list[bytes], now_ms: int, dated_ms: int
@@ -95,14 +95,19 @@ class Planner:
         self, held: list[bytes], saved: list[bytes], now_ms: int
     ) -> list[Outcome | None]:
         shapes = shapes_of(saved, now_ms, SHARED.magic)
-        cases = zip(shapes, map(not_, held), map(eq, held, saved), strict=True)
+        cases = zip(shapes, map(not_, held), map(eq, held, saved, strict=False), strict=True)
         return self._counted(list(map(_EASY.get, cases)))
 
     def _count_replaced(
         self, held: list[bytes], saved: list[bytes], now_ms: int
     ) -> list[Outcome | None]:
         wanted, found = (shapes_of(states, now_ms, SHARED.magic) for states in (saved, held))
-        cases = zip(wanted, found, map(eq, values_of(saved)[0], values_of(held)[0]), strict=True)
+        cases = zip(
+            wanted,
+            found,
+            map(eq, values_of(saved)[0], values_of(held)[0], strict=False),
+            strict=True,
+        )
         return self._counted(list(map(_REPLACED.get, cases)))
 
     def _counted(self, outcomes: list[Outcome | None]) -> list[Outcome | None]:
@@ -118,10 +123,10 @@ class Planner:
 def compare(counts: DryRunCounts, held: list[bytes], saved: list[bytes]) -> None:
     """Add a block to the counts of a dry run."""
     counts.new += held.count(b"")
-    counts.covered += sum(map(eq, held, saved))
-    for row in filter(held.__getitem__, rows_where(map(ne, held, saved))):
+    counts.covered += sum(map(eq, held, saved, strict=False))
+    for row in filter(held.__getitem__, rows_where(map(ne, held, saved, strict=False))):
         counts.count(held[row], saved[row])
 
 
-def _at(rows: list[int], column: Sequence[T]) -> list[T]:
+def _at[T](rows: list[int], column: Sequence[T]) -> list[T]:
     return list(map(column.__getitem__, rows))

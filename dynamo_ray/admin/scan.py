@@ -87,18 +87,18 @@ class Reader:
     def missing_names(self) -> list[str]:
         return [one.name for one in self.members if one.node in self.missing]
 
-    def states(self, partition: int, prefix: bytes = b"") -> AsyncGenerator[Rows, None]:
+    def states(self, partition: int, prefix: bytes = b"") -> AsyncGenerator[Rows]:
         """Yield pages of a partition's keys that begin with `prefix`, with their merged states."""
         return self._read(Copy.KIND, partition, prefix)
 
-    async def keys(self, partition: int) -> AsyncGenerator[Sequence[bytes], None]:
+    async def keys(self, partition: int) -> AsyncGenerator[Sequence[bytes]]:
         """Yield the keys of a partition in pages, including deleted keys."""
         async for rows in self._read(Scan.KIND, partition):
             yield rows.keys
 
     async def exact(
         self, partition: int, may_wait: bool = True
-    ) -> AsyncGenerator[Listed | TooFewOwners, None]:
+    ) -> AsyncGenerator[Listed | TooFewOwners]:
         """Yield pages of a partition's linearizable keys, as listed by a majority of replicas.
 
         Yields TooFewOwners if no majority can list them. With `may_wait`, it first waits for
@@ -163,9 +163,7 @@ class Reader:
         held = sum(one.get("exact", {}).get("keys", 0) for one in statuses.values() if one)
         return -(-int(held) // ring.copies)
 
-    async def _read(
-        self, kind: int, partition: int, prefix: bytes = b""
-    ) -> AsyncGenerator[Rows, None]:
+    async def _read(self, kind: int, partition: int, prefix: bytes = b"") -> AsyncGenerator[Rows]:
         machine = PartitionScan(*await self._holders_of(partition))
         async for effect in self._run(machine, kind, partition, prefix):
             if isinstance(effect, ScanDone):
@@ -175,7 +173,7 @@ class Reader:
 
     async def _run(
         self, machine: PartitionScan | ExactListing, kind: int, partition: int, prefix: bytes = b""
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[Any]:
         nodes_of = self._holders_of if isinstance(machine, PartitionScan) else self._owners_of
         effects: Sequence[Any] = machine.start()
         while True:
@@ -322,7 +320,7 @@ async def open_reader(
             raise
 
 
-async def scan(session: Session, credentials: Credentials) -> AsyncGenerator[list[bytes], None]:
+async def scan(session: Session, credentials: Credentials) -> AsyncGenerator[list[bytes]]:
     """Yield each key of the cluster once, in pages. Raises UnavailableError if W nodes fail."""
     async with open_reader(session, credentials, must_be_whole=True) as reader:
         for partition in range(reader.config.settings.partitions):

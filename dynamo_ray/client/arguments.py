@@ -23,7 +23,6 @@ from dynamo_ray.errors import BadRequestError, DynamoError, WrongTypeError, show
 from dynamo_ray.native import module
 from dynamo_ray.process import forks, runtime
 
-T = TypeVar("T")
 Key = str | bytes
 K = TypeVar("K", bound=Key)  # the keys of a dict, whose type must match exactly
 Row = tuple[Any, ...]
@@ -194,7 +193,7 @@ def rows_that_fit(
         return len(some[0])
     sizes = list(map(len, some[0]))
     if len(some) > 1:
-        sizes = list(map(add, sizes, [len(value or b"") for value in some[1]]))
+        sizes = list(map(add, sizes, [len(value or b"") for value in some[1]], strict=False))
     return max(1, bisect_right(list(accumulate(sizes)), max_bytes))
 
 
@@ -223,7 +222,7 @@ def read_keys(keys: Iterable[Key]) -> Iterable[Key]:
     return list(keys if isinstance(keys, list) else distinct_keys(keys))
 
 
-def read_mapping(given: Mapping[Key, T] | None) -> Mapping[Key, T] | None:
+def read_mapping[T](given: Mapping[Key, T] | None) -> Mapping[Key, T] | None:
     is_lazy = isinstance(given, Mapping) and type(given) is not dict
     return read_dict(given, KEY_BYTES) if is_lazy else given
 
@@ -294,7 +293,7 @@ def bool_of(name: str, given: Any) -> bool:
     if hasattr(given, "__bool__"):  # true for numbers and for other libraries' booleans
         try:
             return bool(given)
-        except (TypeError, ValueError):  # for example pandas.NA or a DataFrame
+        except TypeError, ValueError:  # for example pandas.NA or a DataFrame
             pass
     raise WrongTypeError(f"{name} must be True or False, not {shown(given)}")
 
@@ -347,12 +346,14 @@ def seconds_of(name: str, given: Any) -> float:
             return float(given)
         except OverflowError:
             return math.inf if given > 0 else -math.inf
-        except (TypeError, ValueError):  # a numpy array or timedelta
+        except TypeError, ValueError:  # a numpy array or timedelta
             pass
     raise WrongTypeError(f"{name} must be a number of seconds, not {kind}")
 
 
-def check_per_key(name: str, given: Mapping[Key, T] | None, keys: Iterable[Key]) -> Mapping[Key, T]:
+def check_per_key[T](
+    name: str, given: Mapping[Key, T] | None, keys: Iterable[Key]
+) -> Mapping[Key, T]:
     """Validate and return a dict argument that has an entry per key, such as `contexts`.
 
     Raises BadRequestError if the dict has a key that is not in `keys`.

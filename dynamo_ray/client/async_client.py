@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, Unpack, overload
 
 from dynamo_ray.client.add_ons import AsyncClientAddOns
 from dynamo_ray.client.arguments import (
@@ -60,7 +60,7 @@ T = TypeVar("T")
 Restore = tuple[Callable[..., Any], Sequence[Any]]  # the call that unpickling makes
 
 
-class AsyncClient(BaseClient, AsyncClientAddOns, Generic[V]):
+class AsyncClient[V = bytes](BaseClient, AsyncClientAddOns):
     """An asyncio client of one cluster. Create it with `async_client` or `connect_async`.
 
     It has the methods, options and errors of Client. Those that send requests are coroutines. It

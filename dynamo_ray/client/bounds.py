@@ -11,12 +11,11 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Sized
 from itertools import chain, islice
 from operator import length_hint
-from typing import Any, TypeVar
+from typing import Any
 
 from dynamo_ray.errors import BadRequestError
 from dynamo_ray.process import memory
 
-T = TypeVar("T")
 # The least memory for one item, apart from its text.
 LISTED_BYTES = 8  # in a list. Repeated items count as much, so that no iterator is read forever
 MEMBER_BYTES = 56  # in a set or dict
@@ -35,7 +34,7 @@ def memory_limit() -> int:
     return min((one for one in (memory.memory(), *limits) if one > 0), default=sys.maxsize)
 
 
-def bounded(given: Iterable[T]) -> Iterator[T]:
+def bounded[T](given: Iterable[T]) -> Iterator[T]:
     """Iterate over `given`; raise BadRequestError once the items are too many to fit in memory."""
     items = iter(given)
 

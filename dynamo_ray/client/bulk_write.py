@@ -13,7 +13,7 @@ from collections.abc import (
     Mapping,
 )
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.errors import (
@@ -29,7 +29,6 @@ from dynamo_ray.process.worker_thread import in_daemon_thread as in_daemon_threa
 if TYPE_CHECKING:
     from dynamo_ray.client.async_client import AsyncClient
 
-T = TypeVar("T")
 
 BATCH_KEYS = 256
 BATCH_BYTES = 1024 * 1024

@@ -8,7 +8,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable
 from functools import wraps
-from typing import Any, TypeVar
+from typing import Any
 
 from dynamo_ray.client.add_ons import LazyClientAddOns
 from dynamo_ray.client.arguments import Key, bool_of, closing_s_of, timeout_of
@@ -26,10 +26,8 @@ from dynamo_ray.client.transport.session import LOOSE_SETTINGS, Session
 from dynamo_ray.errors import BadRequestError
 from dynamo_ray.resolvers import Resolver, resolver_of
 
-Class = TypeVar("Class", bound=type[Any])
 
-
-def _connecting(cls: Class) -> Class:
+def _connecting[Class: type[Any]](cls: Class) -> Class:
     """Make each coroutine that `cls` inherits run on the result of its method `_connected`."""
 
     def forwarded(name: str, method: Callable[..., Any]) -> Callable[..., Any]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from dynamo_ray.client.base import BaseClient
 from dynamo_ray.client.tracing.requests import traced
@@ -12,11 +12,10 @@ from dynamo_ray.client.tracing.spans import with_spans
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.client.transport.shared_sessions import SharedSession
 
-L = TypeVar("L")
 OPEN_S = 5.0
 
 
-class Mover(Generic[L]):
+class Mover[L]:
     """Gives a client and its copies a new session whenever `locate` returns another location.
 
     `location` is that of the present session, or None if it must be replaced in any case.

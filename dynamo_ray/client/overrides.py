@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from dynamo_ray.client.arguments import quorum_of, timeout_of
 from dynamo_ray.client.tracing.requests import check_trace
 from dynamo_ray.client.tracing.traces import Trace
 from dynamo_ray.resolvers import Resolver
-
-T = TypeVar("T")
 
 
 def checked_overrides(
@@ -33,7 +31,7 @@ def checked_overrides(
     return {name: value for name, value in overrides.items() if value is not None}
 
 
-def restored(function: Callable[..., T], args: Sequence[Any], options: dict[str, Any]) -> T:
+def restored[T](function: Callable[..., T], args: Sequence[Any], options: dict[str, Any]) -> T:
     """Return the client that was pickled as a call of `function`, and its options."""
     client: Any = function(*args)
     return cast(T, client.with_options(**options) if options else client)

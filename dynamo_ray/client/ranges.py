@@ -10,7 +10,7 @@ from bisect import bisect_right
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping
 from itertools import accumulate
-from typing import Any, Generic, TypedDict, TypeVar
+from typing import Any, TypedDict, TypeVar
 
 from dynamo_ray.client.arguments import Key, bool_of, int_of, key_bytes, quorum_of, timeout_of
 from dynamo_ray.client.results import Found
@@ -31,7 +31,6 @@ from dynamo_ray.errors import (
 from dynamo_ray.process import runtime
 
 T = TypeVar("T")
-Fetch = TypeVar("Fetch")
 GetMany = Callable[[list[bytes]], Awaitable[Mapping[Any, Any]]]
 
 KEYS_PER_PAGE = 1000
@@ -149,7 +148,7 @@ FetchPage = Callable[[ScanCursor], Coroutine[Any, Any, list[T]]]
 Decode = Callable[[Any], T] | None  # applies the codec to a row, as it is yielded
 
 
-class RowBuffer(Generic[T]):
+class RowBuffer[T]:
     def __init__(self, position: ScanCursor) -> None:
         self.position = position
         self.read: deque[T] = deque()
@@ -176,7 +175,7 @@ class RowBuffer(Generic[T]):
             self._reading = None
 
 
-class _BaseRange(Generic[T, Fetch]):
+class _BaseRange[T, Fetch]:
     def __init__(self, position: ScanCursor, fetch_more: Fetch, decode: Decode[T] = None) -> None:
         self._rows: RowBuffer[T] = RowBuffer(position)
         self._fetch_more, self._decode = fetch_more, decode

@@ -77,7 +77,7 @@ def written_of(results: list[bytes | Written]) -> Iterable[Written]:
     return map(as_written, results)
 
 
-class ExactFound(NamedTuple, Generic[V_co]):
+class ExactFound(NamedTuple, Generic[V_co]):  # noqa: UP046 (declares its variance)
     """The result of an exact read. For a missing key, `value` is None and `version` is 0.
 
     Each write gives the key a higher version number, so `version` can serve as a fencing token.
@@ -162,7 +162,7 @@ else:
     FoundBase = getattr(module(), "FoundBase", PyFoundBase)
 
 
-class Found(FoundBase, Generic[V_co]):
+class Found(FoundBase, Generic[V_co]):  # noqa: UP046 (declares its variance)
     """The result of a get. It is false if the key does not exist.
 
     - `value`: the key's value, or None if the key does not exist.

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.errors import DynamoError
 from dynamo_ray.process import runtime
 
-T = TypeVar("T")
 
-
-async def retried(
+async def retried[T](
     call: Callable[[], Awaitable[T]],
     backoff: Backoff,
     for_s: float,

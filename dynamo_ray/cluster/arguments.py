@@ -8,13 +8,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from dynamo_ray.client.arguments import int_of, seconds_of
 from dynamo_ray.errors import WrongTypeError
 from dynamo_ray.uris import masked
 
-T = TypeVar("T")
 MAX_MAGNITUDE = 2**64
 
 
@@ -51,7 +50,7 @@ def plain_text(name: str, given: Any) -> str:
     return str(given)
 
 
-def plain_list(name: str, given: Any, what: str, item: Callable[[str, Any], T]) -> list[T]:
+def plain_list[T](name: str, given: Any, what: str, item: Callable[[str, Any], T]) -> list[T]:
     """Convert the one-dimensional collection `given` to a list, converting each value with `item`.
 
     If that fails, raises WrongTypeError, which says that the argument `name` must be `what`.

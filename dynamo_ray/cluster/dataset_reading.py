@@ -116,7 +116,7 @@ async def _tables(
     partitions: Sequence[int],
     values_of: Callable[..., list[Any]],
     table_of: Callable[..., pa.Table],
-) -> AsyncGenerator[pa.Table, None]:
+) -> AsyncGenerator[pa.Table]:
     async with admin_session(read.arguments) as (session, credentials):
         async with open_reader(session, credentials) as reader:
             keys: list[bytes] = []

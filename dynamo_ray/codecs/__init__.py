@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from numbers import Number
 from types import UnionType
-from typing import Any, Generic, Literal, NamedTuple, Protocol, TypeVar, get_origin, overload
+from typing import Any, Literal, NamedTuple, Protocol, TypeVar, get_origin, overload
 
 from dynamo_ray.codecs.libraries import load
 from dynamo_ray.errors import BadRequestError, DynamoError, WrongTypeError
@@ -33,7 +33,7 @@ class CodecLike(Protocol[T]):
     def decode(self, data: bytes, /) -> T: ...
 
 
-class Codec(NamedTuple, Generic[T]):
+class Codec[T](NamedTuple):
     """A named pair of functions that encode objects as bytes and decode them again.
 
     The json and msgpack codecs decode tuples as lists, and json decodes all dict keys as strings.
@@ -74,7 +74,7 @@ def _has_buffer(value: Any) -> bool:
         with memoryview(value) as view:
             types = re.sub(":[^:]*:", "", view.format)  # without the names of fields
             return "O" not in types  # an array of objects holds only their addresses
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
 
 
@@ -239,9 +239,9 @@ _CODECS = {
 @overload
 def codec(name: CodecName) -> Codec[Any]: ...
 @overload
-def codec(name: type[T]) -> Codec[T]: ...
+def codec[T](name: type[T]) -> Codec[T]: ...
 @overload
-def codec(name: Codec[T] | CodecLike[T]) -> Codec[T]: ...
+def codec[T](name: Codec[T] | CodecLike[T]) -> Codec[T]: ...
 @overload
 def codec(name: UnionType) -> Codec[Any]: ...
 def codec(name: Any) -> Codec[Any]:

@@ -107,7 +107,7 @@ def _views(array: pa.Array, rows: pa.Array) -> pa.Array:
         buffers = [*distinct.buffers(), *array.buffers()[2:]]
         texts = pa.Array.from_buffers(pa.binary_view(), len(distinct), buffers)
         texts = texts.cast(pa.large_binary())
-    except (ValueError, NotImplementedError):  # older releases of pyarrow can do neither
+    except ValueError, NotImplementedError:  # older releases of pyarrow can do neither
         values = [at if at is None else array[at].as_py() for at in rows.to_pylist()]
         return pa.array(values, array.type)
     is_long = pc.greater(pc.binary_length(texts), INLINE_BYTES)

@@ -120,7 +120,7 @@ class Snapshot:
 
     def is_current(self) -> bool:
         parts = self._current_parts()
-        is_same = len(parts) == len(self._parts) and all(map(is_, parts, self._parts))
+        is_same = len(parts) == len(self._parts) and all(map(is_, parts, self._parts, strict=False))
         return is_same and self._classes.changed() is None
 
     def _current_parts(self) -> list[Any]:

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def batches_of(sized: Iterable[tuple[T, int]], max_items: int, max_bytes: int) -> Iterator[list[T]]:
+def batches_of[T](
+    sized: Iterable[tuple[T, int]], max_items: int, max_bytes: int
+) -> Iterator[list[T]]:
     """Group (item, size) pairs into batches of items. An oversized item gets its own batch."""
     batch: list[T] = []
     total = 0

@@ -5,13 +5,11 @@ from __future__ import annotations
 from collections.abc import Hashable
 from heapq import heapify, heappop, heappush
 from math import inf
-from typing import Generic, TypeVar
 
-T = TypeVar("T", bound=Hashable)
 _STALE_MIN = 64
 
 
-class Deadlines(Generic[T]):
+class Deadlines[T: Hashable]:
     """Holds one deadline per item. Its memory is proportional to the number of items."""
 
     def __init__(self) -> None:

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
 from operator import add
-from typing import Generic, TypeVar
 
-K = TypeVar("K", bound=Hashable)
 MOST_NAMES = 1000
 
 
-class Heaviest(Generic[K]):
+class Heaviest[K: Hashable]:
     """Rows of sums, of which the first is a name's weight. At most 2 × `most` rows are kept.
 
     `error` is the most weight that a name can have lost by being forgotten; 0 if all are exact.
@@ -23,7 +21,7 @@ class Heaviest(Generic[K]):
 
     def add(self, name: K, amounts: Sequence[int]) -> None:
         before = self._rows.get(name)
-        self._rows[name] = amounts if before is None else [*map(add, before, amounts)]
+        self._rows[name] = amounts if before is None else [*map(add, before, amounts, strict=False)]
         if len(self._rows) > 2 * self._most:
             self.rows()
 

@@ -26,7 +26,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from itertools import islice
 from math import inf
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 MIN_LATE_S = 0.01  # a shorter delay is a time slice of another process
 FIRST_LATE_S = 0.1  # until any member has answered
@@ -52,8 +52,6 @@ FIRST_SLOW_S, MAX_SLOW_S = 0.25, 2.0
 BUDGET_RATIO = 0.05
 # A hedge costs many times as much as a request that C code serves, so the ratio is not enough.
 MIN_HEDGES_PER_S, MAX_HEDGES_PER_S = 1.0, 50.0
-
-M = TypeVar("M")
 
 
 def load_s(keys: int) -> float:
@@ -85,7 +83,7 @@ class _SlowPeriod:
     is_silent: bool = True
 
 
-class Lateness(Generic[M]):
+class Lateness[M]:
     """Estimates how long an answer may take, and keeps track of the members that were late.
 
     The estimate follows the median member. A member's own latency would learn its slowness, and a

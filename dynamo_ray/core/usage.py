@@ -48,7 +48,10 @@ class Tally:
         for prefix, amounts in rows:
             self.prefixes.add(prefix, amounts)
         self.prefixes.error += error
-        self.live, self.dead = [*map(add, self.live, live)], [*map(add, self.dead, dead)]
+        self.live, self.dead = (
+            [*map(add, self.live, live, strict=False)],
+            [*map(add, self.dead, dead, strict=False)],
+        )
         self.largest = nlargest(TOP_KEYS, [*self.largest, *map(tuple, largest)])
         self.siblings = nlargest(TOP_KEYS, [*self.siblings, *map(tuple, siblings)])
 

@@ -13,13 +13,12 @@ import re
 import reprlib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from dynamo_ray.uris import masked
 
 # Matches the decimal values that `exact.add` can increment.
 NUMBER = re.compile(rb"-?[0-9]{1,19}")
-E = TypeVar("E", bound=BaseException)
 
 
 class DynamoError(Exception):
@@ -47,7 +46,7 @@ def parts_of(error: BaseException) -> tuple[str, str]:
     return vars(error).get("_parts") or (str(error), "")
 
 
-def reword(error: E, happened: str, advice: str = "", details: str = "") -> E:
+def reword[E: BaseException](error: E, happened: str, advice: str = "", details: str = "") -> E:
     """Give an error the message of these parts, and return it. `parts_of` omits the `details`."""
     first = f"{happened} ({details})" if details else happened
     error.args = (f"{first}; {advice}" if advice else first,)

@@ -64,7 +64,7 @@ def _matches(value: Any, wanted: Any) -> bool:
         return isinstance(value, dict) and matches_filter(value, wanted)
     if isinstance(wanted, list | tuple):
         is_as_long = isinstance(value, list | tuple) and len(value) == len(wanted)
-        return is_as_long and all(map(_matches, value, wanted))
+        return is_as_long and all(map(_matches, value, wanted, strict=False))
     return bool(value == wanted)
 
 
@@ -80,5 +80,5 @@ def _compare(value: Any, name: str, operand: Any) -> bool:
             value, operand = float(value), float(operand)
     try:
         return bool(ORDERINGS[name](value, operand))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False

@@ -188,7 +188,7 @@ class _MemberConnection:
             kind, fields = await connection.request(STATUS, (STATUS_SUMMARY,), REQUEST_S)
             if kind == STATUSED:
                 return dict(json.loads(fields[0]))
-        except (CallError, ValueError, TypeError, IndexError):
+        except CallError, ValueError, TypeError, IndexError:
             pass
         # A hung process keeps its connections open, so a closed one means that the process exited.
         self._is_listening = connection.connected

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Iterator, Mapping
-from typing import Any, TypeAlias
+from typing import Any
 
 SUM = -1  # the pseudo-bucket for a histogram's sum, a counter or a gauge
 Series = tuple[str, str]  # family, member
 ColumnKey = tuple[tuple[str, ...], int]  # (label values, histogram bucket or SUM)
-Column: TypeAlias = "array[Any] | float"
+type Column = array[Any] | float
 _INTEGER_TYPES = {"B": 1 << 8, "H": 1 << 16, "I": 1 << 32}  # unsigned array types and their limits
 
 

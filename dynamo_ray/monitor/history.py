@@ -157,7 +157,7 @@ class History:
             sums = [0.0] * len(part.times)
             for place, column in part.columns((family, member), fits):
                 if (place != SUM) == is_histogram:
-                    sums = list(map(float.__add__, sums, map(float, column)))
+                    sums = list(map(float.__add__, sums, map(float, column), strict=False))
             known = part.known((family, member))
             yield from (sums[at] if known[at] else None for at in range(first, len(sums)))
 

@@ -101,7 +101,7 @@ class Server:
             else:
                 while await self._handle(reader, writer):
                     pass
-        except (OSError, TimeoutError, asyncio.IncompleteReadError, asyncio.CancelledError):
+        except OSError, TimeoutError, asyncio.IncompleteReadError, asyncio.CancelledError:
             pass  # the client disconnected or timed out
         finally:
             self._connections.discard(task)

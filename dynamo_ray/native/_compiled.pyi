@@ -2,10 +2,8 @@
 
 from array import array
 from asyncio import AbstractEventLoop, Future
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence, Set, Sized
-from typing import Any, Protocol, Self, TypeAlias, TypeVar, type_check_only
-
-from typing_extensions import Buffer
+from collections.abc import Buffer, Callable, Hashable, Iterable, Mapping, Sequence, Set, Sized
+from typing import Any, Protocol, Self, TypeVar, type_check_only
 
 from dynamo_ray.core.coordination.fallback_to_python import FastPathRequest
 from dynamo_ray.core.exact.acceptor import Removed
@@ -17,14 +15,14 @@ from dynamo_ray.core.replica.fast_path import FastChanges, FastResults
 from dynamo_ray.core.replica.forest import DirtyKeys
 
 _T = TypeVar("_T")
-_Fields: TypeAlias = tuple[Any, ...]
-_Map: TypeAlias = dict[bytes, bytes]  # a Table, which the state machines take for a dict
-_Clock: TypeAlias = Callable[[], float]
-_Histogram: TypeAlias = tuple[Sequence[int], float]  # the count per bucket, and total seconds
-_Results: TypeAlias = tuple[list[Any], list[Any]]  # answers, and requests for the slow path
-_Admit: TypeAlias = Callable[[int, int, int, int], FastPathRequest | None]
-_Route: TypeAlias = tuple[bytes, tuple[int, ...], bytes, bool]
-_Row: TypeAlias = tuple[Any, ...]
+type _Fields = tuple[Any, ...]
+_Map = dict[bytes, bytes]  # a Table, which the state machines take for a dict
+type _Clock = Callable[[], float]
+type _Histogram = tuple[Sequence[int], float]  # the count per bucket, and total seconds
+type _Results = tuple[list[Any], list[Any]]  # answers, and requests for the slow path
+type _Admit = Callable[[int, int, int, int], FastPathRequest | None]
+type _Route = tuple[bytes, tuple[int, ...], bytes, bool]
+type _Row = tuple[Any, ...]
 
 @type_check_only
 class Library(Hashable, Protocol):

@@ -151,6 +151,6 @@ def _works(compiler: Any, folder: str) -> bool:
     source.write_text("#include <stdlib.h>\n")
     try:
         compiler.compile([str(source)], output_dir=folder)
-    except (CCompilerError, OSError):
+    except CCompilerError, OSError:
         return False
     return True

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from typing import TypeVar
 
-T = TypeVar("T")
 POLL_S = 5.0  # for a change whose announcement was missed
 _sleepers: list[threading.Event] = []
 
@@ -29,7 +27,7 @@ def announce_change() -> None:
         one.set()
 
 
-def follow_changes(
+def follow_changes[T](
     applied: T,
     read: Callable[[], T],
     apply: Callable[[T], object],

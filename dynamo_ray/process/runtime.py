@@ -16,12 +16,10 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from functools import partial
 from random import Random
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from dynamo_ray.process import forks, green
 from dynamo_ray.process.worker_thread import WorkerThread
-
-T = TypeVar("T")
 
 # Lifetimes and deadlines must go on while the machine sleeps. The clock of `time.monotonic` and of
 # asyncio's timers does not, so never compare the two. The C code reads the same clock.
@@ -55,7 +53,7 @@ def thread_times_s() -> tuple[float, float]:
     try:
         with open("/proc/thread-self/schedstat", "rb", buffering=0) as file:
             ran_ns, waited_ns, _ = map(int, file.read(128).split())
-    except (OSError, ValueError):  # not every kernel provides this
+    except OSError, ValueError:  # not every kernel provides this
         return time.thread_time(), 0.0
     return ran_ns / 1e9, waited_ns / 1e9
 
@@ -65,14 +63,14 @@ def rng() -> Random:
     return _random
 
 
-def call_in_loop(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> T:
+def call_in_loop[T](work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> T:
     future, ended = asyncio.run_coroutine_threadsafe(work, loop), green.Completion()
     future.add_done_callback(lambda _: ended.set())
     ended.wait()
     return future.result()
 
 
-async def shielded(work: asyncio.Future[T]) -> T:
+async def shielded[T](work: asyncio.Future[T]) -> T:
     """Await the task `work` and return its result. If the caller is cancelled, the task continues.
 
     Unlike `asyncio.shield`, this logs nothing if the task fails after the caller was cancelled.

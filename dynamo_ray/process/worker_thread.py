@@ -10,11 +10,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
 from dynamo_ray.process import green
 
-T = TypeVar("T")
 Job = tuple[Callable[[], Any], asyncio.Future[Any]]
 
 
@@ -74,7 +73,7 @@ def _settle(future: asyncio.Future[Any], settle: Callable[[Any], None], outcome:
         settle(outcome)
 
 
-async def in_daemon_thread(work: Callable[[], T]) -> T:
+async def in_daemon_thread[T](work: Callable[[], T]) -> T:
     """Call `work` in a daemon thread, which cannot block program exit, and return its result."""
     if sys.is_finalizing():  # Python 3.11 would start a thread that can never run
         return work()

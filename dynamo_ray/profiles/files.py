@@ -295,7 +295,7 @@ def _load(kind: str, name: str) -> Profile | None:
     try:
         stored = json.loads(path.read_text())
         profile = Profile(**{what: value for what, value in stored.items() if what in known})
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except OSError as error:
         raise BadRequestError(

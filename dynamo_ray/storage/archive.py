@@ -321,8 +321,10 @@ def read_exact_file(folder: Folder, backup: Backup, partition: int) -> ExactColu
 
 
 def _encoded(partition: int, page: ExactColumns) -> Columns:
-    heads = map(EXACT_HEAD.pack, page.versions, page.left_ms)
-    return Columns([partition] * len(page.keys), page.keys, [*map(add, heads, page.values)], ())
+    heads = map(EXACT_HEAD.pack, page.versions, page.left_ms, strict=False)
+    return Columns(
+        [partition] * len(page.keys), page.keys, [*map(add, heads, page.values, strict=False)], ()
+    )
 
 
 def _read(
@@ -334,7 +336,7 @@ def _read(
             f"the backup file {path} is damaged: one of its records has no data, or has a hint,"
             " which is not allowed in a backup; take a new backup if you can"
         )
-    if not all(map(lt, columns.keys, columns.keys[1:])):
+    if not all(map(lt, columns.keys, columns.keys[1:], strict=False)):
         raise DamagedFileError(
             f"the backup file {path} is damaged: its keys are out of order or repeated; take a new"
             " backup if you can"

@@ -254,7 +254,7 @@ class RealDisk:
             found = os.stat(path or self._place, dir_fd=self._root.fd)
             if handle is not None and not os.path.samestat(found, os.fstat(handle.fd)):
                 return f"{self._where(path)} was replaced"
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return f"{self._where(path)} was deleted or moved"
         except OSError as error:
             return f"{self._where(path)} cannot be reached ({_reason(error)})"

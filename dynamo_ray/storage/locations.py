@@ -84,7 +84,7 @@ def open_location(
 def _is_folder(path: str) -> bool:
     try:
         return stat.S_ISDIR(os.stat(path).st_mode)
-    except (FileNotFoundError, NotADirectoryError, ValueError):
+    except FileNotFoundError, NotADirectoryError, ValueError:
         return False
     except OSError as error:
         raise ReadFailedError(path, error.strerror or str(error), ADVICE) from error
@@ -134,7 +134,7 @@ class LocalFolder(RealDisk):
     def _found(self, look: Callable[[str], T], path: str) -> T | None:
         try:
             return look(_below(self.name, path))
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
         except OSError as error:
             raise ReadFailedError(self._where(path), error.strerror or "", ADVICE) from error

@@ -82,7 +82,7 @@ def has_records(folder: Path) -> bool:
     """
     try:
         return any(_store_has_records(one) for one in (folder, folder / EXACT))
-    except (StorageError, OSError):
+    except StorageError, OSError:
         return True
 
 

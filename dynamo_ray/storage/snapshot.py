@@ -426,7 +426,7 @@ def _cells(column: pa.Array) -> list[bytes | None]:
         return list(column.to_pylist())
     offsets, content = _numbers(column, len(column) + 1), BytesIO(column.buffers()[2])
     content.seek(offsets[0])
-    return list(map(content.read, map(sub, offsets[1:], offsets)))
+    return list(map(content.read, map(sub, offsets[1:], offsets, strict=False)))
 
 
 class _ArrowFile:

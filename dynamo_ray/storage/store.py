@@ -338,7 +338,7 @@ class Store:
             sizes[f"{directory(last.number)}/{MANIFEST}"] = 0
             for partition, file in islice(last.files.items(), start, self._checked_files):
                 sizes[file_path(last.number, partition)] = file.size
-        return next(filter(None, map(disk.loss_of, sizes, sizes.values())), "")
+        return next(filter(None, map(disk.loss_of, sizes, sizes.values(), strict=False)), "")
 
     def _refuse_if_lost(self) -> None:
         if loss := self.check_log():
@@ -484,7 +484,7 @@ class Store:
         try:
             stored = read_checksummed(self._disk, REACHED)
             log_end = LogEnd(stored["segment"], stored.get("position", 0))
-        except (StorageError, KeyError):
+        except StorageError, KeyError:
             return None
         return log_end if all(type(one) is int and one >= 0 for one in log_end) else None
 

@@ -29,7 +29,7 @@ def save_view(disk: Disk, view: View) -> None:
 def load_view(disk: Disk) -> View | None:
     try:
         return view_from(msgpack.unpackb(strip_checksum(disk.read(PATH, 0, BYTES_MAX)), raw=False))
-    except (StorageError, ValueError, TypeError):
+    except StorageError, ValueError, TypeError:
         return None
 
 

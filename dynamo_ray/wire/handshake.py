@@ -346,7 +346,7 @@ def _fields(message: Message, *types: type | tuple[type, ...]) -> Message:
     Any further fields are ignored, so that newer releases can add some.
     """
     fields = message[2 : 2 + len(types)]
-    if len(fields) < len(types) or not all(map(isinstance, fields, types)):
+    if len(fields) < len(types) or not all(map(isinstance, fields, types, strict=False)):
         raise _malformed("a handshake message has too few fields, or a field of the wrong type")
     return fields
 

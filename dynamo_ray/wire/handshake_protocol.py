@@ -246,7 +246,7 @@ class _Attempt:
             return connection
         except CertificateError as error:
             raise RefusedError(RefusalCode.CERTIFICATE, str(error)) from error
-        except (WireError, TimeoutError):
+        except WireError, TimeoutError:
             raise
         except OSError as error:
             if error.errno in (errno.EMFILE, errno.ENFILE):

@@ -96,7 +96,7 @@ def client_key(token: str) -> bytes:
         )
     try:
         content = base64.b64decode(token[len(_TOKEN_PREFIX) :], altchars=b"-_", validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         raise TokenError(
             "the client token is incomplete or has invalid characters; copy it again in full"
         ) from None

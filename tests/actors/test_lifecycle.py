@@ -197,7 +197,7 @@ def test_node_that_is_repeatedly_killed_at_startup_backs_off_before_restarting(
         try:
             node = fleet.registry.find(cluster.name, fleet.NODE, "n5")
             return dict(ray.get(node.describe.remote(), timeout=20))
-        except (ray.exceptions.RayError, dynamo_ray.ClusterNotFoundError):
+        except ray.exceptions.RayError, dynamo_ray.ClusterNotFoundError:
             return {"state": "none", "pid": 0}
 
     def is_pausing() -> bool:

@@ -169,7 +169,6 @@ EXTERNAL: dict[str, set[str]] = {
     "hatchling": {"native"},  # only to build a wheel
     "setuptools": {"native"},
     "cloudpickle": {"codecs"},
-    "typing_extensions": {"resolvers"},  # only for type checkers
     "numpy": {"rows", "codecs"},
     "pydantic": {"codecs"},
     "torch": {"codecs"},

@@ -13,7 +13,7 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -24,8 +24,6 @@ from dynamo_ray.process import runtime
 from tests.client.callers import End, Work, end_of, handler, in_a_fork, in_a_loop, in_threads
 from tests.client.contract import fresh
 from tests.support.loopback import Loopback, Threaded
-
-T = TypeVar("T")
 
 TIMEOUT_S = 0.3
 LATE_S = TIMEOUT_S + 1
@@ -100,7 +98,7 @@ def test_every_client_method_has_a_deadline_test() -> None:
     assert names | exact | {"_ask"} == CALLS.keys()
 
 
-def patiently(connect: Callable[[], T]) -> T:
+def patiently[T](connect: Callable[[], T]) -> T:
     """Call `connect` until it succeeds, because it may time out on a busy machine."""
     for _ in range(20):
         with suppress(dynamo_ray.ClusterNotFoundError):

@@ -207,7 +207,7 @@ def test_data_codecs_never_execute_pickled_code(name: str, tmp_path: Path) -> No
     bomb = pickle.dumps(Bomb(str(trace)))
     try:
         codec(name).decode(bomb)
-    except (ValueError, pa.ArrowInvalid, OSError):
+    except ValueError, pa.ArrowInvalid, OSError:
         assert name != "bytes"
     assert not trace.exists()
 

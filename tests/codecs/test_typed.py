@@ -13,7 +13,7 @@ from datetime import date, datetime
 from enum import Enum, StrEnum
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Annotated, Any, Generic, Literal, NamedTuple, NotRequired, TypedDict, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple, NotRequired, TypedDict
 
 import numpy as np
 import pydantic
@@ -27,7 +27,6 @@ from pydantic import BaseModel, Field, create_model
 from dynamo_ray import BadRequestError, Codec, WrongTypeError, codec
 
 OBJECTS = codec("objects")
-T = TypeVar("T")
 
 
 class Size(Enum):
@@ -59,7 +58,7 @@ class Cart:
 
 
 @dataclass
-class Tree(Generic[T]):
+class Tree[T]:
     value: T
     children: list[Tree[T]]
 

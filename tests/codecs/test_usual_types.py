@@ -64,7 +64,7 @@ class Patch(BaseModel):
     id: UUID = Field(default_factory=uuid4)
     title: str | None = None
     tags: list[str] = []
-    parts: list["Patch"] = []
+    parts: list[Patch] = []
 
 
 def test_model_keeps_which_fields_were_set_and_the_values_of_the_others() -> None:

@@ -408,7 +408,7 @@ def test_writes_served_in_c_reach_the_merkle_trees(tmp_path):
                 8
             ):  # several connections, so that the inline server logs several frames
                 keys = [b"%d" % (number * at) for at in range(5)]
-                await asyncio.gather(*map(Peer.mint, peers, keys, keys))
+                await asyncio.gather(*map(Peer.mint, peers, keys, keys, strict=False))
                 assert await branches(replica.forest) == await branches(MerkleForest(replica.maps))
 
     run(scenario())

@@ -39,7 +39,7 @@ async def counting(client: AsyncClient) -> AsyncIterator[Counter[str]]:
                 done[key] += 1
             except OperationTimeoutError as error:
                 unknown[key] += error.maybe_applied
-            except (UnavailableError, OverloadedError):
+            except UnavailableError, OverloadedError:
                 await asyncio.sleep(0.02)
 
     workers = [asyncio.ensure_future(work(worker)) for worker in range(WORKERS)]

@@ -28,7 +28,7 @@ def encode_batch(records: list[Record]) -> bytes:
 
 
 def decode_batch(message: bytes) -> list[Record]:
-    return list(map(Record, *decode_columns(message)))
+    return list(map(Record, *decode_columns(message), strict=False))
 
 
 def opening(**changes: Any) -> OpenOptions:

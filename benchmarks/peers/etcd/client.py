@@ -37,7 +37,7 @@ class Client(Channel):
         return None if pair is None else _fields(pair).get(5, b"")
 
     async def put_many(self, mapping: Mapping[bytes, bytes]) -> None:
-        await asyncio.gather(*map(self.put, mapping, mapping.values()))
+        await asyncio.gather(*map(self.put, mapping, mapping.values(), strict=False))
 
     async def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
         return await asyncio.gather(*map(self.get, keys))

@@ -101,7 +101,7 @@ async def serve(parent: Connection, folder: Path) -> None:
         while True:
             try:
                 method, *arguments = await asyncio.to_thread(parent.recv)
-            except (EOFError, ConnectionError):
+            except EOFError, ConnectionError:
                 return
             try:
                 parent.send(await getattr(worker, method)(*arguments))

@@ -111,7 +111,7 @@ def serve(parent: Connection, worker: Worker) -> None:
     while True:
         try:
             request = parent.recv()
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             return
         answer = worker.take_turn(*request) if request else str(Path(dynamo_ray.__file__).parent)
         with suppress(ConnectionError):

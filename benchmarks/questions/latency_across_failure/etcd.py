@@ -73,7 +73,7 @@ class Etcd:
                 try:
                     async with asyncio.timeout(call_s):
                         return await call(self._client, *arguments)
-                except (ConnectionError, TimeoutError):
+                except ConnectionError, TimeoutError:
                     self._client.close()
                 await asyncio.sleep(POLL_S)
                 self._leader, self._client = await connect_to_leader(self._members, STATUS_S)

@@ -92,7 +92,9 @@ def system_call_prices() -> Prices:
 def least_squares(groups: list[Group]) -> tuple[float, float]:
     """Return the prices of a call and of a byte that fit best, by coordinate descent."""
     _, steps, calls, sizes, times_s = zip(*groups, strict=True)
-    weights = list(map(truediv, steps, calls))  # the variance of a step grows with its length
+    weights = list(
+        map(truediv, steps, calls, strict=False)
+    )  # the variance of a step grows with its length
 
     def dot(left: Sequence[float], right: Sequence[float]) -> float:
         return sum(map(prod, zip(weights, left, right, strict=True)))

@@ -6,7 +6,6 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TypeVar
 
 from benchmarks.questions.throughput_by_machines.cores import Core, Model, new_model
 from benchmarks.questions.throughput_by_machines.meters import COORDINATOR, NODE, Measured
@@ -27,7 +26,6 @@ from dynamo_ray.server.coordinator.server import CoordinatorServer, open_coordin
 from dynamo_ray.server.member_server import MemberServer
 from dynamo_ray.server.node.server import open_node
 
-T = TypeVar("T")
 SETTLE_S = 1.5
 MOVE_S = 0.1  # between two moves of a join
 
@@ -121,6 +119,6 @@ def _coordinator_beside(node: MemberRecord) -> MemberRecord:
     return replace(node, role=COORDINATOR_ROLE, name=name, member=member, port=node.port - 1)
 
 
-def _timed(function: Callable[..., T], *arguments: object) -> tuple[T, float]:
+def _timed[T](function: Callable[..., T], *arguments: object) -> tuple[T, float]:
     began = time.thread_time()
     return function(*arguments), time.thread_time() - began

@@ -93,7 +93,7 @@ class RayChannel(Channel):
                 handle = await in_daemon_thread(self._find)  # blocks while Ray's GCS is down
                 await self._read_clock(handle)
                 self._handle = handle
-            except (ClusterNotFoundError, ray.exceptions.RayError, TimeoutError):
+            except ClusterNotFoundError, ray.exceptions.RayError, TimeoutError:
                 await asyncio.sleep(backoff.next_s())
 
     async def _read_clock(self, handle: Any) -> None:

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import ray
 
 from dynamo_ray.ray_adapter import ray_internals
 
-Name = TypeVar("Name")
 
-
-def replies(calls: Mapping[Name, Any], timeout_s: float) -> dict[Name, Any]:
+def replies[Name](calls: Mapping[Name, Any], timeout_s: float) -> dict[Name, Any]:
     if calls:
         ray.wait(list(calls.values()), num_returns=len(calls), timeout=timeout_s)
     found = {}

@@ -93,7 +93,7 @@ class Watch:
         one = self._actors[member]
         try:
             one.ray_node, one.problem, may_wait = ray.get(one.call, timeout=LATE_S)
-        except (ray.exceptions.RayError, TimeoutError):
+        except ray.exceptions.RayError, TimeoutError:
             one.call, one.ray_node, one.problem = None, "", ""
             if not self._has_paused:
                 self._has_paused = True

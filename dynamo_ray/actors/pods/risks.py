@@ -130,6 +130,6 @@ def has_autoscaler() -> bool | None:
         return None
     try:
         return bool(ray.get(call, timeout=TASK_S))
-    except (ray.exceptions.RayError, TimeoutError):
+    except ray.exceptions.RayError, TimeoutError:
         ray.cancel(call, force=True)
         return None

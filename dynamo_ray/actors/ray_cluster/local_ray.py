@@ -23,7 +23,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import wraps
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from dynamo_ray.actors.ray_cluster import failed_starts, interpreter, ray_processes
 from dynamo_ray.actors.ray_cluster.log_filter import protect_stdout
@@ -71,11 +71,9 @@ LOCAL = ("127.0.0.1", "localhost")
 MAPPED_LOOPBACK = "[::ffff:127.0.0.1]"
 # Ray prefers a token from this variable to one from RAY_AUTH_TOKEN_PATH.
 TOKEN = "RAY_AUTH_TOKEN"
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
-def _with_retry(start: Callable[P, T]) -> Callable[P, T]:
+def _with_retry[**P, T](start: Callable[P, T]) -> Callable[P, T]:
     @wraps(start)
     def start_with_retry(*args: P.args, **options: P.kwargs) -> T:
         try:
@@ -271,7 +269,7 @@ def _new_token(temp_dir: Path) -> Path:
     name, token = _token_name(temp_dir), secrets.token_hex(32)
     try:
         write_private(path := Path.home().absolute() / ".ray" / name, token)
-    except (OSError, RuntimeError):  # the home directory is full, read-only or unknown
+    except OSError, RuntimeError:  # the home directory is full, read-only or unknown
         write_private(path := temp_dir / name, token)
     return path
 

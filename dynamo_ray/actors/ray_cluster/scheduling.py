@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import cache, lru_cache, partial
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -28,7 +28,6 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from dynamo_ray.errors import StepFailedError
 from dynamo_ray.ray_adapter import ray_internals
 
-T = TypeVar("T")
 Where = Mapping[str, Any]
 Environment = Mapping[str, Any]  # a `runtime_env` of Ray
 
@@ -154,7 +153,7 @@ def _remote(kind: type) -> Any:
     return ray.remote(kind)
 
 
-def in_ray(function: Callable[..., T], *args: Any) -> T:
+def in_ray[T](function: Callable[..., T], *args: Any) -> T:
     """Call a function that uses Ray's private state. Through `ray://`, that takes a task."""
     if not ray_internals.is_client():
         return function(*args)

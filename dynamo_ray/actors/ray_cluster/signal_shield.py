@@ -5,13 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from concurrent.futures import Future
 from threading import Thread
-from typing import ParamSpec, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
-def uninterrupted(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+def uninterrupted[**P, T](work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Run `work` in a thread and return its result, deferring Ctrl-C until it has finished."""
     result: Future[T] = Future()
 

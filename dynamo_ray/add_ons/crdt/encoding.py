@@ -61,7 +61,7 @@ def decode(payload: bytes) -> Value:
     try:
         if payload[FORMAT_AT] == FORMAT:
             return _decode(payload)
-    except (ValueError, TypeError, IndexError):
+    except ValueError, TypeError, IndexError:
         raise WrongTypeError(DAMAGED) from None
     raise WrongTypeError(
         f"the key's shared value has format {payload[FORMAT_AT]}; upgrade dynamo_ray to read it"
@@ -100,4 +100,4 @@ def _are_differences(numbers: Sequence[Any]) -> bool:
 
 
 def _differences(ascending: Sequence[int]) -> list[int]:
-    return list(map(sub, ascending, chain((0,), ascending)))
+    return list(map(sub, ascending, chain((0,), ascending), strict=False))

@@ -287,7 +287,7 @@ class _Change:
                     return
             except OperationTimeoutError as error:
                 unknown = error if error.maybe_applied else None
-            except (UnavailableError, OverloadedError, TooLargeError):
+            except UnavailableError, OverloadedError, TooLargeError:
                 pass
         try:
             await self._put_change(self._own_part())
@@ -326,7 +326,7 @@ class _Change:
         self._notices.append(notice)
         try:
             found = await self._get()
-        except (OperationTimeoutError, UnavailableError, OverloadedError):
+        except OperationTimeoutError, UnavailableError, OverloadedError:
             return found, False
         return found, policy.first_notice(state_of(found)) == notice
 

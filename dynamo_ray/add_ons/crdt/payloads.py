@@ -35,7 +35,7 @@ def shared_contents(value: bytes | None) -> frozenset[Item] | dict[str, Any] | b
 def dict_of(entries: Iterable[Entry]) -> dict[str, Any]:
     try:
         return {name: unpacked(field) for name, field in fields_in(entries).items()}
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise WrongTypeError(DAMAGED) from None
 
 

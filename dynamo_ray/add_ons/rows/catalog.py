@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import TypeVar
 
 from dynamo_ray.add_ons.keys import COLUMNS_PREFIX
 from dynamo_ray.add_ons.rows.column_types import ColumnTypes, merged
@@ -18,7 +17,6 @@ from dynamo_ray.client.retries import retried
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.errors import BadRequestError, ConditionFailedError, WrongTypeError
 
-T = TypeVar("T")
 FORMAT = 1
 OVERLAP_ADVICE = 'use prefixes of which neither begins with the other, like "shop1:" and "shop11:"'
 
@@ -123,5 +121,5 @@ def _decoded(key: bytes, stored: bytes | None) -> ColumnTypes:
     )
 
 
-async def _retried(call: Callable[[], Awaitable[T]]) -> T:
+async def _retried[T](call: Callable[[], Awaitable[T]]) -> T:
     return await retried(call, Backoff(RETRY_FIRST_S), RETRY_FOR_S, (ConditionFailedError,))

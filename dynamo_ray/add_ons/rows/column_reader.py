@@ -256,7 +256,7 @@ def _json(decoder: Decoder, is_nested: bool, data: str | bytes) -> JsonText | st
     text = data if isinstance(data, str) else data.decode()
     try:
         return JsonText(text, decoder.decode(text), is_nested)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return text
 
 

@@ -170,7 +170,7 @@ class RowEncoder:
                 raise ValueError(coded.why)
             try:
                 return base64.b64decode(coded, validate=True)
-            except (ValueError, TypeError):
+            except ValueError, TypeError:
                 raise ValueError(
                     f"the field {column}_base64 is not valid base64; correct it"
                 ) from None
@@ -193,7 +193,7 @@ class RowEncoder:
     def json(self, value: Any) -> str:
         try:
             return json.dumps(value, ensure_ascii=False, default=self._in_json, allow_nan=False)
-        except (ValueError, TypeError):  # the value contains a Number, a JsonText, NaN or infinity
+        except ValueError, TypeError:  # the value contains a Number, a JsonText, NaN or infinity
             return self._verbatim_json(value)
 
     def _verbatim_json(self, value: Any) -> str:

@@ -14,7 +14,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, Generic, Literal, Unpack, overload
+from typing import Any, Literal, Unpack, overload
 
 from dynamo_ray.client.add_ons import ClientAddOns
 from dynamo_ray.client.arguments import (
@@ -64,7 +64,7 @@ from dynamo_ray.errors import (
 from dynamo_ray.resolvers import Resolver, V
 
 
-class Client(ClientAddOns, Generic[V]):
+class Client[V = bytes](ClientAddOns):
     """A synchronous, thread-safe client of one cluster. Create it with `connect`.
 
     Reads and writes take these options; `with_options` returns a copy with different defaults:

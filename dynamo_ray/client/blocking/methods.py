@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Mapping
 from inspect import signature
-from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
+from typing import Any, Concatenate, Protocol, TypeVar
 
 from dynamo_ray.client.arguments import Key, read_mapping
 from dynamo_ray.client.blocking.direct import DirectCalls
@@ -13,16 +13,13 @@ from dynamo_ray.client.ranges import Range, RowBuffer, ScanCursor
 from dynamo_ray.client.results import Found
 from dynamo_ray.errors import DynamoError
 
-Async = TypeVar("Async")
 Sync = TypeVar("Sync")
 Method = TypeVar("Method", bound=Callable[..., Any])
 Operation = Callable[[Any], Coroutine[Any, Any, Any]]  # takes the asynchronous counterpart
 AsyncMethod = Callable[..., Coroutine[Any, Any, Any]]
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
-def wraps_async(
+def wraps_async[Async, **P, T](
     method: Callable[Concatenate[Async, P], Coroutine[Any, Any, T]],
 ) -> Callable[[Callable[Concatenate[Sync, ...], Any]], Callable[Concatenate[Sync, P], T]]:
     """Return a decorator that copies the signature and docstring of the async `method`."""

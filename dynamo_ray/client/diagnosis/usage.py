@@ -139,8 +139,8 @@ def _usage(count: ClusterCount, why: str) -> Usage:
             "there are too many prefixes to keep all, so each may have up to"
             f" {scaled(error):,} bytes more than shown; the totals include them"
         )
-    size, keys, lasting = map(scaled, *(one.live for one in tallies))
-    dead_size, dead_keys = map(scaled, *(one.dead for one in tallies))
+    size, keys, lasting = map(scaled, *(one.live for one in tallies), strict=False)
+    dead_size, dead_keys = map(scaled, *(one.dead for one in tallies), strict=False)
     return Usage(
         keys,
         size,

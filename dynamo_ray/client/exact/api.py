@@ -6,7 +6,7 @@ Each write has a unique id, so it is applied at most once even if it is resent.
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable, Mapping
-from typing import Any, Generic, Literal, Unpack, overload
+from typing import Any, Literal, Unpack, overload
 
 from dynamo_ray.client.add_ons import AsyncExactAddOns, ExactAddOns
 from dynamo_ray.client.arguments import (
@@ -63,7 +63,7 @@ PAUSE_S = 0.002
 MAX_PAUSE_S = 0.5
 
 
-class AsyncExactKeys(ExactWriter, AsyncExactAddOns, Generic[V]):
+class AsyncExactKeys[V = bytes](ExactWriter, AsyncExactAddOns):
     """The methods of ExactKeys as coroutines, available as `exact` of an AsyncClient."""
 
     @property
@@ -429,7 +429,7 @@ class AsyncExactKeys(ExactWriter, AsyncExactAddOns, Generic[V]):
         return await position.rows(lambda: self._more_keys(position), get)
 
 
-class ExactKeys(ExactAddOns, Generic[V]):
+class ExactKeys[V = bytes](ExactAddOns):
     """The API for exact keys, available as `client.exact`.
 
     Every read returns the latest value, and conditional writes are atomic. Exact keys have a

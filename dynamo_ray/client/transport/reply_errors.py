@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from dynamo_ray.client.arguments import Key, types_of
 from dynamo_ray.core.coordination.minted_keys import READ_ONLY_TEXT
@@ -26,7 +26,6 @@ from dynamo_ray.errors import (
     ValueTooLargeError,
 )
 
-T = TypeVar("T")
 RETRY_AFTER_S = 0.1
 # Codes that any request can be refused with. All other codes become a BadRequestError.
 _OF_ANY_REQUEST = frozenset(
@@ -87,7 +86,7 @@ def error_of_request(
     return BadRequestError(refused.text or f"the request was refused with code {refused.code}")
 
 
-def outcomes_of(
+def outcomes_of[T](
     keys: Collection[Key],
     results: list[Any],
     convert: Callable[[list[Any]], Iterable[T]],

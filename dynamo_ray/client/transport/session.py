@@ -571,7 +571,7 @@ class Session:
             self.view = merge_views(self.view, view_from(fields[0]))
             if fields[1] not in (None, self._config_json):
                 self._learn_config(fields[1])
-        except (ValueError, TypeError, IndexError):
+        except ValueError, TypeError, IndexError:
             return
         self._digest = fields[2] if len(fields) > 2 else self._digest
         self._wanted_id = fields[3][0] if len(fields) > 3 else b""

@@ -10,7 +10,7 @@ import os
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from functools import lru_cache
-from typing import Any, TypeVar
+from typing import Any
 
 from dynamo_ray.cluster.arguments import plain_number, short_repr
 from dynamo_ray.core.membership.machines import MACHINE, zone_from
@@ -26,7 +26,6 @@ from dynamo_ray.errors import (
 )
 from dynamo_ray.profiles.files import check_name
 
-T = TypeVar("T")
 States = Mapping[str, str]
 Planner = Callable[[Ring, States], Plan]
 LESS_SPREAD = "after this change, the copies of a key are spread over"
@@ -246,7 +245,7 @@ def _is_responsive(state: str) -> bool:
     return state == "up" or state.startswith("suspected")
 
 
-def _validated(build: Callable[[], T]) -> T:
+def _validated[T](build: Callable[[], T]) -> T:
     try:
         return build()
     except ValueError as error:

@@ -14,7 +14,7 @@ import os
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
-from typing import Any, TypeVar, Unpack, overload
+from typing import Any, Unpack, overload
 from weakref import WeakKeyDictionary
 
 from dynamo_ray import codecs
@@ -46,9 +46,6 @@ from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.resolvers import Resolver
 from dynamo_ray.wire.keys import Credentials
 
-T = TypeVar("T")
-
-
 # Unlike a WeakSet, this can be listed while other threads connect.
 _blocking_clients: WeakKeyDictionary[ProcessClients, None] = WeakKeyDictionary()
 _async_clients: WeakKeyDictionary[_InFlight, ConnectArguments] = WeakKeyDictionary()
@@ -63,7 +60,7 @@ def connect(
     name: str | None = None, *, codec: CodecName, **options: Unpack[ConnectOptions]
 ) -> Client[Any]: ...
 @overload
-def connect(
+def connect[T](
     name: str | None = None, *, codec: TypedCodec[T], **options: Unpack[ConnectOptions]
 ) -> Client[T]: ...
 def connect(
@@ -109,7 +106,7 @@ async def connect_async(
     name: str | None = None, *, codec: CodecName, **options: Unpack[ConnectOptions]
 ) -> AsyncClient[Any]: ...
 @overload
-async def connect_async(
+async def connect_async[T](
     name: str | None = None, *, codec: TypedCodec[T], **options: Unpack[ConnectOptions]
 ) -> AsyncClient[T]: ...
 async def connect_async(
@@ -141,7 +138,7 @@ def async_client(
     name: str | None = None, *, codec: CodecName, **options: Unpack[ConnectOptions]
 ) -> AsyncClient[Any]: ...
 @overload
-def async_client(
+def async_client[T](
     name: str | None = None, *, codec: TypedCodec[T], **options: Unpack[ConnectOptions]
 ) -> AsyncClient[T]: ...
 def async_client(

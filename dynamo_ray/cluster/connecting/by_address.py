@@ -69,7 +69,7 @@ def scan(addresses: Sequence[str], token: str, *, exact: bool = False) -> Iterat
 
 
 def scan_pages(arguments: ConnectArguments, exact: bool) -> Iterator[list[bytes]]:
-    async def pages() -> AsyncGenerator[list[bytes], None]:
+    async def pages() -> AsyncGenerator[list[bytes]]:
         async with admin_session(arguments, members_only=False) as (session, credentials):
             scan_all = scan_exact if exact else scan_keys
             async with aclosing(scan_all(session, credentials)) as found:

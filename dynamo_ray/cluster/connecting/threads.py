@@ -5,16 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Coroutine, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import Any
 
 import uvloop
 
 from dynamo_ray.process import green
 
-T = TypeVar("T")
 
-
-def run_in_thread(work: Coroutine[Any, Any, T]) -> T:
+def run_in_thread[T](work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine to completion in a new thread, which works even inside an event loop."""
     result: Future[T] = Future()
     done = green.Completion()
@@ -31,7 +29,7 @@ def run_in_thread(work: Coroutine[Any, Any, T]) -> T:
     return result.result(0)
 
 
-def iterate(source: AsyncGenerator[T, None]) -> Iterator[T]:
+def iterate[T](source: AsyncGenerator[T]) -> Iterator[T]:
     """Iterate synchronously over an async generator, which runs in a separate thread."""
 
     async def advance() -> T | None:

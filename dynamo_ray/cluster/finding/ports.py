@@ -38,7 +38,7 @@ def _is_local_address(address: str) -> bool:
 def _accepts(address: str) -> bool:
     try:
         socket.create_connection(_host_and_port(address), PROBE_S).close()
-    except (ConnectionRefusedError, ValueError):
+    except ConnectionRefusedError, ValueError:
         return False
     except OSError:
         pass

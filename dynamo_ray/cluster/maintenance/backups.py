@@ -8,7 +8,7 @@ import os
 import warnings
 from collections.abc import Coroutine
 from concurrent.futures import ThreadPoolExecutor, wait
-from typing import Any, TypeVar
+from typing import Any
 
 from dynamo_ray.add_ons.keys import is_thread_or_set
 from dynamo_ray.admin import backup as backups
@@ -23,7 +23,6 @@ from dynamo_ray.cluster.connecting import ConnectArguments, admin_session
 from dynamo_ray.core.release import VERSION
 from dynamo_ray.errors import BackupNotFoundError, BadRequestError, WrongTypeError
 
-T = TypeVar("T")
 _log = logging.getLogger("dynamo_ray.backup")
 
 
@@ -93,7 +92,7 @@ def _ignore(*progress: int) -> None:
     pass
 
 
-def _run_interruptibly(work: Coroutine[Any, Any, T]) -> T:
+def _run_interruptibly[T](work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine in a new thread, and cancel it if the caller gets a KeyboardInterrupt."""
     with ThreadPoolExecutor(1) as thread:
         runner = asyncio.Runner()

@@ -23,9 +23,9 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from enum import Enum
-from typing import Any, Generic
+from typing import Any
 
-from dynamo_ray.core.client.coordinators import C, Coordinators
+from dynamo_ray.core.client.coordinators import C, Coordinator, Coordinators
 from dynamo_ray.core.client.mint_windows import LARGE_BYTES
 from dynamo_ray.core.lateness import MAX_KEYS, MAX_LATE_S
 from dynamo_ray.core.messages.exact import ClientExact, Kind
@@ -75,7 +75,7 @@ def has_conditions(request: Any) -> bool:
 
 
 @dataclass(slots=True, eq=False)
-class Attempt(Generic[C]):
+class Attempt[C: Coordinator]:
     """A request to one coordinator. As an effect, it means: send it now."""
 
     coordinators: Coordinators[C]

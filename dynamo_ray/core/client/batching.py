@@ -6,9 +6,7 @@ import math
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Generic, NamedTuple, TypeVar
-
-R = TypeVar("R")
+from typing import NamedTuple
 
 
 class BatchPolicy(NamedTuple):
@@ -35,12 +33,12 @@ class BatchPolicy(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class SentBatch(Generic[R]):
+class SentBatch[R]:
     rows: list[R]
     sent_at: float
 
 
-class BatchQueue(Generic[R]):
+class BatchQueue[R]:
     """A queue of operations (`rows`) to send in batches. `size_of` measures one operation."""
 
     def __init__(self, policy: BatchPolicy, size_of: Callable[[R], int] | None = None) -> None:

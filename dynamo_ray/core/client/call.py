@@ -48,11 +48,11 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from math import inf
-from typing import Any, Generic
+from typing import Any
 
 from dynamo_ray.core.client import replies
 from dynamo_ray.core.client.attempts import MAX_PATIENCE_S, Attempt, Reason
-from dynamo_ray.core.client.coordinators import C, Coordinators
+from dynamo_ray.core.client.coordinators import C, Coordinator, Coordinators
 from dynamo_ray.core.client.exact import OUTCOME_UNKNOWN
 from dynamo_ray.core.client.mint_windows import (
     OpenWindows,
@@ -96,7 +96,7 @@ HAS_RESULT = Reason.FLAG, Reason.TOO_FEW_OWNERS  # such an attempt only tries to
 
 
 @value
-class Ping(Generic[C]):
+class Ping[C: Coordinator]:
     """Effect: ping these coordinators, and tell the next `on_wake` which have been heard since."""
 
     coordinators: Sequence[C]
@@ -132,7 +132,7 @@ class State(Enum):
 
 
 @dataclass(slots=True, eq=False)
-class Call(Generic[C]):
+class Call[C: Coordinator]:
     """The state of one call. Its driver calls `on_wake` at `wake_at`, until it `is_answered`."""
 
     coordinators: Coordinators[C]

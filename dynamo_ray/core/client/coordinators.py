@@ -18,7 +18,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from itertools import islice
 from math import inf
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 from dynamo_ray.core.client.mint_windows import HALF_LIFE_S, Peak, RoundTrips
 from dynamo_ray.core.lateness import (
@@ -68,7 +68,7 @@ class Health:
     resend_at: float = -inf  # for the small puts that have lapsed there
 
 
-class Coordinators(Generic[C]):
+class Coordinators[C: Coordinator]:
     """The coordinators to which a client has channels."""
 
     def __init__(self, turn: int = 0) -> None:

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Generic
 
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.client import replies
 from dynamo_ray.core.client.attempts import Attempt, Reason
-from dynamo_ray.core.client.coordinators import C, Coordinators
+from dynamo_ray.core.client.coordinators import C, Coordinator, Coordinators
 from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.core.messages.unions import ClientRequest
 
@@ -20,7 +19,7 @@ TO_THE_SAME = Reason.FLAG, Reason.FEWER_OPTIONS, Reason.LAPSED
 
 
 @dataclass(slots=True, eq=False)
-class Resends(Generic[C]):
+class Resends[C: Coordinator]:
     """The record of a call's attempts so far, from which the next one is chosen."""
 
     tried: list[C] = field(default_factory=list)  # since the call last began anew

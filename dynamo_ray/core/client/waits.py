@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterable
 from math import inf
-from typing import Generic, TypeVar
 
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.deadlines import Deadlines
@@ -24,15 +23,13 @@ FIRST_PAUSE_S, MAX_PAUSE_S = 0.01, 1.0
 MAX_READS = 500  # in flight, so that a crowd of waiters leaves room for other operations
 SLOW_READS_PER_S = 5000  # the pauses grow beyond MAX_PAUSE_S to stay below this rate
 
-W = TypeVar("W", bound=Hashable)
-
 
 def is_newer(version: int, after: int) -> bool:
     """True if a key now at `version` (0 if absent) has changed since it had version `after`."""
     return version > after or (after > 0 and version == 0)
 
 
-class _Key(Generic[W]):
+class _Key[W: Hashable]:
     __slots__ = (
         "asked_at",
         "error",
@@ -56,7 +53,7 @@ class _Key(Generic[W]):
         self.timeout_s = inf  # the shortest of the waiters' clients
 
 
-class Waits(Generic[W]):
+class Waits[W: Hashable]:
     def __init__(self, subscriber: bytes) -> None:
         self._keys: dict[bytes, _Key[W]] = {}
         self._due: Deadlines[bytes] = Deadlines()  # when to read each key that needs it
@@ -206,5 +203,5 @@ class Waits(Generic[W]):
             self._read_after_pause(key, one)
 
 
-def _pop_all(one: _Key[W], afters: list[int]) -> list[W]:
+def _pop_all[W: Hashable](one: _Key[W], afters: list[int]) -> list[W]:
     return [waiter for after in afters for waiter in one.waiting.pop(after)]

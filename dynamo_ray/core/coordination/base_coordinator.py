@@ -11,7 +11,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from dynamo_ray.core.coordination.admission import EXPIRED, TOO_LATE_TO_MINT, refusal
 from dynamo_ray.core.coordination.combined_reply import CallResult, Failed
@@ -97,11 +97,7 @@ class Sent(Protocol):
     def node(self) -> bytes: ...
 
 
-S = TypeVar("S", bound=Sent)
-G = TypeVar("G", bound=KeyGroup)
-
-
-class BaseCoordinator(ABC, Generic[G, S]):
+class BaseCoordinator[G: KeyGroup, S: Sent](ABC):
     """The requests for one kind of keys, each split into groups of keys with the same owners.
 
         queued in `_fairness` ── `_limit` has room ──► waited for ──► lingering ──► closed

@@ -79,8 +79,8 @@ class MintedKeys:
         states, self._contexts, self._replies = minted.states, minted.clocks, (minted,)
         if may_repeat or self._mint.again:
             self._is_resent, dots = True, _marks(self._mint)
-            states = list(map(_marked, states, dots))
-            self._contexts = list(map(_marked, minted.clocks, dots))
+            states = list(map(_marked, states, dots, strict=False))
+            self._contexts = list(map(_marked, minted.clocks, dots, strict=False))
         if minted.codes:
             codes = minted.codes
             self.live = [row for row, code in enumerate(codes) if code == Code.OK]

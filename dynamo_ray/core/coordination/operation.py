@@ -158,7 +158,9 @@ class Operation(KeyGroup):
                 return machine.on_merged(node, reply, message, age_ms)
             if isinstance(reply, Minted):
                 if isinstance(message, Mint) and message.digest_above:
-                    reply = replace(reply, states=[*map(with_value, reply.states, message.values)])
+                    reply = replace(
+                        reply, states=[*map(with_value, reply.states, message.values, strict=False)]
+                    )
                 if reply.contexts:
                     self.has_siblings |= any(siblings(x) > 1 for x in reply.states if x)
                 self.minted_by[node] = call.node

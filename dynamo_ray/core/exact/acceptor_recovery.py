@@ -113,7 +113,7 @@ class Recovery:
 
     def is_valid(self, page: RecoveredRegisters) -> bool:
         """Return whether a page is well-formed. What another owner has sent was checked then."""
-        are_new = map(ne, map(self.registers.get, page.keys), page.registers)
+        are_new = map(ne, map(self.registers.get, page.keys), page.registers, strict=False)
         is_even = len(page.keys) == len(page.registers)
         return is_even and is_valid_page(compress(page.registers, are_new), page.meta)
 

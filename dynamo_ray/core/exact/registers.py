@@ -121,7 +121,9 @@ class Registers:
     def remove(self, deletions: Updates, watermarks: list[Row]) -> PersistVotes:
         """Delete keys, and store their partitions' new GC watermarks. Return the record to log."""
         synced = {partition for partition, _, _ in watermarks if partition not in self.pending}
-        partitions, keys, states, before = map(add, deletions, self.updates_of(watermarks))
+        partitions, keys, states, before = map(
+            add, deletions, self.updates_of(watermarks), strict=False
+        )
         record = self.apply((partitions, keys, states, before))
         # Requests for other keys need not wait for the watermark's fsync, because a watermark that
         # is too high is safe.

@@ -38,7 +38,9 @@ def is_valid_request(request: AcceptorRequest) -> bool:
         return _is_valid_accept(request)
     if isinstance(request, Vote):
         has_contents = all(one is None or _is_valid_content(one) for one in request.contents)
-        return has_contents and all(map(_is_valid_ballot, request.following, request.acceptor_ids))
+        return has_contents and all(
+            map(_is_valid_ballot, request.following, request.acceptor_ids, strict=False)
+        )
     if isinstance(request, SetCutoff):
         return _is_valid_watermark(request.watermark, request.acceptor_ids)
     return True
@@ -61,7 +63,7 @@ def is_valid_page(registers: Iterable[bytes | None], meta: bytes) -> bool:
     try:
         is_intact = all(one is None or _is_valid_register(one) for one in registers)
         return is_intact and (not meta or _is_valid_meta(meta))
-    except (struct.error, IndexError):
+    except struct.error, IndexError:
         return False
 
 
@@ -80,7 +82,7 @@ def _fits_accept(reply: Accepted, request: Accept) -> bool:
     return (
         len(reply.refused) == len(reply.acceptor_ids) == len(reply.promised)
         and all(at in range(len(request.keys)) for at in reply.refused)
-        and all(map(_is_valid_ballot, reply.promised, reply.acceptor_ids))
+        and all(map(_is_valid_ballot, reply.promised, reply.acceptor_ids, strict=False))
     )
 
 
@@ -91,9 +93,9 @@ def _is_valid_voted(reply: Voted, ids: Sequence[bytes]) -> bool:
     rows = zip(reply.accepted, reply.contents, strict=True)
     return (
         all(one is None or _fits(accepted, one) for accepted, one in rows)
-        and all(map(_is_valid_ballot, reply.promised, ids))
-        and all(map(_is_valid_ballot, reply.accepted, ids))
-        and all(map(_is_valid_watermark, reply.watermarks, ids))
+        and all(map(_is_valid_ballot, reply.promised, ids, strict=False))
+        and all(map(_is_valid_ballot, reply.accepted, ids, strict=False))
+        and all(map(_is_valid_watermark, reply.watermarks, ids, strict=False))
     )
 
 

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass, field
 from math import isfinite
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 NODE_ROLE, COORDINATOR_ROLE = "node", "coordinator"
 # A transfer increments a slot's generation by one. A node that inherits a slot may not know the
@@ -25,8 +25,6 @@ NODE_ROLE, COORDINATOR_ROLE = "node", "coordinator"
 GENERATION_JUMP = 1 << 32
 ID_BYTES = 8
 Key = tuple[str, bytes | str]
-K = TypeVar("K")
-V = TypeVar("V", "MemberRecord", "Slot", "TransferRequest")
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -150,11 +148,15 @@ def merge_views(a: View, b: View) -> View:
     return a if parts == (a.records, a.slots, a.transfer_requests, a.removals) else View(*parts)
 
 
-def _without(entries: Mapping[K, V], keys: Set[K]) -> Mapping[K, V]:
+def _without[K, V: ("MemberRecord", "Slot", "TransferRequest")](
+    entries: Mapping[K, V], keys: Set[K]
+) -> Mapping[K, V]:
     return {key: one for key, one in entries.items() if key not in keys} if keys else entries
 
 
-def _greater(a: Mapping[K, V], b: Mapping[K, V]) -> Mapping[K, V]:
+def _greater[K, V: ("MemberRecord", "Slot", "TransferRequest")](
+    a: Mapping[K, V], b: Mapping[K, V]
+) -> Mapping[K, V]:
     newer = {key: one for key, one in b.items() if (held := a.get(key)) is None or one > held}
     return {**a, **newer} if newer else a
 

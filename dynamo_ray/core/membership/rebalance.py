@@ -57,7 +57,7 @@ def rebalance_slots(
     for partition in range(len(rows)):
         for copy in layout.copies:
             _even_first_owners(layout, partition, copy)
-    return list(map(_keep_positions, rows, layout.rows))
+    return list(map(_keep_positions, rows, layout.rows, strict=False))
 
 
 def _fill(layout: Layout) -> None:

@@ -191,7 +191,7 @@ class Ring:
     def _owners(self) -> tuple[tuple[NodeId, ...], ...]:
         shared: dict[tuple[NodeId, ...], tuple[NodeId, ...]] = {}
         rows = list(rows_of(self.slots, self.copies))
-        return tuple(map(shared.setdefault, rows, rows))
+        return tuple(map(shared.setdefault, rows, rows, strict=False))
 
     @cached_property
     def route_epochs(self) -> tuple[bytes, ...]:

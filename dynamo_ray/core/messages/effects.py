@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import field
-from typing import Generic, TypeAlias, TypeVar
 
 from dynamo_ray.core.membership.membership import Slot
 from dynamo_ray.core.messages.messages import AllRefused, Failure, Frames
@@ -19,14 +18,12 @@ class LocalCaller:
     request: NodeRequest
 
 
-ReplyTo: TypeAlias = Callable[..., object] | tuple[object, ...] | LocalCaller
+type ReplyTo = Callable[..., object] | tuple[object, ...] | LocalCaller
 """A reply address: a coordinator's callback, or a node's (connection, call, ...)."""
-
-R_co = TypeVar("R_co", bound=NodeRequest, covariant=True)
 
 
 @value
-class Send(Generic[R_co]):
+class Send[R_co: NodeRequest]:
     """Effect: send a request to `node`. Its reply or failure comes back as an event."""
 
     node: bytes

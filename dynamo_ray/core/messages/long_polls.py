@@ -17,7 +17,6 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from itertools import chain, islice
-from typing import Generic, TypeVar
 
 from dynamo_ray.core.deadlines import Deadlines
 from dynamo_ray.core.messages.effects import Reply, ReplyTo
@@ -34,11 +33,10 @@ ENTRY_BYTES = 1000  # of each, besides its key
 DROPS_PER_TICK = 10_000
 LOST = Notices(is_lost=True)
 
-P = TypeVar("P", bound=Poll)
 Queue = OrderedDict[Watch, None]
 
 
-class Subscription(Generic[P]):
+class Subscription[P: Poll]:
     """The client side of long polling: tracks the watched keys and builds the poll requests."""
 
     def __init__(self, subscriber: bytes, poll: type[P]) -> None:

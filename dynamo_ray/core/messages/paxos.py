@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from itertools import starmap
 from typing import ClassVar, NamedTuple
 
 from dynamo_ray.core.values import value
@@ -42,7 +41,7 @@ class Voted:
 
     def rows(self) -> Iterator[KeyVote]:
         columns = self.done, self.acceptor_ids, self.promised, self.accepted, self.contents
-        return starmap(KeyVote, zip(*columns, self.ages_ms, self.watermarks, strict=True))
+        return map(KeyVote, *columns, self.ages_ms, self.watermarks, strict=True)
 
 
 class KeyVote(NamedTuple):

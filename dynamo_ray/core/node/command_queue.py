@@ -11,7 +11,6 @@ pages and blocks does not: a client waits for them, or their sender has paced th
 from __future__ import annotations
 
 from collections import deque
-from typing import Generic, TypeVar
 
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.pace import IdleTime, pause_after
@@ -21,10 +20,8 @@ MAX_WAITING = 64
 MAX_DELAY_S = 0.5  # far below the time after which a command takes a node for dead
 MAX_SORTING_S = 2.0  # likewise; sorting the rest at once is several times as fast as in steps
 
-T = TypeVar("T")
 
-
-class CommandQueue(Generic[T]):
+class CommandQueue[T]:
     def __init__(self, index: KeyIndex, idle_time: IdleTime) -> None:
         self._index, self._idle_time = index, idle_time
         self._waiting: deque[tuple[T, int | None, float]] = deque()

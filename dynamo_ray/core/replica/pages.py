@@ -47,7 +47,7 @@ def block_reply(
 
 def is_ascending(after: bytes, keys: Sequence[bytes]) -> bool:
     """Return whether the `keys` of a page are in ascending order and all sort after `after`."""
-    return all(map(lt, chain([after], keys), keys))
+    return all(map(lt, chain([after], keys), keys, strict=False))
 
 
 def count_fitting(states: Iterable[bytes], max_bytes: int) -> int:

@@ -33,7 +33,7 @@ class ExactColumns(NamedTuple):
     left_ms: Sequence[int]
 
     def rows(self) -> list[ExactRow]:
-        return list(map(ExactRow, *self))
+        return list(map(ExactRow, *self, strict=False))
 
     def where(self, flags: Sequence[object]) -> ExactColumns:
         """Return the rows whose flags are true."""

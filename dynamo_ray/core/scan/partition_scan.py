@@ -192,7 +192,9 @@ def merged(pages: Iterable[Page], end: bytes | None) -> Rows:
 
 def merge_rows(held: dict[bytes, bytes], rows: Rows) -> None:
     """Merge `rows` into the states in `held`."""
-    differs = map(ne, map(held.setdefault, rows.keys, rows.states), rows.states)
+    differs = map(
+        ne, map(held.setdefault, rows.keys, rows.states, strict=False), rows.states, strict=False
+    )
     for key, state in compress(zip(rows.keys, rows.states, strict=True), differs):
         held[key] = merge(held[key], state)
 

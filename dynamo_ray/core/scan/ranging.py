@@ -246,7 +246,7 @@ def _merged(pages: Sequence[Columns]) -> Columns:
         return pages[0]
     held: dict[bytes, bytes] = {}
     for keys, states in pages:
-        firsts = list(map(held.setdefault, keys, states))
+        firsts = list(map(held.setdefault, keys, states, strict=False))
         for key, first, state in zip(keys, firsts, states, strict=True) if firsts != states else ():
             if first != state:
                 held[key] = merge(first, state)

@@ -64,7 +64,7 @@ class ContextKeys:
         return macs
 
     def tokens(self, keys: Sequence[bytes], clocks: Sequence[bytes]) -> list[bytes]:
-        return list(map(add, self.macs(keys, clocks), clocks))
+        return list(map(add, self.macs(keys, clocks), clocks, strict=False))
 
     def open(self, key: bytes, token: bytes) -> bytes | None:
         """Verify a context token for `key`. Return its encoded clock, or None if invalid."""

@@ -9,7 +9,7 @@ constants below are part of the stored format.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from dynamo_ray.langgraph.layout import ThreadKeys
 from dynamo_ray.langgraph.threads.records import (
@@ -29,7 +29,6 @@ from dynamo_ray.langgraph.threads.records import (
     with_bodies,
 )
 
-T = TypeVar("T")
 INLINE_BYTES = 8 * 1024  # a longer body is a large value
 FLUSH_BYTES = 16 * 1024  # older entries leave the head when they exceed this together
 RETAINED_BYTES = 32 * 1024  # the latest checkpoint and its writes stay if they fit in this
@@ -147,7 +146,7 @@ def _retained(entries: Sequence[Entry]) -> tuple[Entry, ...]:
     return latest if size_of(latest) <= RETAINED_BYTES else ()
 
 
-def batches(
+def batches[T](
     items: Iterable[T], size: Callable[[T], int], full_bytes: int, max_count: int | None = None
 ) -> list[list[T]]:
     """Split `items` into batches. A batch ends on reaching `full_bytes` or `max_count` items."""

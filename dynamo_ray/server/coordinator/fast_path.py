@@ -552,7 +552,7 @@ class CoordinatorFastPath:
             if connection is not None:
                 connection.interceptor = NodeFrames(self, compiled, index)
         epochs = routing.ring.route_epochs
-        routes = tuple(map(self._encode_route, routing.routes, epochs))
+        routes = tuple(map(self._encode_route, routing.routes, epochs, strict=False))
         compiled.set_routes(
             tuple(routing.ring.route_keys_of(range(routing.ring.partitions))), routes
         )

@@ -418,5 +418,5 @@ def _decode(fields: list[Any]) -> Report | None:
         behind = frozenset(~one for one in vouched if one < 0)
         report = Report(node, own, seen, known, frozenset(x for x in vouched if x >= 0), behind)
         return report if type(node) is bytes else None
-    except (ValueError, TypeError, struct.error):
+    except ValueError, TypeError, struct.error:
         return None

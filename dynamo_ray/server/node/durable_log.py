@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from dynamo_ray.core.membership.failing_writes import FailingWrites
 from dynamo_ray.core.messages.effects import Persist, PersistVotes
@@ -29,7 +29,6 @@ from dynamo_ray.wire.open_files import shortage
 
 SNAPSHOT_BYTES = 64 * 1024 * 1024
 MAX_OPEN = 100
-T = TypeVar("T")
 _log = logging.getLogger("dynamo_ray.server")
 
 
@@ -223,7 +222,7 @@ class DurableLog:
         self._snapshot_bytes = sum(entry.size for entry in taken.checksums)
 
 
-def durably(write: Callable[..., T], *args: Any) -> T:
+def durably[T](write: Callable[..., T], *args: Any) -> T:
     """Call `write`, and end the process if one of its fsyncs fails. Other errors are raised."""
     try:
         return write(*args)

@@ -11,7 +11,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from dynamo_ray.process import runtime
 from dynamo_ray.storage.errors import AppendFailedError
@@ -29,7 +29,7 @@ class _Job(NamedTuple):
     done: asyncio.Future[tuple[Any, Any]]
 
 
-class Writer(Generic[Record]):
+class Writer[Record]:
     """Appends records to one log in order and in batches. Must be used from one event loop.
 
     - `write(records)` must append the whole batch or nothing, and return an error or None.

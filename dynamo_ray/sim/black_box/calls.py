@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 OK, FAILED, UNKNOWN = "ok", "failed", "unknown"
 FOREVER = 1 << 62
@@ -116,10 +115,7 @@ class Calls:
     others: list[Call] = field(default_factory=list)
 
 
-C = TypeVar("C", bound=Call)
-
-
-def by_key(calls: Iterable[C]) -> dict[bytes, list[C]]:
+def by_key[C: Call](calls: Iterable[C]) -> dict[bytes, list[C]]:
     """Group calls by their keys, each group in the order in which they began."""
     found: dict[bytes, list[C]] = {}
     for call in sorted(calls, key=lambda one: one.began):

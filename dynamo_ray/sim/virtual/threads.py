@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from dynamo_ray.sim.virtual.world import Process, Thread, Threads
-
-T = TypeVar("T")
 
 
 class Lock:
@@ -70,7 +68,7 @@ class Answer:
         return self._result
 
 
-def call_in_loop(threads: Threads, work: Coroutine[Any, Any, T], loop: Process) -> T:
+def call_in_loop[T](threads: Threads, work: Coroutine[Any, Any, T], loop: Process) -> T:
     is_done = Event(threads)
     task: asyncio.Task[T] = loop.create_task(work)
     task.add_done_callback(lambda _: is_done.set())

@@ -323,7 +323,8 @@ class World:
         for process, task in self._tasks:
             self.enter(process)
             with suppress(RuntimeError, OSError, KilledError):
-                task.get_coro().close()
+                if coroutine := task.get_coro():
+                    coroutine.close()
         self.enter(None)
         self._ready.clear()
         self._timers.clear()

@@ -88,7 +88,7 @@ class ExactCounts(NamedTuple):
     """The number of times that an owner removed a tombstone."""
 
     def plus(self, other: Iterable[int]) -> ExactCounts:
-        return ExactCounts(*map(add, self, other))
+        return ExactCounts(*map(add, self, other, strict=False))
 
     def __str__(self) -> str:
         if not self.operations:

@@ -22,5 +22,5 @@ def load_backed_up(disk: Disk) -> tuple[bytes, bytes]:
     try:
         content = read_checksummed(disk, PATH)
         return bytes.fromhex(content["incarnation"]), bytes.fromhex(content["record"])
-    except (StorageError, KeyError, TypeError, ValueError):
+    except StorageError, KeyError, TypeError, ValueError:
         return b"", b""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from typing import TypeVar
 
 import pyarrow as pa
 
@@ -31,10 +30,8 @@ REFUSALS = {
     "|AWS Error (INVALID_|MISSING_|VALIDATION)": "check the bucket's settings and its free space",
 }
 
-T = TypeVar("T")
 
-
-def attempt(
+def attempt[T](
     request: Callable[[], T],
     what: str,
     uri: str,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 T = TypeVar("T")
 
@@ -13,7 +13,7 @@ OnStep = Callable[[float], None]
 
 
 @dataclass(frozen=True, slots=True)
-class Request(Generic[T]):
+class Request[T]:
     what: str
     """The request in words, for an error: "read gs://…"."""
     send: Callable[[OnStep], T]
@@ -30,5 +30,5 @@ class Retrying(Protocol):
     def __call__(self, request: Request[T], /) -> T: ...
 
 
-def once(request: Request[T]) -> T:
+def once[T](request: Request[T]) -> T:
     return request.send(lambda _: None)

@@ -89,7 +89,7 @@ async def test_invalid_set_item_does_not_fail_the_other_adds_in_its_batch(cluste
     await cart.add("a" * 1200)
     found = await outcomes(*map(cart.add, [1, 2, 0.5, "b" * 1200, "c" * 3000, 2**64, 3]))
     errors = [WrongTypeError, ValueTooLargeError, ValueTooLargeError, BadRequestError]
-    assert all(map(isinstance, found[2:6], errors))
+    assert all(map(isinstance, found[2:6], errors, strict=False))
     assert await cart.read() == {"a" * 1200, 1, 2, 3}
 
 

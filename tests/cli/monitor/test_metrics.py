@@ -84,7 +84,7 @@ def _read(url: str) -> str:
     try:
         with urllib.request.urlopen(url, timeout=5) as answer:
             return str(answer.read().decode())
-    except (OSError, urllib.error.HTTPError):
+    except OSError, urllib.error.HTTPError:
         return ""
 
 

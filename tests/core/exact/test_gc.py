@@ -153,7 +153,9 @@ def test_paxos_request_that_expires_keys_of_several_partitions_has_a_valid_ballo
     stage.owner.proposer._prepared.clear()
     (sent,) = stage.requests(stage.collect())
     assert sorted(sent.keys) == [b"a", b"b", b"c"]
-    assert all(map(has_acceptor_ids, sent.ballots, map(acceptor.voting.get, sent.partitions)))
+    assert all(
+        map(has_acceptor_ids, sent.ballots, map(acceptor.voting.get, sent.partitions), strict=False)
+    )
 
 
 # ---- scheduling

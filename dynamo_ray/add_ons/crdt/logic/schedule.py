@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Hashable
 from itertools import chain, count
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from dynamo_ray.add_ons.crdt.logic.entries import Edit, subjects_of
 
@@ -24,10 +24,7 @@ class Change(Protocol):
     """The encoded size in bytes of the entries that the change adds."""
 
 
-C = TypeVar("C", bound=Change)
-
-
-class Schedule(Generic[C]):
+class Schedule[C: Change]:
     """Groups a client's pending changes of one CRDT into batches of at most `max_bytes`."""
 
     def __init__(self, max_bytes: int) -> None:

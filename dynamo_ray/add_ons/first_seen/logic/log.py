@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from dynamo_ray.add_ons.first_seen.logic import segments
 from dynamo_ray.add_ons.first_seen.logic.callers import takes_over
@@ -23,7 +23,6 @@ from dynamo_ray.core.client.batching import BatchPolicy, BatchQueue
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.values import value
 
-To = TypeVar("To")  # where the answer to a request goes
 # Limits on the work of one step, so that it blocks the coordinator for at most about 10 ms.
 STEP_BYTES = 128 * 1024
 MAX_PAGE = 250
@@ -55,14 +54,14 @@ class Append:
     segment: bytes
 
 
-class Reply(NamedTuple, Generic[To]):
+class Reply[To](NamedTuple):
     """Tells the coordinator to send `message` in reply to a client's `first_seen` request."""
 
     to: To
     message: KeysAdded | Refused
 
 
-class Waiter(NamedTuple, Generic[To]):
+class Waiter[To](NamedTuple):
     to: To
     entry: Entry
     deadline: float
@@ -71,13 +70,13 @@ class Waiter(NamedTuple, Generic[To]):
         return segments.ENTRY_HEAD.size + len(self.entry.digests)
 
 
-class _Round(NamedTuple, Generic[To]):
+class _Round[To](NamedTuple):
     waiters: list[Waiter[To]]
     replies: list[Reply[To]]
     granted: list[Entry]
 
 
-class SeenLog(Generic[To]):
+class SeenLog[To]:
     """Adds keys to one deduplication set, and tells each requester which of its keys were new.
 
     The set is stored as an append-only log of batches of key hashes, which this class caches. Only

@@ -141,7 +141,7 @@ class Scheduler:
             self._new_plain = {}
         gets = self._gets
         if self._readers and gets.opens_at <= now:
-            gets.rows.extend(map(Row, self._readers, self._readers.values()))
+            gets.rows.extend(map(Row, self._readers, self._readers.values(), strict=False))
             self._readers = {}
         requests: list[Request] = []
         while True:
