@@ -1,7 +1,5 @@
 """Lists the benchmarks, or runs one."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 

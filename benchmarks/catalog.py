@@ -1,7 +1,5 @@
 """Lists the benchmarks with their questions, and runs one by its name."""
 
-from __future__ import annotations
-
 import runpy
 import sys
 

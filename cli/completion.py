@@ -1,7 +1,5 @@
 """Shell completion of values. A parameter's metavar, such as NODE, selects the candidates."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from functools import partial

@@ -1,7 +1,5 @@
 """Shows what a command would change, and asks the user for confirmation."""
 
-from __future__ import annotations
-
 import sys
 
 from . import render

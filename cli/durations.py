@@ -1,7 +1,5 @@
 """Parses durations such as `90`, `10m` and `1h30m`."""
 
-from __future__ import annotations
-
 import math
 import re
 from decimal import Decimal

@@ -3,8 +3,6 @@
 Kubernetes runs that probe every few seconds, and imports would take most of its processor time.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import suppress

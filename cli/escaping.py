@@ -1,7 +1,5 @@
 """Escapes control characters, so that printing stored data cannot manipulate the terminal."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """Exit codes, and the mapping from an error to its exit code and message."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterator

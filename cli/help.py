@@ -3,8 +3,6 @@
 Typer's own help is divided into sections only on a terminal. When piped, it is flat and truncated.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from difflib import get_close_matches

@@ -1,7 +1,5 @@
 """Context managers that control how Ctrl-C and termination signals are handled."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Registers the commands of `dynamo-ray`, and turns failures into exit codes."""
 
-from __future__ import annotations
-
 import os
 import sys
 

@@ -5,8 +5,6 @@ command function takes the group as one parameter, and registration.py expands i
 options for Typer. The group's PANEL is the title of its section in `--help`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from typing import Any

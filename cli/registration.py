@@ -1,7 +1,5 @@
 """Registers functions as Typer commands, and expands their option groups (options.py)."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import re

@@ -1,7 +1,5 @@
 """Formats the command line's output: tables, colours, sizes and progress bars."""
 
-from __future__ import annotations
-
 import base64
 import logging
 import os

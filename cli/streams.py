@@ -1,7 +1,5 @@
 """Guards against standard streams that are closed, unbuffered or non-blocking."""
 
-from __future__ import annotations
-
 import io
 import os
 import select

@@ -1,7 +1,5 @@
 """The `version` command, which also says whether the C library is in use."""
 
-from __future__ import annotations
-
 import dynamo_ray
 
 from . import render

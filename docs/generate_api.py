@@ -4,8 +4,6 @@ Signatures are read from the source, so the page is the same with every Python. 
 blocking method, which gets the signature of its coroutine at import.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import sys

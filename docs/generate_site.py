@@ -4,8 +4,6 @@ The pages are written for a checkout: they link to source files and folders, and
 Markdown. So Zensical gets adapted copies, and a page for each file or folder that they link to.
 """
 
-from __future__ import annotations
-
 import os
 import posixpath
 import re

@@ -13,8 +13,6 @@ client's resolver merges.
 Imports are lazy, so a program that only reads and writes loads neither Ray nor Arrow.
 """
 
-from __future__ import annotations
-
 import os as _os
 from typing import TYPE_CHECKING
 

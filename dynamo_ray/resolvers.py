@@ -4,8 +4,6 @@ A resolver is a pure function that takes the siblings (values with their write t
 one value. Siblings are always passed in the same order, so every reader gets the same result.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Sequence
 from dataclasses import fields, is_dataclass

@@ -1,7 +1,5 @@
 """Keeps the secrets in a URI out of messages, even if the URI is malformed."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from itertools import groupby

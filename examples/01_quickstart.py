@@ -5,8 +5,6 @@
 If Ray is not running, `start` launches it locally. Both stop when the `with` block exits.
 """
 
-from __future__ import annotations
-
 import tempfile
 
 import dynamo_ray

@@ -6,8 +6,6 @@ A server outside the Ray cluster does not need Ray. It connects with an address 
 dynamo_ray.connect_async(address="10.0.0.5:7400", token=...)`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 import time

@@ -5,8 +5,6 @@
 A last-write-wins store would silently lose one of the two changes.
 """
 
-from __future__ import annotations
-
 import json
 import tempfile
 from collections.abc import Sequence

@@ -6,8 +6,6 @@ A paused leader may not notice that it has lost the lock. Each holder gets a hig
 so the protected resource can reject the writes of an earlier one.
 """
 
-from __future__ import annotations
-
 import tempfile
 import threading
 

@@ -1,7 +1,5 @@
 """Tests of the safeguards in conftest.py, such as the leak check and the timeout."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -4,8 +4,6 @@ Python blocks after the comment `<!-- run -->` are executed, all blocks of a pag
 interpreter. If a line ends in `# → X`, the repr of its expression must be X.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import os

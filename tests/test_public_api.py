@@ -1,7 +1,5 @@
 """Tests of the public API: complete, documented, the same for both clients, and cheap to import."""
 
-from __future__ import annotations
-
 import inspect
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests of the resolvers, which merge siblings the same way for every reader (Dynamo §4.4)."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

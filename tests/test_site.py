@@ -1,7 +1,5 @@
 """Builds the site of `make docs`, so that a broken link fails CI."""
 
-from __future__ import annotations
-
 import json
 import re
 from html import unescape

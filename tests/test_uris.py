@@ -1,7 +1,5 @@
 """Tests of hiding the secrets in URIs."""
 
-from __future__ import annotations
-
 import pickle
 
 import pytest

@@ -1,7 +1,5 @@
 """The parser and the argument types of the benchmarks' command lines."""
 
-from __future__ import annotations
-
 import argparse
 
 

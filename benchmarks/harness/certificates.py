@@ -1,7 +1,5 @@
 """Sets up TLS for the benchmarks that measure an encrypted cluster."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Runs a benchmark's worker with the dynamo_ray of another installed checkout."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import subprocess

@@ -4,8 +4,6 @@ The benchmark process holds the client and an embedded coordinator. It controls 
 one command per line to its stdin, and reads each reply as a line of JSON from its stdout.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -1,7 +1,5 @@
 """The base class for benchmark contestants that use dynamo_ray's client."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from dynamo_ray.client.async_client import AsyncClient

@@ -1,7 +1,5 @@
 """The options, the start and the output of a benchmark that compares several contestants."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import datetime

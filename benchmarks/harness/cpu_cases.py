@@ -1,7 +1,5 @@
 """The operations whose CPU time the benchmarks measure."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 ONCE_S = 1e6  # an anti-entropy interval so long that no repair disturbs a measurement

@@ -1,7 +1,5 @@
 """The faults of a server, and how they are caused during a run."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Reads the metrics of a running member."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -7,8 +7,6 @@ benchmark, so that it is punctual while that is busy. It continues the process a
 its input is closed, which also happens if the benchmark is killed.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import signal

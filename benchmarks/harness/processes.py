@@ -1,7 +1,5 @@
 """Measures the CPU time, memory and disk writes of processes, and helps to start servers."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

@@ -1,7 +1,5 @@
 """Starts a private Ray for a benchmark, and starts and loads a cluster on it."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

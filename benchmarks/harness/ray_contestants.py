@@ -4,8 +4,6 @@ Three storage nodes and one coordinator run as Ray actors, the same topology as 
 The durability is `written` unless a variant's name says otherwise.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import tempfile

@@ -6,8 +6,6 @@ for a percentile, all rounds are pooled and the cell gets a star. If there are s
 cell stays empty: the p99.9 of 300 calls would only be their maximum.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Waits for a condition, or for a call to succeed."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

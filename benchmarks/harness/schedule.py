@@ -4,8 +4,6 @@ A loop that times a call from its actual start would count a pause of a second a
 (coordinated omission). Here, the pause also delays every call that was due in that second.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The ordinary and the exact keys of a cluster on Ray, as stores for schedule.py."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Mapping, Sequence

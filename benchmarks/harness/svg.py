@@ -1,7 +1,5 @@
 """The parts that the benchmarks' SVG plots share."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """A cluster without Ray that reports the CPU time of its nodes, coordinators and clients."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -5,8 +5,6 @@ cancel out noise from other programs, the contestants take turns within each wor
 round starts with a different contestant. report.py then takes medians over the rounds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import itertools

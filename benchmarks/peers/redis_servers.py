@@ -3,8 +3,6 @@
 Redis guarantees less than dynamo_ray: it has a single master and reads only one copy.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import socket

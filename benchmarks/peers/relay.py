@@ -3,8 +3,6 @@
 It makes the hops of a quorum request with messages of 128 bytes. The client is a blocking socket.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

@@ -6,8 +6,6 @@ Three nodes take turns. Each time is compared with that of the same call on the 
 before. All options are the defaults, and a failed write ends the benchmark.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import time

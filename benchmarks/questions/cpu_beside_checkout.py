@@ -7,8 +7,6 @@ clusters take turns in each round: one runs this checkout, and two run the other
 difference between those two (the column "again") shows the noise.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import Mapping, Sequence

@@ -15,8 +15,6 @@ A single put can seem to cost more in a large cluster. The coordinators share a 
 read the nodes' clocks late, so the nodes drop some mints.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

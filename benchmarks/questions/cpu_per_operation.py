@@ -10,8 +10,6 @@ The cluster holds keys of 16 bytes, with values of 100 bytes, and anti-entropy i
 medians of the rounds, and ratios are computed within a round.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

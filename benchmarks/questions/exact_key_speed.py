@@ -20,8 +20,6 @@ Redis guarantees less than exact keys: a promoted replica may lack acknowledged 
 retried `INCR` counts twice.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -9,8 +9,6 @@ sample lasts a multiple of two minutes: it then has about one removal per write.
 lifetime lasts at most 60 s, to fit in memory. A failed write ends the benchmark.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import sys

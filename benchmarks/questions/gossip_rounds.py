@@ -8,8 +8,6 @@ others. Some messages are lost. The table shows the rounds needed with and witho
 size of an exchange between members that already agree. It uses the servers' real state machines.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from statistics import median

@@ -14,8 +14,6 @@ All members update their views at once after a membership change, which lengthen
 on one core.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

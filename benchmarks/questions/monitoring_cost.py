@@ -6,8 +6,6 @@ Several polling methods take turns on 12 nodes and a coordinator, without Ray. I
 subtracted. The history is synthetic: every metric of every member changes randomly each second.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace

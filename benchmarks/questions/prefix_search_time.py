@@ -10,8 +10,6 @@ The first search in dynamo_ray takes longer than later ones, because the nodes t
 index of keys.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -9,8 +9,6 @@ The cache's keys have a TTL, and the other client writes keys with `SET` through
 flush is limited by the CPU, so it takes longer where other programs compete for the cores.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Sequence

@@ -9,8 +9,6 @@ second. Redis does not wait for its replicas here, whereas a write to dynamo_ray
 before the reply. So Redis also runs with `appendfsync always`, which is the closer comparison.
 """
 
-from __future__ import annotations
-
 import csv
 import shutil
 import subprocess

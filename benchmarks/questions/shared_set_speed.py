@@ -6,8 +6,6 @@ The others are a JSON list that `client.update` rewrites, and a key for each ite
 one call at a time, on three storage nodes. The figures are means, so that they include the folds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -27,8 +27,6 @@ only if `--only` matches them, and `--only ""` matches all:
 Use `main(extra=[...])` to add other stores.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 from collections.abc import Sequence

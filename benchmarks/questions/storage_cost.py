@@ -19,8 +19,6 @@ Keys have 16 bytes, and values 100 bytes. The parts measure the following:
 - `holds` is the time for which a snapshot blocks requests, by the number of keys in a partition.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

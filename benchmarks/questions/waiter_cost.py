@@ -7,8 +7,6 @@ the time from the start of a put until a waiter has the new value. The CPU time 
 processes, while each waiter waits for a key of its own, or reads it once a second.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

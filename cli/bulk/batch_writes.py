@@ -6,8 +6,6 @@ They may be within {"RequestItems": …}, beside options. The requests are read 
 together they may be of any size.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 

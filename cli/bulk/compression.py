@@ -1,7 +1,5 @@
 """Decompresses the input of `load` as a stream: gzip, zstd, Hadoop's Snappy and other formats."""
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import io

@@ -4,8 +4,6 @@ Filters drop the header, so `load` recognises a row by its shape, as it goes by 
 formats. The cell FORMAT tells rows with added apostrophes from those of earlier releases.
 """
 
-from __future__ import annotations
-
 import base64
 import csv
 import io

@@ -4,8 +4,6 @@ This uses Python's `csv` module, because pyarrow's reader gives no line numbers,
 to name a refused row. Both parsers misread stray quotes, so this module checks the quoting itself.
 """
 
-from __future__ import annotations
-
 import csv
 import re
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Counts duplicate keys in a stream of any length, in bounded memory."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable
 from tempfile import SpooledTemporaryFile

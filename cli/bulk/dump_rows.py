@@ -1,7 +1,5 @@
 """Recognises the rows of a dump by their fields, because filters drop or move its header."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Set
 from contextlib import suppress

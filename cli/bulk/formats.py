@@ -1,7 +1,5 @@
 """Detects the format of a file for `load`, and opens the reader of that format."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from ..exits import CommandError, UsageError

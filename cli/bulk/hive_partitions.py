@@ -1,7 +1,5 @@
 """Reads partition columns, which Hive and other writers keep in folder names like `country=de`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from itertools import takewhile

@@ -1,7 +1,5 @@
 """Notes the fields of an input that look like a lifetime or a database, which `load` ignores."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ Memory use is bounded for any input, because oversized files and lines are rejec
 read into memory. A row that cannot be loaded yields a Refusal with its location and the reason.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import stat

@@ -1,7 +1,5 @@
 """Converts rows of an input file to the key-value items that `load` writes."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence, Set

@@ -4,8 +4,6 @@ This uses Python's `json` module, because pyarrow's reader reformats numbers, ad
 every object to all others, and stops at the first invalid line.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Replaces a file durably in one step, without widening who may read it."""
 
-from __future__ import annotations
-
 import errno
 import os
 import secrets

@@ -5,8 +5,6 @@ file's footer, and pyarrow rejects that type. This module changes the label to i
 the footer. As int64 does not fit the column, pyarrow ignores the label and returns the raw bytes.
 """
 
-from __future__ import annotations
-
 import base64
 import re
 import struct

@@ -1,7 +1,5 @@
 """Reads and writes Parquet for `load` and `dump`. Imported lazily, because pyarrow loads slowly."""
 
-from __future__ import annotations
-
 import base64
 import os
 import re

@@ -1,7 +1,5 @@
 """Opens the path that `load` was given, and reads a folder of part files as one table."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Opens a file or standard input for `load`, decompressing it and decoding text."""
 
-from __future__ import annotations
-
 import codecs
 import io
 import re

@@ -1,7 +1,5 @@
 """Converts the typed JSON of DynamoDB's and MongoDB's exports to plain values."""
 
-from __future__ import annotations
-
 import base64
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Reads a dump to its end before `load` writes any of it, and regroups its siblings."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress

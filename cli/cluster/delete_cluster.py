@@ -1,7 +1,5 @@
 """The `delete-cluster` command, which deletes a stopped cluster and its data."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The commands `token` and `secret`, which print the cluster's tokens and replace them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from .. import render

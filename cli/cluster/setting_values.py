@@ -1,7 +1,5 @@
 """Parses settings that are given on the command line as NAME=VALUE."""
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The `settings` command, which shows the settings or changes them."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

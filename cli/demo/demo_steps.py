@@ -4,8 +4,6 @@ A single writer sends one request at a time and never retries, so the measured p
 are those that a user would see.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Runs the job of `dynamo-ray lock` under a supervisor, and passes signals on to it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

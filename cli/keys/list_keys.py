@@ -1,7 +1,5 @@
 """The `keys` command, which lists the keys with a given prefix."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 from typing import Any

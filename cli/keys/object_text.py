@@ -1,7 +1,5 @@
 """Pretty-prints Python objects that were stored with `codec="objects"`."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import nullcontext
 

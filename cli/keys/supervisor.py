@@ -12,8 +12,6 @@ A killed or suspended process cannot end its job. So this one runs in its own se
 parent, and adopts its orphans. Each of the two processes ends the job if the other dies.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import fcntl

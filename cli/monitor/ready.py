@@ -1,7 +1,5 @@
 """The `ready` command, which is a readiness probe for a pod."""
 
-from __future__ import annotations
-
 from .. import render
 from ..exits import Exit
 from ..options import JSON

@@ -1,7 +1,5 @@
 """The `coordinator scale` command, which changes the number of coordinators."""
 
-from __future__ import annotations
-
 from .. import render
 from ..attach import attached
 from ..confirm import confirmed

@@ -1,7 +1,5 @@
 """The `node` commands, which add, drain, remove, replace, kill and snapshot storage nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -4,8 +4,6 @@ The file is in the cluster's data directory, beside the nodes' directories, so i
 data. A name depends on the Ray node and the device, so a new disk never gets that of a lost one.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -1,7 +1,5 @@
 """What the actors of storage nodes (node.py) and coordinators (coordinator.py) have in common."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

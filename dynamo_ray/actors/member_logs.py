@@ -4,8 +4,6 @@ Ray names log files by worker id, and forgets which workers ran an actor before 
 each process of a member records its worker id in SESSION/logs/dynamo_ray/CLUSTER/MEMBER/.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

@@ -3,8 +3,6 @@
 All members learn of new coordinators before old ones stop.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Collection, Mapping, Sequence

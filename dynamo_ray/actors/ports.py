@@ -1,7 +1,5 @@
 """The ports on which members may listen, and whether one is free here. Needs no Ray."""
 
-from __future__ import annotations
-
 import socket
 
 

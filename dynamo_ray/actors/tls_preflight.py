@@ -4,8 +4,6 @@ The check runs in a new process (release_check.py), so it sees the files and the
 restarted member will see. Each machine's certificate must come from a CA that all others trust.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Mapping

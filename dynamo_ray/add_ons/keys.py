@@ -20,8 +20,6 @@ A *composite* is an object stored in several keys. Its *root* key points to the 
     LangGraph store item           PREFIX/item/…                    PREFIX/piece/…
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from hashlib import sha256
 

@@ -1,7 +1,5 @@
 """Registers the add-ons' admin hooks: Redis' status and databases, and the restore of CRDTs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Sequence
 from typing import Protocol
 

@@ -3,8 +3,6 @@
 With `--follow-machines`, storage nodes are added and replaced as machines join or leave Ray.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any

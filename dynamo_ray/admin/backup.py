@@ -5,8 +5,6 @@ every write that W owners did. Each linearizable key is saved as it was at some 
 backup. admin/restore.py restores backups.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

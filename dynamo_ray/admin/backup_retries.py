@@ -1,7 +1,5 @@
 """Repeats a request to an object store during an outage, for a bounded time."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Iterator

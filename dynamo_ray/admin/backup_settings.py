@@ -1,7 +1,5 @@
 """Reads the settings that a backup records, and finds those that a restore's target lacks."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Mapping

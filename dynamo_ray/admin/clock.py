@@ -1,7 +1,5 @@
 """The cluster's time for a command, which may run on a machine with a wrong clock."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

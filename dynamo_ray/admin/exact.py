@@ -1,7 +1,5 @@
 """Listing and reading the exact (linearizable) keys of a whole cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncGenerator, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Direct connections from an admin command to a cluster's storage nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter

@@ -1,7 +1,5 @@
 """On-demand anti-entropy: makes the nodes compare and repair all copies, and waits for them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import closing

@@ -9,8 +9,6 @@ versions read (admin/restore_states.py). Keys without a value in the backup are 
 A restore of missing keys does the same, but only for keys in which it has read no value.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left
 from collections.abc import (

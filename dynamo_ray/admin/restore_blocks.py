@@ -4,8 +4,6 @@ The results are those of restore_states.py, which is asked only about the hard r
 `saved` are the keys' states in the cluster and in the backup. An absent key's is b"".
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from itertools import compress, repeat

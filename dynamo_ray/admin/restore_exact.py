@@ -8,8 +8,6 @@ An overwrite also deletes the parts that the backup lacks.
 A lock belongs to a running process, so no restore writes one, or writes over one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from itertools import compress
 from typing import Any

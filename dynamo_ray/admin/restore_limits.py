@@ -1,7 +1,5 @@
 """Checks, before a restore writes, that the selected keys fit the limits of the cluster."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from dynamo_ray.admin.add_ons import merged_value

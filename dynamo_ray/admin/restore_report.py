@@ -1,7 +1,5 @@
 """The report of a restore: how many keys have the backup's value, and how many do not."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass, field
 from enum import StrEnum, auto
 from typing import Any

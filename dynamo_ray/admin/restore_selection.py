@@ -1,7 +1,5 @@
 """Decides which of a backup's keys a prefix selects, and describes them before a restore."""
 
-from __future__ import annotations
-
 from bisect import insort
 from collections.abc import Iterator
 

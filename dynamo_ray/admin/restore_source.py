@@ -1,7 +1,5 @@
 """Reads the keys that a restore has selected from a backup, grouped by the cluster's partitions."""
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left, bisect_right
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence

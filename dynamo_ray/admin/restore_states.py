@@ -1,7 +1,5 @@
 """Decides what a restore writes to one key, and reports. restore_blocks.py has the common cases."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from typing import NamedTuple
 

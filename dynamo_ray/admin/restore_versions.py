@@ -1,7 +1,5 @@
 """Raises a cluster's version numbers before a restore (core/exact/version_floors.py)."""
 
-from __future__ import annotations
-
 import asyncio
 
 from dynamo_ray.admin.clock import Clock

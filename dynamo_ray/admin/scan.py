@@ -1,7 +1,5 @@
 """Reads a whole cluster, partition by partition, from the nodes that hold each."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence

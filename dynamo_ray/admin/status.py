@@ -1,7 +1,5 @@
 """Collects a cluster's status by querying every member directly, without Ray."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

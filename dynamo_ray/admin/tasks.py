@@ -1,7 +1,5 @@
 """Runs a limited number of a command's steps at the same time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from typing import Any, Self

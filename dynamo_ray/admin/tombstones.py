@@ -1,7 +1,5 @@
 """Reads the version numbers of deleted linearizable keys. Normal reads do not return them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from dynamo_ray.admin.exact import parts_of

@@ -4,8 +4,6 @@ Writes in progress also make copies differ, so a difference is reported only if 
 and at least one copy does not change during that pause.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing

@@ -6,8 +6,6 @@ latest version that any of them has. Accepting a loss needs all nodes up, becaus
 down may hold a later version.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterable, Sequence

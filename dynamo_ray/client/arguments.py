@@ -1,7 +1,5 @@
 """Validate the arguments of client calls, and convert them to rows: one tuple per operation."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence

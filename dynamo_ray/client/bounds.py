@@ -4,8 +4,6 @@ An iterator may be endless, so it is read in chunks. After each chunk, a lower b
 that the client call (such as `put_many`) needs is compared with this process's memory limit.
 """
 
-from __future__ import annotations
-
 import resource
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sized

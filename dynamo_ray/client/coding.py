@@ -4,8 +4,6 @@ Everything below a client's public methods handles bytes. A blocking client enco
 the caller's thread, so a slow codec delays no other call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, TypeVar

@@ -3,8 +3,6 @@
 It holds no session. Each of its coroutines runs on an ordinary AsyncClient of the running loop.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from functools import wraps

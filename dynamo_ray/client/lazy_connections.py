@@ -1,7 +1,5 @@
 """The connections of a client that connects at its first call, one for each event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncGenerator, Callable, Coroutine

@@ -1,7 +1,5 @@
 """Moves a client that outlives an application's test to the next test's cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any

@@ -1,7 +1,5 @@
 """The arguments of `with_options`, for a client that applies them only once it has connected."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, cast
 

@@ -3,8 +3,6 @@
 Queries are read-only, so an unanswered request is retried at any coordinator.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_right
 from collections import deque

@@ -1,7 +1,5 @@
 """The result types of reads and writes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Self
 

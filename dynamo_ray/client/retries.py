@@ -1,7 +1,5 @@
 """Repeats an idempotent call for as long as it fails with temporary errors."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from dynamo_ray.core.backoff import Backoff

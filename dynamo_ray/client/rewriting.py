@@ -9,8 +9,6 @@ a replaced stand-in together with a node that has long known of that (`awaits_ex
 rule joint-removal in docs/internals/invariants.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Protocol

@@ -1,7 +1,5 @@
 """A time-out shared by all steps of a multi-step call, such as `update`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -7,8 +7,6 @@ Any thread can acquire a free lock or release one, because both use only atomic 
 (background.py says why). Waiting for a held lock needs the event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import deque

@@ -1,7 +1,5 @@
 """Plugs optional features, such as the Redis port, into `Cluster`, startup and upgrades."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from dynamo_ray.add_ons.redis.admin import port_changes

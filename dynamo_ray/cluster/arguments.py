@@ -4,8 +4,6 @@ A new cluster's settings are saved as JSON, which accepts only plain values. So 
 converted, or rejected, before anything is started.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """The Ray tasks of `write_dataset`, which write Arrow tables to a cluster and count the rows."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass

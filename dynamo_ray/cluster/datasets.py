@@ -1,7 +1,5 @@
 """Ray Data integration: read a cluster into a Dataset, or write a Dataset to a cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import fields, replace

@@ -7,8 +7,6 @@ CLUSTER.json is deleted last, so that an interrupted deletion can be resumed. Th
 machines that still have data, because the membership list is deleted along with the nodes' data.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

@@ -4,8 +4,6 @@ Do not move functions out of this module: Ray tasks import some of them by modul
 that may have another release installed (tests/system/upgrade/test_entry_points.py).
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

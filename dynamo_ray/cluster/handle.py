@@ -1,7 +1,5 @@
 """`Cluster`, the handle with which a program manages a running cluster."""
 
-from __future__ import annotations
-
 import atexit
 import logging
 import os

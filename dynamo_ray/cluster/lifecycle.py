@@ -16,8 +16,6 @@ The plan can also name one of three rarer cases:
 - The cluster is to move from one machine to several. `start` *spreads* it after step 3.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Iterator, Mapping, Sequence

@@ -5,8 +5,6 @@ the data themselves (core/transfer/source.py), so a command can safely be interr
 rerun. Several commands may run at once, because each keeps replanning until the ring is balanced.
 """
 
-from __future__ import annotations
-
 import os
 import time
 import warnings

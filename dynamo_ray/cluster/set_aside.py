@@ -1,7 +1,5 @@
 """The folders in a data directory into which `start` moves what an unfinished first start left."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from pathlib import Path

@@ -7,8 +7,6 @@ Decoding with `cloudpickle` executes code from the value, and can raise any erro
 codec is therefore never guessed from stored bytes; a program always selects it.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Hooks with which `get`, `scan` and `dump` recognise and merge shared sets, dicts and flags."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 

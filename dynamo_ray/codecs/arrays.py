@@ -1,7 +1,5 @@
 """Encodes numpy arrays and scalars for the "objects" codec. numpy is imported only if needed."""
 
-from __future__ import annotations
-
 import re
 import sys
 from typing import Any

@@ -7,8 +7,6 @@ row as padding, and whatever lies under a null.
 Below, `rows` is an int64 array of positions in ascending order, in which a null stands for a null.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from contextlib import suppress
 from functools import cache

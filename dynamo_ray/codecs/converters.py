@@ -4,8 +4,6 @@ Converters are pickled along with a client. A Ray worker could not rebuild them,
 resolve the annotations of a class that was defined in the driver's script.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Finds the stored fields that pydantic's validation drops, and that a write would thus erase."""
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress

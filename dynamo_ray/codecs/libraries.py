@@ -1,7 +1,5 @@
 """Keeps the modules that codecs use, because Python forgets all before a `__del__` at exit."""
 
-from __future__ import annotations
-
 import atexit
 import sys
 from importlib import import_module

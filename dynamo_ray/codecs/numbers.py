@@ -1,7 +1,5 @@
 """Codecs that store `int` and `float` as decimal text, the format of `exact.add` and Redis."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -3,8 +3,6 @@
 A value is a header, a msgpack document, and raw array and table buffers (separate to avoid a copy).
 """
 
-from __future__ import annotations
-
 import struct
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A plain pickle of a slice or a view holds the data of its whole source. Types ar
 name, so that no library is imported for a value that does not use it.
 """
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable
 from contextlib import suppress

@@ -4,8 +4,6 @@ Decoding never silently drops an unknown field: it keeps the field or raises an 
 old program that updates a value would erase the fields that a newer program added.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict, defaultdict, deque
 from contextlib import suppress
 from dataclasses import dataclass, is_dataclass

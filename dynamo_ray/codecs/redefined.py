@@ -5,8 +5,6 @@ autoreload also copies that class's attributes into the first, and moves the exi
 the second without changing their fields.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 from operator import is_

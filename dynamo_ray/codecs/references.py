@@ -4,8 +4,6 @@ A reference works only while Ray tracks its holders, and Ray cannot track a stor
 that copy could wait for ever. An actor's handle is different: it works until the actor has ended.
 """
 
-from __future__ import annotations
-
 _ADVICE = "Ray cannot track a stored reference, so store the object itself, from ray.get()"
 
 

@@ -4,8 +4,6 @@ Arrow's reader decompresses buffers of any size, and calls the code of registere
 some of which unpickle. Neither can be turned off, so the metadata is checked first.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from typing import Any

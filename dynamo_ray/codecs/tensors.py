@@ -1,7 +1,5 @@
 """Encodes PyTorch tensors for the codecs. torch is imported only to decode one."""
 
-from __future__ import annotations
-
 import math
 import sys
 from typing import Any

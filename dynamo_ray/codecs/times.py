@@ -1,7 +1,5 @@
 """Encodes times and time zones for the "objects" codec."""
 
-from __future__ import annotations
-
 import sys
 from datetime import datetime, time, timedelta, timezone, tzinfo
 from functools import cache

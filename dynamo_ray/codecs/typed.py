@@ -1,7 +1,5 @@
 """Builds a codec for a Python type, such as a dataclass, from the type's annotations."""
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import re

@@ -1,7 +1,5 @@
 """The pauses between the attempts of an operation: exponential back-off with optional jitter."""
 
-from __future__ import annotations
-
 from math import inf
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """Splits items into batches with a limited count and size."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 

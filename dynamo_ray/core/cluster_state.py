@@ -5,8 +5,6 @@ A command first gathers `Signs`, such as saved profiles, file locks and Ray's ac
 STOPPED. `TABLE` then says what the command does. docs/reference/cli.md explains the states.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import NamedTuple
 

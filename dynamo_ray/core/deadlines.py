@@ -1,7 +1,5 @@
 """A set of items that each become due at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from heapq import heapify, heappop, heappush
 from math import inf

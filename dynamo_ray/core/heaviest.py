@@ -1,7 +1,5 @@
 """Sums amounts by name in bounded memory, by forgetting the lightest names."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from operator import add
 

@@ -9,8 +9,6 @@ New settings restart the members in turn, so that step never runs while Kubernet
 The loop waits for the rollout, and the hook waits for the loop's mark in the ConfigMap.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from enum import Enum, auto
 from typing import NamedTuple

@@ -19,8 +19,6 @@ docs/internals/resends.md has the main rules. These complete them:
   its parts at a coordinator, because Python handles each of them.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass

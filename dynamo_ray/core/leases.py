@@ -6,8 +6,6 @@ one succeeds, so no two clocks are compared. See the rule one-holder in
 docs/internals/invariants.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """A set that iterates in insertion order."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TypeVar
 

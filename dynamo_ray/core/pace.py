@@ -25,8 +25,6 @@ Each kind of work uses the share as follows:
   blocks writes or cannot keep up with them.
 """
 
-from __future__ import annotations
-
 from math import ceil
 
 MAX_PAUSE_S = 1.0

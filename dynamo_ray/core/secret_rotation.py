@@ -8,8 +8,6 @@ Members that are one step apart accept each other, so all must have a list befor
 The repeated secret tells the second list from the third, so the list alone says how to resume.
 """
 
-from __future__ import annotations
-
 
 def is_announced(secrets: list[bytes]) -> bool:
     """Return whether a new secret is accepted, but not yet used."""

@@ -4,8 +4,6 @@ This is Shamir's scheme: a share is a point on a line that has the secret at x =
 hash of the secret, so each machine computes its share alone, and gets the same one every time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from hashlib import sha256, shake_256
 from itertools import combinations

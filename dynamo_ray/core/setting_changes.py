@@ -4,8 +4,6 @@ A member keeps most settings for as long as it runs, so old and new ones coexist
 restart. Settings are named as in docs/reference/settings.md, for example "limits.value_bytes".
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import asdict, replace
 from typing import Any

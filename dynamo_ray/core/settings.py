@@ -1,7 +1,5 @@
 """The settings of a cluster (N, R, W, durability, limits and time-outs) and their validation."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields
 from enum import Enum

@@ -3,8 +3,6 @@
 One owner counts each partition (core/node/usage.py), and the client adds up their tallies.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Container, Sequence
 from heapq import nlargest

@@ -1,7 +1,5 @@
 """The `value` decorator, which defines the immutable data classes of this package."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import dataclass_transform
 

@@ -7,8 +7,6 @@ repeating the `put` or `delete` then makes a second, independent write. If an op
 steps fails midway, its error lists those that are already done.
 """
 
-from __future__ import annotations
-
 import re
 import reprlib
 from collections.abc import Mapping, Sequence

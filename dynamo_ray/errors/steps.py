@@ -4,8 +4,6 @@ The operation runs in `reported`, and the code that makes a lasting change calls
 after such a change then lists the steps, and no longer says that nothing was applied.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar

@@ -4,8 +4,6 @@ LangGraph writes in the background, even after a run is cancelled or its stream 
 Without the wait, those late writes would conflict with the next run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable

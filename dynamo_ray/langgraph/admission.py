@@ -4,8 +4,6 @@ A run *acquires* a thread with its first commit, which fails if the thread chang
 read. That increments the thread's *epoch*, and the run may commit until the epoch changes again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from enum import Enum
 from typing import NamedTuple

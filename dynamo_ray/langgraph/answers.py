@@ -8,8 +8,6 @@ Normally the new run wins, and the old run can no longer write. But the new run 
   answer the graph node's next interrupt.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any
 

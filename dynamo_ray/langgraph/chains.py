@@ -4,8 +4,6 @@ LangGraph does not tell a checkpointer when a node ends or a run is cancelled. L
 the start and end of every graph and node (which it calls *chains*), even of a cancelled one.
 """
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any

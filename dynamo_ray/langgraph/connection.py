@@ -4,8 +4,6 @@ The checkpointer and the store are written once, as coroutines over an `ExactCon
 blocking client these coroutines never suspend, so they run in any thread without an event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from abc import ABC, abstractmethod

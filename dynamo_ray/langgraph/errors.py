@@ -1,7 +1,5 @@
 """The exceptions of the checkpointer and the store."""
 
-from __future__ import annotations
-
 from dynamo_ray.errors import DynamoError
 
 

@@ -5,8 +5,6 @@ a second run from taking over with a different answer while the first is working
 depend on timing: if a live run is mistaken for dead and replaced, its next write is refused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

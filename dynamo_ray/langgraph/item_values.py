@@ -1,7 +1,5 @@
 """Encodes the value of a LangGraph store item when JSON cannot represent it exactly."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from enum import Enum

@@ -3,8 +3,6 @@
 A put first writes the immutable chunks ("pieces"), then replaces the item by compare-and-set.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import math

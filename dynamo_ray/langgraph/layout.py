@@ -1,7 +1,5 @@
 """The names of the keys that hold LangGraph threads and items: part of the stored format."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import NamedTuple
 from urllib.parse import unquote_to_bytes

@@ -1,7 +1,5 @@
 """Pure functions that match the store's items against filters, and namespaces against patterns."""
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable, Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Commits the checkpoints and task writes of one graph run to a LangGraph thread, in batches."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import os

@@ -9,8 +9,6 @@
 - Any other call is a run by itself.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 import threading

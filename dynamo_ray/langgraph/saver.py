@@ -1,7 +1,5 @@
 """The LangGraph checkpointer. Each sync method runs the same coroutine as its async version."""
 
-from __future__ import annotations
-
 import asyncio
 import builtins
 import math

@@ -1,7 +1,5 @@
 """A LangGraph store: long-term memory that an agent shares between conversations."""
 
-from __future__ import annotations
-
 import asyncio
 import warnings
 from collections.abc import Iterable, Mapping, Sequence

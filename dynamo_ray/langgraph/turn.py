@@ -4,8 +4,6 @@ The lock is a lease, so it expires if its holder dies. Each new holder also stor
 in the thread, so an earlier holder that was only paused cannot commit, whatever its clock says.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os

@@ -4,8 +4,6 @@ On loopback, a malicious web page could read the data by DNS rebinding. To preve
 header must be `localhost` or an IP address.
 """
 
-from __future__ import annotations
-
 import hmac
 from hashlib import sha256
 from http import HTTPStatus

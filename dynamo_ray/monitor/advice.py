@@ -1,7 +1,5 @@
 """Advice on memory, clocks and recoveries, which `status` and the live page share."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict
 from typing import Any

@@ -4,8 +4,6 @@ Each poll has a deadline, and each member has at most one request in flight. A m
 the deadline is reported as "silent", or as "down" if its port accepts no connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

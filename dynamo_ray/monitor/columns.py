@@ -5,8 +5,6 @@ A counter or gauge has one column for each combination of label values. A histog
 combination, one column per bucket and one for the sum.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterator, Mapping
 from typing import Any

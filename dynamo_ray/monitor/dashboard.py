@@ -1,7 +1,5 @@
 """Generates the Grafana dashboard, which shows one cluster on one page, with problems first."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -5,8 +5,6 @@ process had exited. If it returns with the same pid, it was only unreachable. So
 always recomputed from the whole history, and the text of a past event may become more precise.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
 from math import inf

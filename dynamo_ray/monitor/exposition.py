@@ -4,8 +4,6 @@ Every sample has the label `cluster`, and per-member samples also have `member` 
 that is down exports only `dynamo_member_up 0`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import accumulate
 from typing import Any

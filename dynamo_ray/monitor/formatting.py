@@ -1,7 +1,5 @@
 """Human-readable formatting of sizes, durations, counts and lists."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 

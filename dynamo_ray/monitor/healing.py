@@ -1,7 +1,5 @@
 """Describes the outages and repairs in progress, with the work left and an estimated duration."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Summarises a cluster's health in one sentence: what is wrong, and whether requests succeed."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from itertools import pairwise

@@ -7,8 +7,6 @@ only when they change. A query returns one value per poll, with None where the v
 # A counter resets when its member restarts, so its increase is known only if the same process
 # answered two consecutive polls. Unknown values are left out of sums.
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping

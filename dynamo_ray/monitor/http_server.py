@@ -1,7 +1,5 @@
 """A small read-only HTTP/1.1 server for GET and HEAD, with limits on sizes and waiting times."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import zlib

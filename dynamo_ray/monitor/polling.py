@@ -1,7 +1,5 @@
 """Polls a cluster every second, and reconnects if the cluster has moved to other addresses."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

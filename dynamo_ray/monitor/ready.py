@@ -1,7 +1,5 @@
 """The readiness check of a pod, which reads a few files unless something has changed."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import time

@@ -4,8 +4,6 @@ A check outlasts its probe. Without this parent, it would become a child of the 
 process, `ray start`, which would leave it as a zombie.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import subprocess

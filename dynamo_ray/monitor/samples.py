@@ -4,8 +4,6 @@ Metrics are reported by the members (core/metrics/families.py) or derived from t
 are stored as {member name, or "" for the cluster: {metric name: rows of (*label values, value)}}.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

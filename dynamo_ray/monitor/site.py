@@ -3,8 +3,6 @@
 It never exposes keys or values.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -4,8 +4,6 @@ A silent member cannot say why it is silent, so this goes by its last answers, a
 other members on its machine. Without such a sign it may still be starved.
 """
 
-from __future__ import annotations
-
 from dynamo_ray.admin.status import fields_of
 from dynamo_ray.monitor.advice import machine_of
 from dynamo_ray.monitor.events import states_in

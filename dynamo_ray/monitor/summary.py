@@ -1,7 +1,5 @@
 """Builds the summary of a cluster that the live page and `dynamo-ray top` show."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from math import inf, nextafter

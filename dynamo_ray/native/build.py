@@ -7,8 +7,6 @@ Set DYNAMO_RAY_NATIVE to 0 to skip compiling, or to a key of REQUIRED_BUILDS to 
 A wheel with the extension is tagged with the Python version and platform that built it.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Runs the functions on whole columns (core/versions/columns.py) in C, or else in Python."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from dynamo_ray.core.membership import ring

@@ -4,8 +4,6 @@ The checksum reveals an outdated C extension, as after a `git pull` without a re
 must need only the standard library, because the build runs it without the package's dependencies.
 """
 
-from __future__ import annotations
-
 import re
 import zlib
 from pathlib import Path

@@ -3,8 +3,6 @@
 Forks are detected by `os.register_at_fork` hooks, and by process id, as uWSGI skips those hooks.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

@@ -5,8 +5,6 @@ would never give up its turn, so it needs a real thread. A greenlet that waits f
 let the other greenlets run. Neither library is ever imported here.
 """
 
-from __future__ import annotations
-
 import _thread
 import os
 import sys

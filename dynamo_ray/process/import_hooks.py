@@ -1,7 +1,5 @@
 """Runs a function once the program has imported a module, without importing it for the program."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Lazy imports: a package imports each of its public names on first use."""
 
-from __future__ import annotations
-
 # The fork hooks of this module and of `logging`, which it imports, take locks that an import may
 # need. Hooks that were registered later run earlier, so theirs must be registered first.
 import concurrent.futures.thread  # noqa: F401

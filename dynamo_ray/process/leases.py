@@ -1,7 +1,5 @@
 """Takes, renews and watches the leases on directories. Their rules are in core/leases.py."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Recognises the files that file managers, file systems and editors leave in any folder."""
 
-from __future__ import annotations
-
 import re
 
 OF_SYSTEMS = re.compile(

@@ -1,7 +1,5 @@
 """Finds the file system that holds a path. Only Linux tells."""
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import suppress

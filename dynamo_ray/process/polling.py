@@ -1,7 +1,5 @@
 """Polls a setting that is kept outside this process, and applies its changes."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ Servers, connections and the asynchronous client use this module instead of `tim
 `threading`. The simulator replaces these functions to run that code in virtual time.
 """
 
-from __future__ import annotations
-
 import _socket  # unlike `socket`, not patched by gevent
 import asyncio
 import os

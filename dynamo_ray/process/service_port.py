@@ -1,7 +1,5 @@
 """The fixed port at which a pod's coordinator accepts clients, for a Kubernetes Service."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -1,7 +1,5 @@
 """Runs a function in a new Python process. Works after a fork, in greenlets and under uWSGI."""
 
-from __future__ import annotations
-
 import json
 import os
 import posix  # unlike `os`, not patched by gevent

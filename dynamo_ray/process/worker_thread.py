@@ -1,7 +1,5 @@
 """Threads that run an event loop's blocking calls."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

@@ -5,8 +5,6 @@ A copy has every key of the file, but only the ids of the secrets, and this mach
 secret. Whoever has that token can get the secret from Ray anyway.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

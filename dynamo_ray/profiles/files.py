@@ -4,8 +4,6 @@ The files contain tokens, so only their owner can read them. Set the environment
 DYNAMO_RAY_HOME to use a directory other than `~/.dynamo_ray`.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

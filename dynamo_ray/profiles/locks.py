@@ -1,7 +1,5 @@
 """Lock files that keep two processes from starting or stopping one cluster at the same time."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Finds a cluster's data directory by name, and explains why a cluster is not running."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 The nodes' leases tell. A node whose data is outside the home folder holds a second lease there.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import suppress

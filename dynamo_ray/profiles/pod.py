@@ -10,8 +10,6 @@ They belong to one run of Ray on one machine, and hold no secret:
     node-PID   renewed by a node while it has its data and votes
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -1,7 +1,5 @@
 """Decides whether two addresses lead to the same Ray cluster, without asking Ray."""
 
-from __future__ import annotations
-
 import os
 import socket
 from contextlib import suppress

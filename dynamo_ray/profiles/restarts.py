@@ -8,8 +8,6 @@ The crash count and the last known problem are stored in ~/.dynamo_ray/restarts/
 which `status` also reads. The file is written at startup, because a killed process cannot write.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from contextlib import suppress

@@ -4,8 +4,6 @@ The head may return with its tables, and restart them. A node then finds the fil
 directory, and ends the cluster.
 """
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from pathlib import Path

@@ -4,8 +4,6 @@ This module uses Ray only if it is already imported. It must also work without t
 dynamo_ray, because actors/ray_cluster/offline_ray.py loads it as a standalone file.
 """
 
-from __future__ import annotations
-
 import importlib
 import json
 import logging

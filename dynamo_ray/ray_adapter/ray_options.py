@@ -1,7 +1,5 @@
 """The options that `start` and `attach` pass to `ray.init`."""
 
-from __future__ import annotations
-
 import logging
 import warnings
 from collections.abc import Mapping

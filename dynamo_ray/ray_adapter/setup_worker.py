@@ -6,8 +6,6 @@ to which the link `setup_worker.py.usual` leads. It must keep its name, by which
 it, and import nothing of dynamo_ray.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

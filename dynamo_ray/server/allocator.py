@@ -4,8 +4,6 @@ By default, glibc returns a large buffer as soon as it is freed. Copying the nex
 needs new pages, and takes over ten times as long. Client processes keep the default.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 

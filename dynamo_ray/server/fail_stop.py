@@ -7,8 +7,6 @@ This applies only to an event loop that belongs to a member's actor. A coordinat
 program holds no data, and only logs or raises the error.
 """
 
-from __future__ import annotations
-
 import asyncio
 from traceback import format_exception, walk_tb
 from typing import Any

@@ -4,8 +4,6 @@ A feature level says which features a release supports. Old releases do not goss
 it is inferred from a status request. The decisions are made in core/membership/levels.py.
 """
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Runs the gossip protocol of core/membership/gossip.py over the network."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Sequence

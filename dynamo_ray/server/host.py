@@ -1,7 +1,5 @@
 """Determines how much memory and how many cores this process may use, respecting cgroups."""
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import suppress

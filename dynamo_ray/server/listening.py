@@ -1,7 +1,5 @@
 """The choice of the ports on which a member listens."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Sends requests to other members. Each request completes once, with a reply or a Failure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from math import floor, inf

@@ -1,7 +1,5 @@
 """Holds a member's secrets, and decides which nodes it accepts as its cluster's."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable
 from dataclasses import replace

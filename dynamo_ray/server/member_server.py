@@ -5,8 +5,6 @@ heartbeats. It keeps its view of the cluster up to date by gossip (gossip_driver
 belongs to one asyncio loop, so there are no locks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Reports a member's status, and where it would look for a key."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any, Protocol

@@ -1,7 +1,5 @@
 """Sends the reports of core/membership/missed_copies.py to the nodes."""
 
-from __future__ import annotations
-
 from dynamo_ray.core.membership.levels import Level, published_level
 from dynamo_ray.core.membership.missed_copies import MissedCopies, Report
 from dynamo_ray.core.messages.kinds import MISSED, NOTED

@@ -1,7 +1,5 @@
 """Keeps a member connected to every other storage node in its view."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

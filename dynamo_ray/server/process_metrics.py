@@ -3,8 +3,6 @@
 The event loop counts as busy while its thread runs or waits for a CPU, as reported by the kernel.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import sys

@@ -4,8 +4,6 @@ Ray's defaults assume that a killed worker can simply be rerun. The settings are
 variables of `ray start`, which every Ray process on that machine inherits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 DAY_S = 86_400

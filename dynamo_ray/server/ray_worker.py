@@ -3,8 +3,6 @@
 Outside a Ray worker, `lower_oom_score` and `advice` do nothing.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import suppress

@@ -8,8 +8,6 @@ its work by `is_idle` or `wake_ms`. The time that a part saw last can thus be a 
 a stall. A member with a suspected node, and a coordinator that serves requests, leave out no tick.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Reads the nodes' clocks, from which core/membership/cluster_time.py derives the time."""
 
-from __future__ import annotations
-
 import json
 from collections import deque
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Builds a server's replies to clients that poll for the cluster's membership view."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from hashlib import blake2b

@@ -3,8 +3,6 @@
 As with `--spread`, an actor is tied to a Ray node, and each start of Ray makes a new one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import count

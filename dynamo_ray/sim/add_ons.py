@@ -1,7 +1,5 @@
 """Registers the workloads of the add-ons (Redis, CRDTs, `first_seen`) with the simulator."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Builds a simulated cluster, with its members, network and disks, from the parameters of a run."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterator

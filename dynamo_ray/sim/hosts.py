@@ -1,7 +1,5 @@
 """Hosts, which run the real node and coordinator servers in simulated processes."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import Any, NoReturn, Protocol

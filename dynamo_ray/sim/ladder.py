@@ -1,7 +1,5 @@
 """Renders the messages about one key as a text sequence diagram, with one column per host."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A simulated network that decodes each sent or received message and reports it to an observer."""
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Sequence

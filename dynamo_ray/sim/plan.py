@@ -31,8 +31,6 @@ none.
 In a quarter of the plans, members run every tick, even when they are idle (checkers/ticks.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from random import Random

@@ -4,8 +4,6 @@ This replaces the Ray calls of actors/keeper/loop.py; the real state machines st
 decisions. Coordinator c1 belongs on machine m1, c2 on m2, and so on.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from itertools import product
 from typing import Any

@@ -4,8 +4,6 @@ The counters wrap the state machines during a run, so production code needs no h
 needs a name in `WAYS`, a wrapper, a row in that page, and a scenario in tests/scenarios.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from functools import partial

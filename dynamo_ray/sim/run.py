@@ -4,8 +4,6 @@ In the fault phase, clients run their workloads while faults are injected. In th
 phase, all faults are undone, the cluster settles, and every key is read with R = N.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Maps the name of each simulator workload to the function that runs it for one seed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 

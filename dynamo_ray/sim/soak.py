@@ -5,8 +5,6 @@ different PYTHONHASHSEED, so any dependence on set order changes the run's diges
 not read the system time. To get a rate in the report, pass a `clock` function to `soak`.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import os

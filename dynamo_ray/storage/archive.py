@@ -8,8 +8,6 @@ The manifest is written last, so a backup without one is unfinished and is never
 backed up. Releases that predate linearizable keys ignore the `exact-` files.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import struct
@@ -392,9 +390,9 @@ def _counting(partition: int, pages: Iterable[Rows], counts: Counter[str]) -> It
 def _has_valid_fields(stored: Origin | BackupCounts) -> bool:
     for one in fields(stored):
         value: Any = getattr(stored, one.name)
-        if one.type == "int":
+        if one.type is int:
             good = type(value) is int and value >= 0
-        elif one.type == "str":
+        elif one.type is str:
             good = type(value) is str
         else:
             good = type(value) is list and all(type(name) is str for name in value)

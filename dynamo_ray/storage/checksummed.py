@@ -4,8 +4,6 @@ A file is written under a temporary name, synced and renamed. In an object store
 directly, because writes there are already atomic and a rename would need permission to delete.
 """
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from hashlib import blake2b

@@ -11,8 +11,6 @@ itself, so the format does not depend on the pyarrow release, and pyarrow never 
 length from disk.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from functools import lru_cache

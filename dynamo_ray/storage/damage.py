@@ -4,8 +4,6 @@ Damage does not stop a node from starting: the node loads the data that is intac
 checked-bytes in docs/internals/invariants.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 

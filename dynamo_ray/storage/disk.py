@@ -10,8 +10,6 @@ may drop, tear, zero or reorder it.
 Methods may be called from several threads, and a file may be synced while it is appended to.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import math

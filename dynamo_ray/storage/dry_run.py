@@ -1,7 +1,5 @@
 """A dry-run disk, which records changes in memory instead of making them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

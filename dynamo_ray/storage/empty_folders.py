@@ -1,7 +1,5 @@
 """Removes a folder in which only other programs' leftovers remain, such as .DS_Store."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

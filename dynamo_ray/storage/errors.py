@@ -1,7 +1,5 @@
 """Exceptions of the storage package."""
 
-from __future__ import annotations
-
 from dynamo_ray.errors import reword
 
 

@@ -1,7 +1,5 @@
 """Inspects and validates a node's data directory offline."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress

@@ -13,8 +13,6 @@ recovery knows which partitions are affected when a payload is corrupt. Frame CR
 the cluster id and node id, so a frame that another node wrote fails the check.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple

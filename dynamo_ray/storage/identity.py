@@ -11,8 +11,6 @@ Besides the cluster id and node id, the file holds what the node must remember a
 See the rules fresh-ids, proven-copies and synced-transfer in docs/internals/invariants.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any

@@ -4,8 +4,6 @@ Each state that gets replaced is passed to a callback. The node uses it to colle
 overwritten versions, so that it still recognises retries of those puts (rule known-outcomes).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import cast
 

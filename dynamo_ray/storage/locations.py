@@ -1,7 +1,5 @@
 """Opens backup locations: a local folder, or an object store accessed through pyarrow."""
 
-from __future__ import annotations
-
 import os
 import re
 import stat

@@ -9,8 +9,6 @@ segment is synced before the next one is created, so a crash can lose frames onl
 Calls must not overlap, except that `sync` may run in another thread during `append`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress

@@ -13,8 +13,6 @@ EARLIER   The node must keep its data readable by releases before 0.3. The file 
           once all nodes run release 0.3 or later.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from typing import Any

@@ -4,8 +4,6 @@ A directory belongs permanently to the node named in its IDENTITY file, and is l
 at a time. Another node, or a release too old to read it, gets an error before any data is changed.
 """
 
-from __future__ import annotations
-
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path

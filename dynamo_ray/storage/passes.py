@@ -9,8 +9,6 @@ first returns freed memory, and puts partitions off only if that is not enough. 
 earlier would cost every running node, and bound nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

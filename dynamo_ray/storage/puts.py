@@ -6,8 +6,6 @@ in this much smaller file instead. A damaged file is treated as empty. Older rel
 file.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from dynamo_ray.storage.checksummed import add_checksum, replace_file, strip_checksum

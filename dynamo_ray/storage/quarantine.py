@@ -7,8 +7,6 @@ to start on a full disk. An offline repair raises an error instead.
 A running node deletes the files after a week, or sooner if it needs their space.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from dynamo_ray.process.leftovers import is_leftover

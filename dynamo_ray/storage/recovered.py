@@ -1,7 +1,5 @@
 """The result of recovering a node's data directory at startup."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from dynamo_ray.storage.damage import Damage

@@ -3,8 +3,6 @@
 Damaged data never raises an error. "Damaged disks" in docs/internals/recovery.md has the cases.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress

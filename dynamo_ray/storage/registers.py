@@ -5,8 +5,6 @@ offline repair drops unreadable registers and marks their partitions as incomple
 queries the other owners of those partitions before it votes again.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -6,8 +6,6 @@ a copy of its intact frames. Those frames are kept because a node reads old put 
 recognise retried puts (rule known-outcomes).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from dynamo_ray.storage import quarantine

@@ -5,8 +5,6 @@ find it different, it counts as unreadable and the recovery starts again without
 kept from a file that the next recovery would lack (rule repeatable-recovery).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, cast
 

@@ -8,8 +8,6 @@ The manifest is written last, so a snapshot without one is unfinished and is nev
 file affects only its own partition.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from array import array

@@ -12,8 +12,6 @@ The store is not thread-safe, except that other threads may call these during an
   only one of them at a time
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace

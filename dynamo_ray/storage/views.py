@@ -5,8 +5,6 @@ it cannot announce a different one after a restart (rule single-writer in
 docs/internals/invariants.md). If the file is damaged, the node relearns the view from its peers.
 """
 
-from __future__ import annotations
-
 from contextlib import closing, suppress
 from pathlib import Path
 

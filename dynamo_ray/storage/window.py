@@ -4,8 +4,6 @@ The file is read in parts of 1 MiB. It is not mapped, because a read error would
 process.
 """
 
-from __future__ import annotations
-
 import mmap
 from typing import cast
 

@@ -8,8 +8,6 @@
 Imports are lazy, because every run of pytest loads this package.
 """
 
-from __future__ import annotations
-
 import builtins
 import os
 import socket

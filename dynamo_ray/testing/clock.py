@@ -1,7 +1,5 @@
 """The clocks of the store's members and clients, which a test can move forward."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The cluster that an application's test holds."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path

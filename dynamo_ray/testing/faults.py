@@ -1,7 +1,5 @@
 """Kills, splits and jumps of time, which wait for the members so that tests are repeatable."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path

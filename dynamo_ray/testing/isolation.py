@@ -1,7 +1,5 @@
 """Hides real clusters from a test's process and from the processes that it starts."""
 
-from __future__ import annotations
-
 import atexit
 import multiprocessing
 import os

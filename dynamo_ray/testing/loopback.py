@@ -5,8 +5,6 @@ SIGKILL. Its log keeps all that was written, as the page cache would. Power fail
 simulated, so fsync is skipped (see `Powered`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

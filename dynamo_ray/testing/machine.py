@@ -1,7 +1,5 @@
 """Makes the in-process cluster independent of this machine, and of a test's mocks of it."""
 
-from __future__ import annotations
-
 import _socket
 import logging
 import socket

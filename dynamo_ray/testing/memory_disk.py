@@ -1,7 +1,5 @@
 """A node's files in memory, where no mock of the file system and no forked child reaches them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from dynamo_ray.storage.errors import WriteFailedError, missing_file

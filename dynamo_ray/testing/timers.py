@@ -5,8 +5,6 @@ out. The application's own timers must stay in the test's time, so the loop asks
 uvloop, which runs the members and the blocking clients, has a clock of its own.
 """
 
-from __future__ import annotations
-
 import sys
 from asyncio import BaseEventLoop, SelectorEventLoop, TimerHandle
 from collections.abc import Callable

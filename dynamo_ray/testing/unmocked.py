@@ -1,7 +1,5 @@
 """The system's clocks and sockets, whatever a test has put in their place."""
 
-from __future__ import annotations
-
 import _socket
 import asyncio
 import socket

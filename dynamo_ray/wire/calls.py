@@ -5,8 +5,6 @@ sides can make calls. The connecting side uses odd call ids and the accepting si
 so the id shows whether an incoming message is a reply or a request.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol

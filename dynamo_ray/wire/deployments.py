@@ -14,8 +14,6 @@ remembered address. Incoming connections without an id are admitted, because old
 members' key too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from dynamo_ray.process import runtime

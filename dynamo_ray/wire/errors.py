@@ -4,8 +4,6 @@ A WireError ends a connection, or an attempt to connect or listen. A Failure end
 is a value rather than an exception, because failed calls are routine for the state machines.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 TOO_MANY = "the server has too many connections; try again later"

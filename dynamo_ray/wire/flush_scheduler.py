@@ -4,8 +4,6 @@ Messages queued while handling a socket read are written as soon as that handlin
 messages are written in the next event loop iteration. No message waits for a timer.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Protocol

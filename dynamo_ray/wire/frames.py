@@ -10,8 +10,6 @@ The reader checks the length as soon as it has the header, so a sender cannot ma
 than the limit. After an invalid frame it rejects all input, because the frame boundaries are lost.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Sequence
 from typing import Any, NoReturn

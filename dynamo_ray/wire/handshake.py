@@ -31,8 +31,6 @@ server refuses another than its own with the code `other cluster`. Each side use
 monotonic time to compute the deadlines of its requests.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 It decodes one small frame at a time, so an unauthenticated client costs only a few kB and a timer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

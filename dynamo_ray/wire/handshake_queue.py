@@ -4,8 +4,6 @@ A handshake takes milliseconds of CPU time, so many at once, as after a restart,
 Staggering them lets the first ones finish early, and lets the loop handle messages in between.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 

@@ -8,8 +8,6 @@ Each key has a public id, which the connecting side sends to say which key it us
 server accept both the old and the new keys while the secret is being rotated.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hashlib

@@ -1,7 +1,5 @@
 """A background task that outlasts a program's cancellation of all tasks in its event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

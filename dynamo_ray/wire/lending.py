@@ -3,8 +3,6 @@
 The C code may run on the event loop's thread or on an application thread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ violates the protocol, or if any step of its handshake takes longer than `Option
 Changing the listener's identity, secrets or certificate affects only new connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

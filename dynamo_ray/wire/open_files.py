@@ -1,7 +1,5 @@
 """A member's limit on open files, which its connections share with its logs and snapshots."""
 
-from __future__ import annotations
-
 import resource
 from contextlib import suppress
 

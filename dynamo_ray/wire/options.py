@@ -1,7 +1,5 @@
 """Limits, intervals and time-outs of the wire package."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from dynamo_ray.wire.frames import MAX_FRAME_BYTES

@@ -6,8 +6,6 @@ the connection is closed and reopened, because TCP can stay stalled long after a
 A member's pings are sent in C while they bring no news (native/loop/heartbeats.h).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -4,8 +4,6 @@ Each side proves that it holds the new key, with a MAC that is valid only on thi
 is ever sent, so the holder of an old token learns nothing. The role cannot change.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Mapping
 from dataclasses import replace

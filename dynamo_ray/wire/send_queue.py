@@ -10,8 +10,6 @@ Backpressure works as follows:
 - The connection is closed if the other side accepts no data for `Options.stall_s` seconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import sys

@@ -5,8 +5,6 @@ reports a connection only after its TLS handshake, so the listener could not lim
 duration of unfinished handshakes. Plaintext listeners use this module too, except on uvloop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import select

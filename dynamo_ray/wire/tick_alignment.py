@@ -6,8 +6,6 @@ tick takes much longer, and a request should not wait for those of all members, 
 On an overloaded machine the ticks coincide too, because each of them holds up all requests.
 """
 
-from __future__ import annotations
-
 from math import floor
 
 from dynamo_ray.process import runtime

@@ -1,7 +1,5 @@
 """Hands a connected socket to the running event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

@@ -1,7 +1,5 @@
 """Provides the session's real cluster to all tests in this folder."""
 
-from __future__ import annotations
-
 import pytest
 
 import dynamo_ray

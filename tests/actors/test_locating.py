@@ -1,7 +1,5 @@
 """Tests of locating a cluster by querying its actors, with a fake Ray."""
 
-from __future__ import annotations
-
 import os
 from types import SimpleNamespace
 from typing import Any

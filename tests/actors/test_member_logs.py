@@ -1,7 +1,5 @@
 """Tests that a member's log files do not grow with its age."""
 
-from __future__ import annotations
-
 import logging
 import os
 from pathlib import Path

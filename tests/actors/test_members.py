@@ -1,7 +1,5 @@
 """Tests of a node's actor, run in this process without Ray."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from unittest.mock import Mock

@@ -4,8 +4,6 @@ Faults during such changes are tested in tests/server/test_changing.py, in the s
 tests/system/chaos/test_changes.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that several storage nodes per machine start on real Ray, and return after a restart."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of growing, repairing and shrinking the coordinator pool on Ray, under load."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

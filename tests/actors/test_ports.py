@@ -1,7 +1,5 @@
 """Tests that a restarted coordinator reuses its port unless another process has taken it."""
 
-from __future__ import annotations
-
 import socket
 
 from dynamo_ray.actors.coordinator import old_port

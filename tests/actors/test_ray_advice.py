@@ -1,7 +1,5 @@
 """Tests of the advice that members give about their Ray cluster's configuration."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

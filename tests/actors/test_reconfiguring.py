@@ -1,7 +1,5 @@
 """Tests that a change of settings in a real cluster outlasts Ray's restarts and a new start."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the progress that recovering nodes report and of how long startup waits, without Ray."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Tests that the Redis port of a real cluster follows its setting through kills and restarts."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

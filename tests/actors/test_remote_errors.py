@@ -1,7 +1,5 @@
 """Tests that an error of a function that runs on another machine reaches the caller."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.actors.ray_cluster import placement

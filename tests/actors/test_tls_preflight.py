@@ -1,7 +1,5 @@
 """Tests of the TLS preflight check, which reports bad certificates before any member stops."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Makes, changes and restores the backup of a test's cluster."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Makes and restores a backup, and reports on its exact keys."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from dynamo_ray.admin.backup import create, opened

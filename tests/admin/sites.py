@@ -1,7 +1,5 @@
 """A cluster with a backup, and later changes that a restore can overwrite."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

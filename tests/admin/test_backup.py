@@ -1,7 +1,5 @@
 """Tests of backup and restore. A restore merges, so it keeps newer writes and deletes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

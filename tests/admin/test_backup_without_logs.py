@@ -1,7 +1,5 @@
 """Tests a backup of exact keys whose gets would need a vote, after all logs were deleted."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Tests of refusals and silence of S3, GCS and Azure, with pyarrow's clients and a mock server."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

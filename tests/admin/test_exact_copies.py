@@ -1,7 +1,5 @@
 """Tests of listing, comparing, backing up and restoring exact keys on real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that exact keys whose votes are lost are refused until an operator accepts the loss."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

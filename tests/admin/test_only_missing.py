@@ -1,7 +1,5 @@
 """Tests of a restore that brings back only the keys that are missing."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

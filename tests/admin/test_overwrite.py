@@ -1,7 +1,5 @@
 """Tests of what a restore reports, and of a restore that overwrites later changes."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

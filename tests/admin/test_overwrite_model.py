@@ -3,8 +3,6 @@
 The model is a dict of what each key should hold. It is copied at the backup.
 """
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 from typing import Any

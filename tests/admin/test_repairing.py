@@ -1,7 +1,5 @@
 """Tests of anti-entropy after a restart, and of the `repair` and `verify` commands."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that a restore decides for a whole block what it would decide for each of its keys."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

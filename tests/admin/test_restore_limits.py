@@ -1,7 +1,5 @@
 """Tests of what a restore checks before it writes: the target's limits and settings."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

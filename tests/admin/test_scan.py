@@ -1,7 +1,5 @@
 """Tests that a read of a whole partition returns every key or else fails."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

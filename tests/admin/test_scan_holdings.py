@@ -1,7 +1,5 @@
 """Tests that a scan leaves out only nodes that hold nothing of a partition (rule whole-scans)."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

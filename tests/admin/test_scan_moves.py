@@ -4,8 +4,6 @@ The keys are stored at only W nodes. A reader that overlooks one of them and can
 misses the key.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Tests of `status` and `scan`, with all members up and with some down or hung."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The checkout's Python files, parsed for the architecture tests."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 from functools import cache, cached_property

@@ -1,7 +1,5 @@
 """Checks that the harness, the peers and the benchmarks stay separate."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.architecture.modules import Module, all_modules

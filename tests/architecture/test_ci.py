@@ -1,7 +1,5 @@
 """Tests of .ci/run and `make release-check`, in a checkout whose programs only note their calls."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

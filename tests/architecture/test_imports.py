@@ -1,7 +1,5 @@
 """Checks of the graph of imports, between layers and between modules."""
 
-from __future__ import annotations
-
 import re
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path

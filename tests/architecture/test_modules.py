@@ -232,7 +232,11 @@ def no_todo_comment_is_left(module: Module) -> Complaints:
 @cache
 def _generic_classes() -> set[str]:
     classes = (node for one in all_modules() if one.is_product for node in one.nodes(ast.ClassDef))
-    return {one.name for one in classes if "Generic[" in "".join(map(ast.unparse, one.bases))}
+    return {
+        one.name
+        for one in classes
+        if one.type_params or "Generic[" in "".join(map(ast.unparse, one.bases))
+    }
 
 
 def clients_work_at_exit(module: Module) -> Complaints:
@@ -242,7 +246,21 @@ def clients_work_at_exit(module: Module) -> Complaints:
             yield call.lineno, f"annotate the variable instead of calling {ast.unparse(call.func)}"
 
 
+def annotations_can_be_read(module: Module) -> Complaints:
+    """Ray, cloudpickle and `inspect.signature` evaluate annotations, unless those are text."""
+    if not module.is_product or "from __future__ import annotations" in module.source:
+        return
+    guards = (one for one in module.nodes(ast.If) if dotted(one.test) == "TYPE_CHECKING")
+    imports = [one for guard in guards for one in guard.body if hasattr(one, "names")]
+    hidden = {alias.asname or alias.name for one in imports for alias in one.names}
+    for node in module.walked if hidden else ():
+        if annotation := getattr(node, "annotation", None) or getattr(node, "returns", None):
+            for name in hidden & {dotted(one) for one in ast.walk(annotation)}:
+                yield node.lineno, f"{name} is not imported: add the __future__ import"
+
+
 RULES: list[Rule] = [
+    annotations_can_be_read,
     layers,
     add_ons_are_known_only_where_registered,
     events_are_typed,
@@ -300,6 +318,7 @@ BREAKS = [
         LOGIC,
         "from dynamo_ray.add_ons.crdt.logic import header",
     ),
+    (annotations_can_be_read, CLI, "if TYPE_CHECKING:\n    from a import B\ndef f(b: B): ..."),
     (events_are_typed, CORE, "def on_reply(self, message: Any): ..."),
     (events_are_typed, LOGIC, "def on_reply(self, *, rows: list[typing.Any]): ..."),
     (logic_is_pure, LOGIC, "import asyncio"),

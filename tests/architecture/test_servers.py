@@ -4,8 +4,6 @@ The rules go by the names of attributes. A simulated run checks the assignments 
 of their objects.
 """
 
-from __future__ import annotations
-
 import ast
 import sys
 from functools import cache

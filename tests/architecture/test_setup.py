@@ -1,7 +1,5 @@
 """Tests of how .ci/setup chooses a Python. Shell scripts stand in for the Pythons and for pip."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Checks of the checkout as a whole: its folders, its C files and the rules that it cites."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

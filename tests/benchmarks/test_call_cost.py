@@ -1,7 +1,5 @@
 """Tests that the benchmark of ratios runs its calls, counts failures and compares within rounds."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Tests of the command that lists and runs the benchmarks."""
 
-from __future__ import annotations
-
 import ast
 import pkgutil
 import re

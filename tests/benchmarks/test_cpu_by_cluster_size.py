@@ -1,7 +1,5 @@
 """Tests of the benchmark that measures CPU time per request as the cluster grows."""
 
-from __future__ import annotations
-
 from benchmarks.harness.cpu_cases import Case
 from benchmarks.harness.timed_cluster import Taken
 from benchmarks.questions.cpu_by_cluster_size import told

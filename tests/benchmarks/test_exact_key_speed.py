@@ -1,7 +1,5 @@
 """Tests of the exact-key benchmark: its clients store real values and verify their results."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Awaitable, Callable

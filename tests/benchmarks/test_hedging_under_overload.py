@@ -1,7 +1,5 @@
 """Tests that the overload benchmark counts siblings and failures, and compares round by round."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import Counter

@@ -1,7 +1,5 @@
 """Tests that the failover benchmark sees pauses, failures and lost writes, and causes faults."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Tests that the prefix benchmark rejects wrong results."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

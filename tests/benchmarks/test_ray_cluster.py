@@ -1,7 +1,5 @@
 """Tests of the helpers for benchmarks that run a cluster on Ray."""
 
-from __future__ import annotations
-
 import pytest
 
 from benchmarks.harness.ray_cluster import is_quiet

@@ -1,7 +1,5 @@
 """Tests that the benchmarks print the tables of benchmarks/README.md, with the right figures."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from pathlib import Path

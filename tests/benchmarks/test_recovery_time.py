@@ -1,7 +1,5 @@
 """Tests of the benchmark that times a cluster's recoveries."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests of the benchmark statistics and load loop: percentiles, ratios and pooled rounds."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

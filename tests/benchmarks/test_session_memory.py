@@ -1,7 +1,5 @@
 """Tests of the benchmark of a session store."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from types import SimpleNamespace

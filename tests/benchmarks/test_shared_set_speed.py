@@ -1,7 +1,5 @@
 """Tests that the benchmark of shared sets checks what it reads, and compares within rounds."""
 
-from __future__ import annotations
-
 import pytest
 
 from benchmarks.questions.shared_set_speed import VERBS, Shared, measure, table

@@ -1,7 +1,5 @@
 """Small runs of the storage benchmark: recovery of each directory layout, and memory per key."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that the benchmark of threads and tasks reports failures and compares within rounds."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the model of many machines. With fixed prices, no result depends on real time."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that backups and the removal of keys cost a node no more in a larger cluster."""
 
-from __future__ import annotations
-
 import pytest
 
 from benchmarks.questions.throughput_by_machines import upkeep

@@ -1,7 +1,5 @@
 """Fixtures that run the command line against a real cluster of servers over loopback."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

@@ -1,7 +1,5 @@
 """A fake Ray for the tests of the commands that start and stop members."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import replace
 from pathlib import Path

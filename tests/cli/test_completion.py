@@ -1,7 +1,5 @@
 """Tests of the shell completion of values."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cli.conftest import Command, known_as

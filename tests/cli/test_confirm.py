@@ -1,7 +1,5 @@
 """Tests of the confirmation prompt, on a pseudo-terminal."""
 
-from __future__ import annotations
-
 import os
 import pty
 import signal

@@ -1,7 +1,5 @@
 """Tests of how a command selects and connects to a cluster, and of its errors if it cannot."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Checks that every command has help, and that the manual lists all options and exit codes."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of durations with units, which every option and setting for a time takes."""
 
-from __future__ import annotations
-
 from functools import reduce
 from inspect import signature
 

@@ -1,7 +1,5 @@
 """Tests that stored data and names cannot send control characters to a terminal."""
 
-from __future__ import annotations
-
 import json
 import sys
 import unicodedata

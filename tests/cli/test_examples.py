@@ -1,7 +1,5 @@
 """Checks that the examples run unchanged and print the expected output."""
 
-from __future__ import annotations
-
 import runpy
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that each error a user can meet gives an exit code and one line, never a traceback."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

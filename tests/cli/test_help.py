@@ -1,7 +1,5 @@
 """Tests of the layout of `--help`, and of the suggestions for an unknown command."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

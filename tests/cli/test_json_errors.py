@@ -1,7 +1,5 @@
 """Tests of what a failed command prints with --json."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cli.conftest import Command

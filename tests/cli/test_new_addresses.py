@@ -1,7 +1,5 @@
 """Tests that commands find a cluster after its addresses and that of Ray's head have changed."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

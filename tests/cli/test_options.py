@@ -1,7 +1,5 @@
 """Tests of behaviour that all commands share: --version, empty arguments and shell completion."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of the CLI as a separate process: its imports, signals and standard streams."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import signal

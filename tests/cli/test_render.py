@@ -1,7 +1,5 @@
 """Tests of rendering progress bars, durations and tables."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections import deque

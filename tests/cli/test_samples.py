@@ -3,8 +3,6 @@
 A sample is the code block after `<!-- sample: NAME -->`. `--rewrite` records it again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable

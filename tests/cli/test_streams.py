@@ -1,7 +1,5 @@
 """Tests of the command line's standard streams."""
 
-from __future__ import annotations
-
 import io
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Walks through all commands: each uses the name, address and token that it gets, or refuses."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests of `version`, and of the advice for a missing C library."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cli.conftest import Command

@@ -1,7 +1,5 @@
 """Helpers that call a blocking client from threads, event loops, forks and signal handlers."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pickle

@@ -5,8 +5,6 @@ operations can be awaited, whatever its kind or transport. The cluster has LIMIT
 Clauses may share a cluster, so each uses fresh keys.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """The kinds of client that must each keep the contract in contract.py."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Any

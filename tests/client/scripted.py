@@ -1,7 +1,5 @@
 """An AsyncClient whose session gives scripted replies."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from typing import Any
 

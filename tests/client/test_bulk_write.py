@@ -1,7 +1,5 @@
 """Tests of bulk writes: order per key, limits on data in flight, and retries."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator, Mapping

@@ -4,8 +4,6 @@ The blocking client is called from threads, event loops, signal handlers and for
 AsyncClient is called from its own event loop and from others.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """Tests that the client's helpers for batches give the same results in C and in Python."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

@@ -1,7 +1,5 @@
 """A client must not keep a caller's context variables alive, which can hold large objects."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import gc

@@ -1,7 +1,5 @@
 """Run the suite in contract.py with each kind of client over real sockets."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.client.contract import CLAUSES, Clause

@@ -1,7 +1,5 @@
 """Tests that an update keeps a value's expiry, whatever the client's system clock says."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

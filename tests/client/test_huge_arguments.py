@@ -1,7 +1,5 @@
 """Tests that every call refuses huge numbers, and endless or enormous collections."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Mapping
 from email import message_from_string

@@ -1,7 +1,5 @@
 """Tests of an AsyncClient that is still open when all tasks of its event loop are cancelled."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

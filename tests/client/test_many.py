@@ -1,7 +1,5 @@
 """Tests of how AsyncClient batches requests and handles the replies of a scripted session."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests that clients accept NumPy, Decimal and Fraction numbers like built-in ones."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from decimal import Decimal
 from fractions import Fraction

@@ -1,7 +1,5 @@
 """Tests of how a client pages through a key range, using fake pages."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests that the C and Python implementations of Found and Written behave alike."""
 
-from __future__ import annotations
-
 import gc
 import pickle
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of clients under gevent and eventlet, and in processes that fork at awkward moments."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

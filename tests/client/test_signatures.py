@@ -1,7 +1,5 @@
 """Tests of the synchronous clients' signatures at run time, in help() and in mypy."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Tests of the queue that serializes a client's updates of the same key."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

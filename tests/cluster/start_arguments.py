@@ -1,7 +1,5 @@
 """The arguments of `start`, and the identity that they give a node."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that Python uses the token, data directory and Ray address that it gets, or refuses."""
 
-from __future__ import annotations
-
 import pickle
 import shutil
 from dataclasses import replace

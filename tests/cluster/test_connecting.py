@@ -1,7 +1,5 @@
 """Tests of `connect`, including its errors for a wrong name, address, token or option."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

@@ -1,7 +1,5 @@
 """Tests of reading and writing a cluster as Arrow tables, as Ray Data tasks do, but without Ray."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from pathlib import Path

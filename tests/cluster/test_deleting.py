@@ -1,7 +1,5 @@
 """Tests of delete_cluster: it removes all files of a stopped cluster, and no others."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of `start` arguments: they define a new cluster, and must match an existing one."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests of what commands write and delete on several machines, with a directory for each."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any

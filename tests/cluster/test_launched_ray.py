@@ -1,7 +1,5 @@
 """Tests of the Ray clusters that `start` launches: their cleanup, sharing and log filtering."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 from typing import Any

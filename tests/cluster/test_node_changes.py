@@ -1,7 +1,5 @@
 """Tests of node changes and ring commits: the transfers they request and the input they refuse."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from unittest.mock import Mock

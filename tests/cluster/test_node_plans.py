@@ -1,7 +1,5 @@
 """Tests of planning node changes: names, weights, zones, and node states that forbid a change."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from decimal import Decimal
 

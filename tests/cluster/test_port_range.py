@@ -1,7 +1,5 @@
 """Tests of the option `ports` of `start`."""
 
-from __future__ import annotations
-
 import pytest
 
 import dynamo_ray

@@ -1,7 +1,5 @@
 """Tests that `replace_node` keeps a partition's copies apart when the old machine is gone."""
 
-from __future__ import annotations
-
 import warnings
 from dataclasses import replace
 

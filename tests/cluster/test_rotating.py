@@ -1,7 +1,5 @@
 """A change of the secret with real Ray processes, under load."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack

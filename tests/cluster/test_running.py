@@ -1,7 +1,5 @@
 """Tests of detecting running clusters, and of choosing one when no name is given."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests of the warnings about disks and zones that come before a start."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of what `start --spread` checks and saves for a stopped cluster on one machine."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

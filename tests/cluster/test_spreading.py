@@ -1,7 +1,5 @@
 """Tests of the defaults for several machines, and of machines that are named by their disks."""
 
-from __future__ import annotations
-
 import shutil
 from collections import Counter
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests of the arguments that `start` accepts, and of those it refuses before starting anything."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """Tries every option of `start` on one running cluster, from Python and by the command."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import socket

@@ -1,7 +1,5 @@
 """Fixtures for the tests of anti-entropy and transfers."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.core.transfers import World

@@ -1,7 +1,5 @@
 """Hypothesis settings for properties whose examples are slow, such as those with a large ring."""
 
-from __future__ import annotations
-
 from hypothesis import settings
 
 # A quarter of the profile's examples: few in `make test`, many in `make soak`.

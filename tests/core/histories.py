@@ -6,8 +6,6 @@ seen. A node is a growing set of writes, and a merge is the union of two such se
 live if no write known to the node had seen it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any

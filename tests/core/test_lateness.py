@@ -1,7 +1,5 @@
 """Tests of when an answer is late, for how long a member is slow, and of the budget for hedging."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

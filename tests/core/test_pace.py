@@ -1,7 +1,5 @@
 """Tests of the byte and time budgets that throttle background work."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.core.pace import MAX_PAUSE_S, MIN_SHARE, IdleTime, Pacer, RateLimiter, busy_time_s

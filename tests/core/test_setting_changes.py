@@ -1,7 +1,5 @@
 """Tests of the rules for changing settings, and of their table in the docs."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of the cluster settings: defaults, serialisation and validation errors."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of value classes: equality by type and fields, and immutability enforced by mypy."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

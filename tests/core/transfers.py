@@ -5,8 +5,6 @@ immediately unless the node's log is stalled or its disk is slow. A node sees it
 view immediately, and the other nodes see them when the test spreads the views.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any

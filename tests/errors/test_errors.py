@@ -1,7 +1,5 @@
 """Tests of the error classes: their built-in base classes, attributes and messages."""
 
-from __future__ import annotations
-
 import pickle
 
 import pytest

@@ -6,8 +6,6 @@ It puts load on an in-process cluster for a minute, kills a node and takes the s
 seconds later. Needs Playwright and Chromium.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

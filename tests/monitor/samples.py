@@ -1,7 +1,5 @@
 """Builders of synthetic monitoring samples for a cluster of three nodes and a coordinator."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of what errors, `status`, the live page and the metrics advise about a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

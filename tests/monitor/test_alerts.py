@@ -1,7 +1,5 @@
 """Checks that alerts and the dashboard use only exported metrics and existing runbook sections."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

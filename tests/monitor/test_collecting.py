@@ -1,7 +1,5 @@
 """Tests that samples of real servers finish in time, even while members hang or restart."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Tests that the compact time series storage returns the same numbers and uses little memory."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 import pytest

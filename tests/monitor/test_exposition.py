@@ -1,7 +1,5 @@
 """Tests of the Prometheus output: its text format, label escaping and absence of stale values."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

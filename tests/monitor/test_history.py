@@ -1,7 +1,5 @@
 """Tests of the monitoring history: rates across restarts, gaps, state changes and retention."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

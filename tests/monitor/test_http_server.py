@@ -1,7 +1,5 @@
 """Tests of the HTTP server over real sockets: responses, access control and connection limits."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import gzip

@@ -1,7 +1,5 @@
 """Checks that docs/reference/metrics.md lists exactly the exported metrics."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

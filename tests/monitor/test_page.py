@@ -1,7 +1,5 @@
 """Tests of the live page in a real browser. Needs Playwright and Chromium."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

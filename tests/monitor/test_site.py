@@ -1,7 +1,5 @@
 """Tests of the monitoring site against a real cluster whose members stop and start."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Tests of the summaries, events and repair progress that describe a cluster to its operators."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Sequence

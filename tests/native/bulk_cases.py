@@ -3,8 +3,6 @@
 Values come from small sets, so that both sides of a comparison are often equal or adjacent.
 """
 
-from __future__ import annotations
-
 import random
 import struct
 from collections import OrderedDict

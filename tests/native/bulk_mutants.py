@@ -4,8 +4,6 @@ A mutant replaces one expression. If its text is not unique, the expression stan
 within its context. Checks that guard memory are made stricter, so that no mutant crashes the tests.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import shlex

@@ -1,7 +1,5 @@
 """A coordinator that uses its fast or its slow path, with nodes and a clock under test control."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from functools import partial

@@ -3,8 +3,6 @@
 Each function takes the C library, or None for Python, and returns all that the code did.
 """
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
 

@@ -1,7 +1,5 @@
 """Disks and counters for the tests of inline serving."""
 
-from __future__ import annotations
-
 import resource
 import signal
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ The arguments are the library's path and a JSON list of (mutant number, test id)
 outcomes.json beside the library.
 """
 
-from __future__ import annotations
-
 import ctypes
 import importlib.util
 import json

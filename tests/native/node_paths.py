@@ -1,7 +1,5 @@
 """A node that serves requests by its fast or its slow path, and requests for it."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from typing import Any

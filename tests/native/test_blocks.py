@@ -1,7 +1,5 @@
 """Tests that the C code fingerprints, reads and merges blocks exactly like the Python code."""
 
-from __future__ import annotations
-
 import random
 from functools import cache
 from itertools import count

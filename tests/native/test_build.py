@@ -1,7 +1,5 @@
 """Tests that the C library matches its type stub, its sources, and the requested kind of build."""
 
-from __future__ import annotations
-
 import ast
 import os
 import struct

@@ -1,7 +1,5 @@
 """Tests that the C rules for bulk Paxos rounds (native/exact/) behave like the Python rules."""
 
-from __future__ import annotations
-
 import gc
 import sys
 from collections import Counter

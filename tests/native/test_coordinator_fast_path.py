@@ -1,7 +1,5 @@
 """Tests that a coordinator's fast path behaves exactly like its slow path."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

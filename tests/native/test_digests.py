@@ -1,7 +1,5 @@
 """Tests that a node's C code sends the same digests as Python."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.core.membership.ring import partition_of

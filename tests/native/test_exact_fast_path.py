@@ -1,7 +1,5 @@
 """Tests that quorum reads of exact keys give the same bytes on the fast path and the slow path."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """Tests of the C code with which a client sends a single write of an exact key."""
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 from types import SimpleNamespace
 

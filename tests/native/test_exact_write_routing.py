@@ -1,7 +1,5 @@
 """Tests that a coordinator treats writes of exact keys alike on its fast path and its slow path."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Sequence

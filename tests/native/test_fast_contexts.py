@@ -1,7 +1,5 @@
 """Tests of a coordinator's fast path for contexts, stand-ins and copies that differ."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

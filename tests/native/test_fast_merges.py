@@ -1,7 +1,5 @@
 """Tests that a node's fast path mints and merges states of any form exactly like the slow path."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from dataclasses import replace

@@ -3,8 +3,6 @@
 They assert little themselves. Under `make sanitize`, any out-of-bounds read fails the test.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from array import array

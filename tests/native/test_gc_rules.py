@@ -1,7 +1,5 @@
 """Tests that the C rules and timers for collecting exact keys' garbage agree with Python's."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import struct

@@ -1,7 +1,5 @@
 """Tests of requests that C code serves while a member's event loop waits, most on real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Tests of the C code that serves bulk Paxos rounds, and of the thread that fsyncs their votes."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import math

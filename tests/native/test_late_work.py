@@ -1,7 +1,5 @@
 """Tests that gets and puts stay on the fast path while an owner hangs, is stale or is doubted."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial, wraps
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests that a missing, disabled or outdated C library is reported, and Python is used instead."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that the C code encodes log frames exactly like the Python code."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that the C code hashes Merkle trees exactly like the Python code."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

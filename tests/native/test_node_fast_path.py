@@ -1,7 +1,5 @@
 """Tests that a node's fast path takes only simple requests and matches the slow path exactly."""
 
-from __future__ import annotations
-
 import random
 import tracemalloc
 from array import array

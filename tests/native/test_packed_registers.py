@@ -1,7 +1,5 @@
 """Tests that the C table stores the registers of exact keys compactly and without loss."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

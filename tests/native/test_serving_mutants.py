@@ -4,8 +4,6 @@ Each mutant (see bulk_mutants.py) breaks one rule, and is listed under the test 
 These tests must not depend on real time: a stalled machine could then fail them, or hide a mutant.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Tests of the allocator of blocks and timers, and of its defragmentation."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 import sys

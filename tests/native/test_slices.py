@@ -1,7 +1,5 @@
 """Tests that a node serves small requests between the slices of another sender's bulk work."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

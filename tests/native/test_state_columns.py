@@ -1,7 +1,5 @@
 """Tests that the C functions on whole columns give the same results as the Python ones."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Registers that C code stores are fsynced and rolled back like those that Python stores."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the fast path's C hash table behaves like a dict from bytes to bytes."""
 
-from __future__ import annotations
-
 import random
 import tracemalloc
 from collections.abc import Callable, Iterator

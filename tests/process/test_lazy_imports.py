@@ -1,7 +1,5 @@
 """Tests of what merely importing the package needs from the system."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Tests of the thread that runs an event loop's blocking calls."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

@@ -1,7 +1,5 @@
 """Tests of the profiles of running and stopped clusters, and of the start lock."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tests of when RAY_ADDRESS rules out the cluster of a profile. Nothing connects anywhere."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.profiles.files import Profile

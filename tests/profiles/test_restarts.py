@@ -1,7 +1,5 @@
 """Tests of restart backoff: a member that keeps crashing waits longer and records the cause."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

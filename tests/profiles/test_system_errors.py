@@ -1,7 +1,5 @@
 """Tests of the profiles on a full disk, without descriptors or permissions, and without a home."""
 
-from __future__ import annotations
-
 import errno
 import os
 import pwd

@@ -6,8 +6,6 @@ lost together with its connection. Time passes only by `wait` and `tick`. Each c
 is a method of Stage.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import replace
 from typing import Any, NamedTuple

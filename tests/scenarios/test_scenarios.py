@@ -4,8 +4,6 @@ A scenario is a list of blocks. Each has comments, one command, `----` and the c
 `--rewrite` records the output again. Review that diff, because it shows a change of behaviour.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Adds nodes to a running cluster, and waits until they have their slots."""
 
-from __future__ import annotations
-
 import os
 
 from dynamo_ray.core.membership.membership import View

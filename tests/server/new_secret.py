@@ -1,7 +1,5 @@
 """A new secret, and functions that hand it to running members."""
 
-from __future__ import annotations
-
 import asyncio
 
 from dynamo_ray.wire.keys import client_credentials, client_token

@@ -1,7 +1,5 @@
 """Tests that only members tune their allocator, and that this saves page faults."""
 
-from __future__ import annotations
-
 import os
 import platform
 import resource

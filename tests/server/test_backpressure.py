@@ -4,8 +4,6 @@ A busy node is not treated as down. A request waits if it has time, and otherwis
 OverloadedError.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress

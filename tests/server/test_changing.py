@@ -1,7 +1,5 @@
 """Tests of adding, removing and replacing nodes while clients read and write."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from pathlib import Path

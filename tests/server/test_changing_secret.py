@@ -1,7 +1,5 @@
 """A change of the secret at running members, and at the clients that are connected to them."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 

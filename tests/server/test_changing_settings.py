@@ -1,7 +1,5 @@
 """Tests of real servers with mixed settings, and of the clients that stay connected."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

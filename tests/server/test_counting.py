@@ -1,7 +1,5 @@
 """Tests of the counters for hinted copies, read repairs, retried puts and speculative mints."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that a cluster and a running copy of its files stay apart, despite their equal ids."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 

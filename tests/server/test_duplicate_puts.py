@@ -1,7 +1,5 @@
 """Tests that reads hide a version whose put was minted twice and then replaced."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from dynamo_ray.core.membership.ring import partition_of

@@ -1,7 +1,5 @@
 """Tests of exact counters while members crash, hang, join and leave."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter

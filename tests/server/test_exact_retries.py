@@ -1,7 +1,5 @@
 """Tests that an operation on an exact key is applied once even if members fail meanwhile."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

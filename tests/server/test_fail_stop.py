@@ -1,7 +1,5 @@
 """Tests that a member stops when an assertion of the core fails, however the core was called."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

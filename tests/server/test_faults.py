@@ -4,8 +4,6 @@ All members run in one process, with real log files. To its peers, a killed or h
 like a process after SIGKILL or SIGSTOP.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

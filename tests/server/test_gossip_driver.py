@@ -1,7 +1,5 @@
 """Tests of how a member batches gossiped changes of owners, and when it applies them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that running members adopt the settings that errors advise to change."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of the membership record that a member publishes when its system clock has gone back."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that a revoked token or a lack of descriptors is not reported as an outage."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Tests of clients while the pool of coordinators grows and shrinks under load."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

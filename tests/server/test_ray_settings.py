@@ -1,7 +1,5 @@
 """Tests of the warnings about the settings of the Ray cluster that runs the members."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.server.ray_settings import missing

@@ -1,7 +1,5 @@
 """The read-only token, at coordinators, nodes and the Redis port."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 

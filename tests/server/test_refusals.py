@@ -1,7 +1,5 @@
 """Tests that servers refuse unauthorized, malformed, misrouted, expired and excess requests."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import os

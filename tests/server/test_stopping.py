@@ -1,7 +1,5 @@
 """Tests that a node that stops gracefully finishes accepted writes and leaves a complete log."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Tests that a node does its slow imports at startup and not during its first batch."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

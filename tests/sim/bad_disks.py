@@ -3,8 +3,6 @@
 The cluster is built once. Each case then runs in a forked process, so all begin in the same state.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import traceback

@@ -1,7 +1,5 @@
 """A simulated cache of exact keys, which expire while a node is down."""
 
-from __future__ import annotations
-
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.workloads.clients import Worker
 

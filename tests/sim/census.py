@@ -5,8 +5,6 @@ the class and attribute that hold it. Two censuses of a process in the same cond
 so their difference shows leaks and drifting estimates, also in code that is added later.
 """
 
-from __future__ import annotations
-
 import asyncio
 from array import array
 from collections import Counter, defaultdict, deque

@@ -1,7 +1,5 @@
 """The events of a large cluster's day, one right after another, under skewed load."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from dataclasses import replace

@@ -6,8 +6,6 @@ one request. Members are killed and restarted, and the night is idle. Every resu
 a model. The amount of live data is constant, so each morning should look like the one before.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 Each story asserts what clients see. guards/test_old_disks.py runs them without each safeguard.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Simulations of whole clusters in which exact keys expire or are deleted while a node is down."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

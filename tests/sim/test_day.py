@@ -3,8 +3,6 @@
 The clients route by key, and read, write and delete skewed keys with many callers each.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import multiprocessing

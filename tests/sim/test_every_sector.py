@@ -16,8 +16,6 @@ Files are read in parts of 1 KiB, and a pass has room for four keys. The bounds 
   tries every step of two recoveries, and `data repair`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Simulations in which an owner misses writes of exact keys, and gets them without any read."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import contextmanager, suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests that runs have the default settings, and that their faults excuse no more than due."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.core.membership.detector import FailureDetector

@@ -3,8 +3,6 @@
 Several safeguards overlap, so most stories switch off those that they are not about.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

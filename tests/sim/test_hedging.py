@@ -1,7 +1,5 @@
 """Simulations in which one member stalls or has a slow disk, and callers hardly notice."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import contextmanager
 from dataclasses import replace

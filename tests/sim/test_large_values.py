@@ -1,7 +1,5 @@
 """Scripted simulations of large values: who sends them, also if that owner hangs or is stale."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

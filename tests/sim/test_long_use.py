@@ -1,7 +1,5 @@
 """Long use: after days of the same work, nothing has grown, drifted, overflowed or slowed down."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import pairwise
 from math import inf, nan

@@ -1,7 +1,5 @@
 """Tests that the usual seeds reach shared reads, group restarts and undelivered hints."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.client.transport.operations import GetOperations

@@ -4,8 +4,6 @@ Node a mints the first attempt, which has no mark, and node b mints the retry. A
 and overwrites at b.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.core.versions.clock import WRITER_BYTES, Dot

@@ -1,7 +1,5 @@
 """Regression tests that replay the exact faults of simulations that once failed."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 import pytest

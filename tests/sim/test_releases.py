@@ -1,7 +1,5 @@
 """Tests that simulated upgrades mostly begin at the last two releases, and imitate them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Tests that the simulator's usual plans reach every way in which a request is sent again."""
 
-from __future__ import annotations
-
 import json
 from itertools import chain
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that every rule holds in simulations with random faults, over many seeds."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import re

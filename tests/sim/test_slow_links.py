@@ -1,7 +1,5 @@
 """Simulations in which one member's link is slow but keeps delivering, and no call fails."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray import ConditionFailedError

@@ -1,7 +1,5 @@
 """Scripted simulations in which a member stalls or has a slow disk, and the status names it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

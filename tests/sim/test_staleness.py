@@ -1,7 +1,5 @@
 """Tests of predicted against observed staleness, in a simulated cluster with one slow node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial

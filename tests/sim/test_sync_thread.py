@@ -1,7 +1,5 @@
 """Tests that simulations run the C code that serves bulk rounds and logs their votes."""
 
-from __future__ import annotations
-
 import errno
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Small data directories with a known history, and the checks of what a recovery makes of them."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

@@ -4,8 +4,6 @@ A test can crash it at the k-th change, and then get a copy of the disk as it wo
 process kill, or after each kind of power loss.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from random import Random
 

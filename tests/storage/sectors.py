@@ -1,7 +1,5 @@
 """Lists every way to damage one block of a simulated disk, and inflicts one of them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Helpers for storage tests: open a store, build records, and check the result of a recovery."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that record batches are encoded exactly as by pyarrow, and that other forms are refused."""
 
-from __future__ import annotations
-
 import struct
 from random import Random
 

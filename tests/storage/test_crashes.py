@@ -6,8 +6,6 @@ succeed and return a prefix of the appends that includes all durable ones. Parti
 doubted must be correct, and the node must be able to append again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterator
 from functools import cache
 

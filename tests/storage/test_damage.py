@@ -6,8 +6,6 @@ key is in a doubted partition. Each case is an overlay on one shared disk, which
 fast.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import lru_cache
 

@@ -1,7 +1,5 @@
 """Tests that a log with deltas recovers to the same data as a log of full states would."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the Disk interface on real, in-memory and simulated disks, and of RealDisk alone."""
 
-from __future__ import annotations
-
 import errno
 import os
 import resource

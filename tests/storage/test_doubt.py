@@ -3,8 +3,6 @@
 Rule proven-copies.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.core.settings import Durability

@@ -1,7 +1,5 @@
 """Tests that the dry-run disk behaves like a real one and leaves the underlying disk unchanged."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that a log is trusted on another machine if it was synced after its process was killed."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.storage.errors import SyncFailedError, WriteFailedError

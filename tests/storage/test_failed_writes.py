@@ -3,8 +3,6 @@
 Each case has a segment that could not be truncated. Its leftover frames all hold the key `DELETED`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import product
 

@@ -4,8 +4,6 @@ Recovery must return exactly the records that the log accepted, plus at most a f
 could not be truncated. The node's recorded promises to keep received slots must also survive.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 

@@ -4,8 +4,6 @@ Most of the files have valid checksums, which anyone with write access can compu
 still start, and verification must name each bad file.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import tracemalloc

@@ -3,8 +3,6 @@
 Rule fresh-ids.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from zlib import crc32

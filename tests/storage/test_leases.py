@@ -1,7 +1,5 @@
 """Tests of the rule one-holder, where machines do not see each other's file locks."""
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

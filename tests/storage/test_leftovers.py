@@ -1,7 +1,5 @@
 """Tests that other programs' files in a node's directory or a backup disturb nothing."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that backups work the same in a local folder and on any pyarrow file system."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of appending to the log: grouped writes, segments, full disks and failed fsyncs."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a recovery in parts and in several passes finds the same as one in a single piece."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that the folder `quarantine` does not grow with age."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from dynamo_ray.storage.disk import RealDisk

@@ -6,8 +6,6 @@ missing key is in a partition that is reported as doubted.
 Rule checked-bytes.
 """
 
-from __future__ import annotations
-
 import struct
 from itertools import pairwise
 from random import Random

@@ -1,7 +1,5 @@
 """Tests that repairing a data directory keeps all readable records and quarantines damaged data."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

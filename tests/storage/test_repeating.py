@@ -3,8 +3,6 @@
 tests/sim/test_every_sector.py tries all blocks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import product
 from unittest import mock

@@ -1,7 +1,5 @@
 """Tests that snapshots are standard Arrow files, and that a damaged snapshot is never trusted."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import suppress
 from pathlib import Path

@@ -3,8 +3,6 @@
 Rule proven-copies.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Reads the exact keys of a stored directory."""
 
-from __future__ import annotations
-
 import asyncio
 
 from dynamo_ray import AsyncClient, BatchError, ExactFound, UnavailableError

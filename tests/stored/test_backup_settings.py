@@ -4,8 +4,6 @@
 key `k` and one of 2,000 bytes.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

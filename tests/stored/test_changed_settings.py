@@ -1,7 +1,5 @@
 """Tests that a CLUSTER.json with changed settings, and thus the key `revision`, stays readable."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from dynamo_ray.cluster.directory import read_stored

@@ -1,7 +1,5 @@
 """Tests that a copy opens after it became a cluster of its own, with a longer id."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

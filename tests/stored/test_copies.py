@@ -1,7 +1,5 @@
 """Tests that copies of CLUSTER.json stay readable. `copies/` has those of two machines."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from dynamo_ray.cluster.directory import from_copy

@@ -4,8 +4,6 @@ In `cutoff/`, the key `deleted` was deleted while n3 was down, and n1 and n2 hav
 tombstone. n3 still holds its value.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 In the backup `databases/`, the key `k` of databases 0, 1 and 10 holds the database's number.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 `dated/` is `cutoff/` after a restore, and after puts of `soon` for 20 s and `late` for 95 years.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

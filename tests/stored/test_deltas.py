@@ -1,7 +1,5 @@
 """Tests that a log written by the first code with deltas (commit 0474d44) is fully recovered."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -3,8 +3,6 @@
 That release wrote the files in `exact/`, with three nodes that were stopped gracefully.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -12,8 +12,6 @@ files are never regenerated. They hold four sets:
 with their values in hex: one call added `a` and 7, and then the call `batch-1` named `a` and `b`.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -4,8 +4,6 @@ That release (commit 6de7724) wrote the files in `format1/`, with three nodes th
 gracefully. One node has a snapshot. The files are never regenerated.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

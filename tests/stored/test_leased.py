@@ -3,8 +3,6 @@
 The commit "Keep a node's directory to one machine with a lease" wrote the files.
 """
 
-from __future__ import annotations
-
 import shutil
 from contextlib import closing
 from pathlib import Path

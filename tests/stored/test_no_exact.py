@@ -1,7 +1,5 @@
 """Tests that a backup which release 0.7 made with --no-exact is restored. Never regenerate it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.admin.backups import SMALL, restored

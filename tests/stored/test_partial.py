@@ -1,7 +1,5 @@
 """Tests that a partial backup (manifest format 2) is restored. Never regenerate it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from dynamo_ray.admin.backup import listing

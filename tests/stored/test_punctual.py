@@ -4,8 +4,6 @@ The files in `punctual/` are those of `exact/`, after a Redis client has set the
 expire in the year 2286, and `soon` to expire after five seconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

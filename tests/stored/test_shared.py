@@ -5,8 +5,6 @@ are never regenerated. The key `folded` has one sibling. `unfolded` has addition
 siblings. `reserved` has an open reservation, whose second put is recorded in `told.json`.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import shutil

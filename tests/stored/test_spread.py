@@ -6,8 +6,6 @@ has these files for the first of four machines, with the view after the removal 
 `spread_deleting/` has the record of that cluster during a deletion, with .CLUSTER.json.kept.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that the record of a cluster that has begun to spread from one machine stays readable."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Switches off the core's assertions, so that a mutation test shows what the checkers catch."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Recover a storage node's directory as if it had been moved to another machine."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from pathlib import Path

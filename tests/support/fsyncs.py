@@ -1,7 +1,5 @@
 """Records what the fsyncs of this process have made durable."""
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import Path

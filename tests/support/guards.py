@@ -5,8 +5,6 @@ To add one, append it to `GUARDS` in the test file of its subject, and run that 
 `--rewrite`, which records a failing seed in failing_seeds.json.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Puts files into folders as file managers, NFS and editors do."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 NAMES = ".DS_Store", ".nfs000000000123abcd00000001", "Thumbs.db", "Icon\r"

@@ -5,8 +5,6 @@ hold exactly one value, from the last acknowledged put or a later one. A put tha
 shows up as a sibling, and its key is recorded in `doubled`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import Any

@@ -4,8 +4,6 @@
 `run_for_real` uses real time, threads and sockets. `in_both_ways` parametrizes a test over both.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from pathlib import Path

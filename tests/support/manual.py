@@ -1,7 +1,5 @@
 """The pages of the manual, and the programs that their snippets make."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

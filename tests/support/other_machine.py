@@ -1,7 +1,5 @@
 """Another machine that shares our folders but not our file locks, and the leases' clock."""
 
-from __future__ import annotations
-
 import os
 import time
 

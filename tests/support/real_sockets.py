@@ -1,7 +1,5 @@
 """Virtual time with real sockets. It needs none of the simulator's packages."""
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 import time

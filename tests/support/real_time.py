@@ -1,7 +1,5 @@
 """Fails a test of `make test` that waits in real time, because a busy machine could fail it too."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

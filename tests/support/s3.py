@@ -1,7 +1,5 @@
 """A real S3 server on loopback (SeaweedFS), and a proxy that puts outages in front of it."""
 
-from __future__ import annotations
-
 import json
 import math
 import shutil

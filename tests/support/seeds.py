@@ -1,7 +1,5 @@
 """The recorded simulator seeds that fail once a safeguard has been removed."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import shlex

@@ -1,7 +1,5 @@
 """Virtual time for blocking clients, which the simulator lacks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from types import SimpleNamespace

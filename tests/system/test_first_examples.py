@@ -3,8 +3,6 @@
 While an owner hangs, any put can leave a sibling, so no example may rely on a key having one value.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import textwrap

@@ -3,8 +3,6 @@
 Each test covers one sentence of the paper, or our choice where the paper leaves a question open.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from hashlib import md5
 

@@ -1,7 +1,5 @@
 """Tests of the packaging: the build hook, the metadata, and the documented install commands."""
 
-from __future__ import annotations
-
 import re
 import runpy
 import sys

@@ -4,8 +4,6 @@ After each test, the runner checks that the event loop saw no unhandled exceptio
 tracked call completed exactly once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """Tests of the table of pending calls: each call completes once and is then removed."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

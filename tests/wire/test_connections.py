@@ -1,7 +1,5 @@
 """Tests of calls, replies, batching, limits and pings on a connection, mostly without sockets."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

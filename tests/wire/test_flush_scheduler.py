@@ -1,7 +1,5 @@
 """Tests that scheduled work runs before connections are flushed, even if some of the work fails."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

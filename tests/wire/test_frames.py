@@ -1,7 +1,5 @@
 """Tests that frames decode the same however the stream is split, and that bad data is refused."""
 
-from __future__ import annotations
-
 import contextlib
 import struct
 import time

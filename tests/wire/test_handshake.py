@@ -1,7 +1,5 @@
 """Tests that the handshake admits only holders of a valid key, and that tampering is detected."""
 
-from __future__ import annotations
-
 import copy
 import hmac
 from collections.abc import Callable

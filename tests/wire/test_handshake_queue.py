@@ -1,7 +1,5 @@
 """Tests that queued TLS handshakes start in order, one per event loop iteration."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

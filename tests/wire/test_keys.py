@@ -1,7 +1,5 @@
 """Tests that keys differ by role and by secret, and that damaged client tokens are refused."""
 
-from __future__ import annotations
-
 import hmac
 
 import pytest

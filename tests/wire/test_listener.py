@@ -1,7 +1,5 @@
 """Tests of the listener on a real port: admission, refusals, timeouts and connection limits."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """Tests of a member's limit on open files."""
 
-from __future__ import annotations
-
 import resource
 from unittest.mock import Mock
 

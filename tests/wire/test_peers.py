@@ -1,7 +1,5 @@
 """Tests of Peer, the connection that reconnects with backoff and checks liveness with pings."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import socket

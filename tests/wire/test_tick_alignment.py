@@ -1,7 +1,5 @@
 """Tests that periodic timers of all processes on a machine fire at the same moments."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

@@ -3,8 +3,6 @@
 grpcio needs about as much CPU time for a put as etcd's servers, and would limit their throughput.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import struct

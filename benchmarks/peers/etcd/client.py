@@ -1,7 +1,5 @@
 """The few calls of etcd's API that the benchmarks use. Field numbers are from its rpc.proto."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple

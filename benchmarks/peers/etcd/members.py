@@ -1,7 +1,5 @@
 """Starts three etcd members on loopback, and finds their leader."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import subprocess

@@ -18,8 +18,6 @@ exceeds its noise is marked, and the exit code is then 1. Tails are noisy, so an
 still have grown by as much as its noise.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Sequence
 from time import perf_counter

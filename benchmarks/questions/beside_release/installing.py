@@ -1,7 +1,5 @@
 """Installs a commit, or this checkout, into an environment of its own under build/releases."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

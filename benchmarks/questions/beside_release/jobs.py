@@ -1,7 +1,5 @@
 """The process that repeats an operator's job, so that it does not share the timed client's GIL."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 import threading

@@ -1,7 +1,5 @@
 """The rows of the comparison. In each, a lower figure is better."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 

@@ -1,7 +1,5 @@
 """Decides which rows are worse by more than their noise, and formats the table."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from math import exp, log, sqrt

@@ -1,7 +1,5 @@
 """The process that takes one turn: it starts a cluster as the README does, and measures it."""
 
-from __future__ import annotations
-
 import gc
 import os
 import random

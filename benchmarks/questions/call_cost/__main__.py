@@ -37,8 +37,6 @@ the same call without the option. These options have a cost of their own:
 - With `transport="ray"`, each request is a call of a Ray actor.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack

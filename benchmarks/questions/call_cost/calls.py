@@ -1,7 +1,5 @@
 """The calls that the benchmark times. Each works with the blocking and the asynchronous client."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Awaitable, Callable, Sequence

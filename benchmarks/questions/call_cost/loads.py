@@ -1,7 +1,5 @@
 """Times prepared calls under each kind of load."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """Lists what the benchmark compares: sections of rows, each with a case and its reference."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Reads from the members' metrics which share of a case's requests took the fast path."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Starts the clusters and the Redis that the cases need, and takes nodes down."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

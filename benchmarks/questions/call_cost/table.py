@@ -1,7 +1,5 @@
 """Formats a section's results as a Markdown table. All ratios are taken within a round."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from statistics import median

@@ -1,7 +1,5 @@
 """Counts how often a call sends its value over the network."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

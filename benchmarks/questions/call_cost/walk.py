@@ -1,7 +1,5 @@
 """Times a call with an option beside the default call, in short turns that alternate."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

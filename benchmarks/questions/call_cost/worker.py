@@ -3,8 +3,6 @@
 It answers each request from its parent with the result, or with `Missing` if Redis cannot start.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -21,8 +21,6 @@ Another client gets and puts other keys 50 times a second, timed from the schedu
 while the key fills can delay those other keys. These loads run on one checkout at a time.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor, wait

@@ -1,7 +1,5 @@
 """The load in which many writers press one key against its limit of siblings."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import Counter

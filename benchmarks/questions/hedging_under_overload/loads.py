@@ -1,7 +1,5 @@
 """The loads of the benchmark, and the client process that makes them."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import Counter

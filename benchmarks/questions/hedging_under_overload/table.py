@@ -1,7 +1,5 @@
 """Formats the results as Markdown tables, with one row for each load and checkout."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from math import nan

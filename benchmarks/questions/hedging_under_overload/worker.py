@@ -3,8 +3,6 @@
 It answers a load and a length with a turn, and an empty request with the package's folder.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

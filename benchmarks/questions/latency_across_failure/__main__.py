@@ -42,8 +42,6 @@ by its throughput just before the hang. After a hang, the node's backlog, its hi
 compete with the caller for the cores.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial

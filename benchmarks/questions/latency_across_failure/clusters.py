@@ -1,7 +1,5 @@
 """The benchmark's clusters: five nodes, or for exact keys as many as etcd has members."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The benchmark's etcd: three members, and a client that follows their leader."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress

@@ -4,8 +4,6 @@ Each node hangs under three loads: the usual schedule, the same beside a process
 core, and one caller that gets and puts as fast as it can.
 """
 
-from __future__ import annotations
-
 import gc
 import random
 import subprocess

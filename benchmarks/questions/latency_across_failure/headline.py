@@ -1,7 +1,5 @@
 """Measures the README's table in one run: speed and tails of stores that hold a million keys."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Draws each store's latency over time as SVG, with a panel for a kill and one for a hang."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from math import ceil, floor, log10
 

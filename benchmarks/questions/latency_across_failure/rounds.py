@@ -1,7 +1,5 @@
 """Measures one round of one store: a run on healthy servers, and a run with each fault."""
 
-from __future__ import annotations
-
 import gc
 import random
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The benchmark's Redis: a master and two replicas under three Sentinels."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """Formats the results as a Markdown table, with one row for each store and fault."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import median

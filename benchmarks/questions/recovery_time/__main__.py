@@ -17,8 +17,6 @@ from the scheduled start. Its latency includes the effect of the benchmark's own
 status. Recoveries give way to clients, so they then take longer.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """A client in its own process, which makes pairs of a get and a put on a fixed schedule."""
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 import time

@@ -1,7 +1,5 @@
 """The keys and values of a run, and the time that Redis takes to copy them."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from functools import partial

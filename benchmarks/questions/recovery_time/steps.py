@@ -1,7 +1,5 @@
 """The faults of a run, and the recovery from each."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Measures one recovery, and prints it as a row of a table."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterator, Sequence

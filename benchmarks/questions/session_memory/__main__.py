@@ -23,8 +23,6 @@ deleted, expired or overwritten one is back. A session whose write failed and wa
 checked only for being missing.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -1,7 +1,5 @@
 """Measures how much memory a node returns to the system when nine keys in ten are removed."""
 
-from __future__ import annotations
-
 import random
 import time
 from functools import partial

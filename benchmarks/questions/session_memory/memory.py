@@ -1,7 +1,5 @@
 """Samples the memory of a cluster's nodes and of Redis while they serve sessions."""
 
-from __future__ import annotations
-
 import json
 import random
 import threading

@@ -1,7 +1,5 @@
 """Draws the memory of each node and of Redis over time, as SVG."""
 
-from __future__ import annotations
-
 from benchmarks.harness.svg import GREY, document, polyline, round_ticks, text
 from benchmarks.questions.session_memory.memory import REDIS, Record
 

@@ -1,7 +1,5 @@
 """Measures how many dead keys a cluster removes while a client writes new ones at full speed."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Measures in the simulator how a key's state grows when its first owner restarts."""
 
-from __future__ import annotations
-
 from dynamo_ray.core.settings import Times
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run

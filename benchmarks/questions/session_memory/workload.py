@@ -1,7 +1,5 @@
 """Creates, renews and deletes sessions in dynamo_ray and Redis, and checks which ones exist."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections import Counter, defaultdict

@@ -36,8 +36,6 @@ Some sections need more explanation:
   has never been measured.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The section on what many idle or lightly used clients cost the members."""
 
-from __future__ import annotations
-
 from statistics import fmean
 
 from benchmarks.questions.throughput_by_machines.cluster import Cluster

@@ -1,7 +1,5 @@
 """A cluster of real servers and clients in the model, and what an operator does to it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from benchmarks.questions.throughput_by_machines.cores import Core, Model

@@ -5,8 +5,6 @@ by what the meter charges. Then it is set back, so that other processes can use 
 Input that arrives while a core is busy waits, and is then read in one piece, as from a real socket.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

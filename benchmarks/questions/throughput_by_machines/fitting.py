@@ -5,8 +5,6 @@ once to count the work of each step, and once to time it. The prices are those t
 times best, by least squares.
 """
 
-from __future__ import annotations
-
 import selectors
 import socket
 import time

@@ -1,7 +1,5 @@
 """The section on clusters that are too large to run whole."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable

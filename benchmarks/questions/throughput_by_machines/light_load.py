@@ -1,7 +1,5 @@
 """The sections with a light, open-loop load, in which a stall delays all that is due meanwhile."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from statistics import median

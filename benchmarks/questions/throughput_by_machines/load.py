@@ -6,8 +6,6 @@
 - `one`: get the same key.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 A *step* is one callback, or the handling of one socket read.
 """
 
-from __future__ import annotations
-
 import cProfile
 import itertools
 import time

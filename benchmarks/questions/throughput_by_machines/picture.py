@@ -1,7 +1,5 @@
 """Draws throughput and tail latency against the number of machines, as SVG."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 
 from benchmarks.harness.svg import document, polyline, round_ticks, text

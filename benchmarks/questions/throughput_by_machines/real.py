@@ -7,8 +7,6 @@ Sharing cores also makes each operation cost more, the more processes there are.
 measures by how much: as many processes in independent clusters of three, which scale perfectly.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

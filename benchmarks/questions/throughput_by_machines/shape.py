@@ -1,7 +1,5 @@
 """The clusters under test: a node on each machine, three zones, and dynamo_ray's defaults."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 

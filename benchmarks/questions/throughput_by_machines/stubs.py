@@ -4,8 +4,6 @@ Towards the real member, a stub does what an idle member does: it connects, ping
 and asks who has connected. Stubs share one view, answer no other request, and cost no time.
 """
 
-from __future__ import annotations
-
 import json
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """The sections that measure throughput at full load."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The options of a run and the printing of tables, shared by all sections."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -6,8 +6,6 @@ one member does, plus the command's work for each further member, plus two polls
 one that comes just too early, and one that finds the cluster healthy.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace

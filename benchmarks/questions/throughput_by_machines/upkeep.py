@@ -1,7 +1,5 @@
 """The section that counts what backups and the removal of deleted keys ask of the nodes."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager

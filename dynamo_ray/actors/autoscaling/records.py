@@ -4,8 +4,6 @@ Both are in Ray's key-value store, which has put-if-absent but no compare-and-sw
 of the journal has a key of its own, and the highest version is the current one.
 """
 
-from __future__ import annotations
-
 from dataclasses import astuple
 
 import msgpack

@@ -4,8 +4,6 @@ A name passes to another cluster once its owner has stopped. Inside `only`, the 
 refuse that other cluster, also in the middle of a long operation. This module does not load Ray.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """The client side of `transport="ray"`, which sends requests as actor calls instead of over TCP."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import secrets

@@ -1,7 +1,5 @@
 """Collects the results of several Ray calls, skipping those that fail or time out."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any

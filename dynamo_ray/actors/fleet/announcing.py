@@ -1,7 +1,5 @@
 """Sends a new view or a changed setting to the members through Ray, faster than gossip would."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What a caller must know to reach a cluster, or to start one of its members."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any

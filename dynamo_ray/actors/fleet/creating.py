@@ -3,8 +3,6 @@
 Ray does not get the actor classes themselves, but stubs that import them (hosting/actor_stub.py).
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterable, Mapping, Sequence

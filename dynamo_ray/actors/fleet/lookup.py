@@ -1,7 +1,5 @@
 """Asks a cluster's members for its config and view, and finds out why none answers."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import time

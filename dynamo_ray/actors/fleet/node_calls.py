@@ -1,7 +1,5 @@
 """The operator's calls to storage nodes: adding one, setting its weight, taking snapshots."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

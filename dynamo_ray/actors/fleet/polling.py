@@ -1,7 +1,5 @@
 """Asks members for their status, and waits for them to start."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Finds the actors of a cluster by their names in Ray, without calling any of them."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Stops members permanently: each leaves the roster, so that no keeper restarts it."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Collection

@@ -1,7 +1,5 @@
 """Makes a storage node start sooner, by keeping Arrow from importing pandas."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What Ray knows about the actor in which this code runs."""
 
-from __future__ import annotations
-
 import warnings
 
 import ray

@@ -5,8 +5,6 @@ disk, it cannot find the other members, and they do not know its new port, so go
 Ray can still reach every member by name, so the node exchanges views with them through Ray.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 from contextlib import suppress

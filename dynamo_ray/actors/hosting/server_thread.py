@@ -4,8 +4,6 @@ If the server fails to start, the error appears in the actor's status. It is not
 never restarts an actor whose constructor raises.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import gc

@@ -1,7 +1,5 @@
 """The threads that keep a running member up to date with what commands publish in Ray."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Iterable

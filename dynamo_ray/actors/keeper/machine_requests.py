@@ -4,8 +4,6 @@
 the tasks for a resource; one that names an implicit resource instead crashes the raylet.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -3,8 +3,6 @@
 A killed process cannot say how large it was, so each member keeps that in a file while it runs.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -13,8 +13,6 @@ An actor that an earlier release has created enters itself, with its own id as E
 Ray keeps the arguments of actors in the same place, so nobody gains access to secrets by this.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Keeps one long call open at each actor of a cluster, which fails when the actor dies."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Mapping

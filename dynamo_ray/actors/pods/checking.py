@@ -3,8 +3,6 @@
 Joining Ray takes seconds and leaves a job in its tables, so this is not done for each probe.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -1,7 +1,5 @@
 """Tells a node of its machine's risks and drain, and tells the readiness check of the node."""
 
-from __future__ import annotations
-
 import logging
 import os
 import threading

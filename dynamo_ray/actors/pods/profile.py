@@ -1,7 +1,5 @@
 """Keeps a cluster's profile in each of its pods, so that commands work there without Ray's head."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Finds out whether a node's disk or machine can be taken away faster than its data is copied."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Mapping

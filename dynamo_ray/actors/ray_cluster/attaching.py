@@ -4,8 +4,6 @@ If nothing listens at an address, Ray retries for minutes and buries the reason 
 this module probes the address first, and turns each failure into a message that says what to do.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

@@ -4,8 +4,6 @@ The subprocess cannot use the task's connection to Ray, and its output may not r
 This program therefore opens its own connection. It is launched by add_ons/first_seen/ray_task.py.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 

@@ -1,7 +1,5 @@
 """Keeps the logs of a local Ray cluster after a failed start, and finds the cause in them."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Ray's head, where all members run if a cluster has neither machine labels nor `spread`."""
 
-from __future__ import annotations
-
 import ray
 
 from dynamo_ray.actors.ports import bind_error

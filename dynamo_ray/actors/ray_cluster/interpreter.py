@@ -4,8 +4,6 @@ Ray starts every worker with the Python of `ray start`. `uv run --with` deletes 
 the command ends, but that environment holds little more than references to lasting packages.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import shutil

@@ -5,8 +5,6 @@ The job's archives, package index and setup hook may be gone by then. So members
 job's environment variables, unless the machines need the `runtime_env` to import dynamo-ray.
 """
 
-from __future__ import annotations
-
 import importlib
 import logging
 import subprocess

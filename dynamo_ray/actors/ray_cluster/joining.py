@@ -5,8 +5,6 @@ variables last as long as the connection. RAY_ADDRESS is never set, because it w
 in the program's subprocesses.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator, Mapping

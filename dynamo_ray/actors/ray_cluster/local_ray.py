@@ -5,8 +5,6 @@ unaffected. It listens only on loopback, so it survives a change of the machine'
 machines cannot reach it, and it sends nothing to them (offline_ray.py).
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import secrets

@@ -4,8 +4,6 @@ One suggests the out-of-memory killer when a member dies, though it restarts and
 unaffected. The other warns of many worker processes, which is normal: each member is a process.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Any

@@ -4,8 +4,6 @@ Ray has no setting that stops these requests, so this module patches two of Ray'
 process that starts a Ray node. Running this file as a script runs the patched `ray` command.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

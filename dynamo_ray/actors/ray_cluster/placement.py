@@ -6,8 +6,6 @@ cluster created with `spread`, by a name saved on their disk (disk_names.py). Wi
 cluster can be created only while Ray's head is the only machine, so all its members run there.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import random

@@ -4,8 +4,6 @@ As configured in cluster.yaml, Ray lists a dead machine as "alive" for 15 minute
 storage nodes do not answer, a task on Ray's head tries to connect to that machine.
 """
 
-from __future__ import annotations
-
 import socket
 import time
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Whether this process is connected to Ray, and whether it may connect. Does not load Ray."""
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import suppress

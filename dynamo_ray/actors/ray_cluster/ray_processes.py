@@ -1,7 +1,5 @@
 """Tells the processes of a local Ray cluster from all others on this machine."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

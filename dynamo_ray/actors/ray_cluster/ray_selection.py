@@ -1,7 +1,5 @@
 """Selects the Ray cluster for `start` and `attach`. Ray is imported only to connect."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import sys

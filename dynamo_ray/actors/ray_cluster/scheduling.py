@@ -15,8 +15,6 @@ Three options have reasons that are not obvious:
   avoids.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import cache, lru_cache, partial
 from types import SimpleNamespace

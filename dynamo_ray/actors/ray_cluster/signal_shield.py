@@ -1,7 +1,5 @@
 """Shields a function call from Ctrl-C and other exceptions raised by signal handlers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Future
 from threading import Thread

@@ -4,8 +4,6 @@ Many systems delete what was unused there for some days. systemd-tmpfiles skips 
 flock, which holds even after a long sleep of the machine. Other cleaners go by a file's times.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import threading

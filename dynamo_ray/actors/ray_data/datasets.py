@@ -1,7 +1,5 @@
 """The interface to Ray Data: a source and a sink that read and write blocks in Ray tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any

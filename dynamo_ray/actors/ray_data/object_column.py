@@ -1,7 +1,5 @@
 """The columns of Ray Data that hold arbitrary Python objects or tensors."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Notes each `node add` in Ray, so that repeating an interrupted one adds no second node."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

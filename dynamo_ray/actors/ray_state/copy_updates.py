@@ -4,8 +4,6 @@ A command saves its change on the machines that answer. Nodes that were away, or
 get it from here. The key-value store holds neither secrets nor shares.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import threading

@@ -4,8 +4,6 @@ A member restarts with its original secrets, so it reads the current ones from t
 keeps the actors' arguments in the same place, so nobody gains access by this.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable

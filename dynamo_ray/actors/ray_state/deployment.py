@@ -4,8 +4,6 @@ The first member that asks makes the id. So it also reaches members that an earl
 created, and it lasts as long as the Ray cluster, in which a name runs only once at a time.
 """
 
-from __future__ import annotations
-
 import os
 
 from dynamo_ray.core.membership.cluster_config import ClusterConfig

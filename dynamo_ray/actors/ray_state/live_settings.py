@@ -4,8 +4,6 @@ A member restarts with its original arguments, so one that was down finds the ch
 Unlike the rate limits, such a change is a new revision of the config, which clients get too.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import threading

@@ -4,8 +4,6 @@ Clusters started by older releases lack the flag. Their number of coordinators i
 automatically, because an operator may have chosen that number.
 """
 
-from __future__ import annotations
-
 from dynamo_ray.ray_adapter import ray_internals
 
 NAMESPACE = b"dynamo_ray/pool"

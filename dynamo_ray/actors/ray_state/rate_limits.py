@@ -3,8 +3,6 @@
 A member restarts with its original settings, so a node reads the changes from there.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Mapping

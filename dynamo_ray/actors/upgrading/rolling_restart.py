@@ -7,8 +7,6 @@ Usually a member is stopped and a keeper restarts it. It gets a new entry on the
 - an earlier release has created the actor, with other options for Ray.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping

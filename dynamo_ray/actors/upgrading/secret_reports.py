@@ -1,7 +1,5 @@
 """Asks the members which secrets they have, and who still depends on an old one."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from dynamo_ray.actors import fleet

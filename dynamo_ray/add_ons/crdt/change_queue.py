@@ -5,8 +5,6 @@ queued updates gets a task of its own, so that cancelling one caller does not af
 crdt/logic/schedule.py forms the batches.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Collection, Hashable, Sequence

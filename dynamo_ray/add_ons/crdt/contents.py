@@ -1,7 +1,5 @@
 """Validates Python objects, and converts them for storage in CRDT sets and dicts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sized
 from collections.abc import Set as AbstractSet
 from itertools import chain

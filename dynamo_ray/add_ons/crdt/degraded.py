@@ -1,7 +1,5 @@
 """Remembers a degraded get or put, because the calls of a shared value return plain objects."""
 
-from __future__ import annotations
-
 from typing import TypeVar
 
 from dynamo_ray.client.results import Found, Written

@@ -5,8 +5,6 @@ back. The emptied value is therefore stored beside it, with the expiry DELETED_M
 value only if the key is written again, and it is removed together with the tombstone.
 """
 
-from __future__ import annotations
-
 import warnings
 from contextlib import suppress
 from dataclasses import replace

@@ -14,8 +14,6 @@ Storage nodes read the rows too, to decide which clock entries and expired sibli
 (core/versions/pruning.py and shared_rows.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import accumulate, chain
 from operator import sub

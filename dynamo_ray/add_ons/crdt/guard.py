@@ -5,8 +5,6 @@ prevent that, because they treat all values as bytes. A check costs the client a
 checks only the keys tracked here.
 """
 
-from __future__ import annotations
-
 from dynamo_ray.add_ons.crdt.logic.header import is_shared
 
 MAX_KEYS = 10_000

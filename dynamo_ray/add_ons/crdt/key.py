@@ -20,8 +20,6 @@ For the same reason, a change whose put is unconfirmed (unconfirmed.py) can be w
 part of a compaction.
 """
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections.abc import Collection, Hashable, Iterator

@@ -1,7 +1,5 @@
 """Decodes and merges stored CRDTs (shared sets, dicts and flags) for gets, scans and dumps."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Compares and rewrites CRDTs (shared sets, dicts and flags) when a backup is restored."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from typing import NamedTuple
 

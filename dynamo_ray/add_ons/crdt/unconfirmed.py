@@ -5,8 +5,6 @@ put, but that owner may still apply it. A plain put must report this as an unkno
 value can go on, because storing a change twice is harmless.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Protocol

@@ -3,8 +3,6 @@
 `first_seen` sends hashes of the user's keys to a coordinator, which replies which ones are new.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sized
 from decimal import Decimal
 from hashlib import blake2b

@@ -8,8 +8,6 @@ In step 3 all tasks share one call id, so that a rerun task does not take its ow
 duplicates. That also hides duplicates between tasks, which is why step 1 is needed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Any

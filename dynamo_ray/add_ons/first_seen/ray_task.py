@@ -4,8 +4,6 @@ A retried task keeps its id, which is the only way to recognise repeated work. T
 warning in situations where Ray could repeat the work under a new id.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import warnings

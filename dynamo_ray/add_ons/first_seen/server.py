@@ -1,7 +1,5 @@
 """Serves deduplication (`first_seen`) requests at a coordinator: the I/O for first_seen/logic/."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Hashable, Sequence
 from functools import partial

@@ -7,8 +7,6 @@ A half-created or half-deleted set must not look damaged. So creation writes an 
 checksum before the pointer key. Deletion writes the marker first, and removes it last.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterable, AsyncIterator
 from contextlib import suppress
 from typing import Protocol

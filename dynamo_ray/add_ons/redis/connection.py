@@ -3,8 +3,6 @@
 While the client does not read its replies, no further command runs.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Deletes the keys that FLUSHDB or FLUSHALL has listed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from itertools import islice

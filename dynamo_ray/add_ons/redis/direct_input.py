@@ -1,7 +1,5 @@
 """Lets the event loop's C code read a Redis client's socket, which is quicker than asyncio."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

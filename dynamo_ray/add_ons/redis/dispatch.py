@@ -1,7 +1,5 @@
 """Validates a Redis client's commands, and starts them or, after MULTI, queues them."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 

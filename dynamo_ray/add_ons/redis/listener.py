@@ -1,7 +1,5 @@
 """Listens on the Redis port, with TLS if the cluster has certificates."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Coroutine

@@ -1,7 +1,5 @@
 """Splits a client's byte stream into commands, in linear time and bounded memory."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 

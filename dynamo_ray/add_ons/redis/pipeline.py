@@ -3,8 +3,6 @@
 Consecutive reads and writes of keys form one batch (a "window"). Other commands wait for it to end.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from functools import partial

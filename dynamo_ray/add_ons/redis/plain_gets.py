@@ -4,8 +4,6 @@ It skips the parser, the session and the scheduler. If anything fails, the conne
 input again in the usual way, which is safe because a GET changes nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -4,8 +4,6 @@ It bypasses the full parser and the command handlers, so it must build the same 
 Any command that might be invalid is left to the slow path.
 """
 
-from __future__ import annotations
-
 from dynamo_ray.add_ons.redis.logic.batch_queues import WriteFields
 from dynamo_ray.add_ons.redis.logic.databases import stored_key
 from dynamo_ray.add_ons.redis.logic.own_keys import is_surely_users

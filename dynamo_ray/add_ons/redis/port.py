@@ -5,8 +5,6 @@ over when the listener exits. SO_REUSEPORT is not used: it would spread a client
 coordinators with different scripts and SCAN cursors, and let another cluster bind the port too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from collections.abc import Callable

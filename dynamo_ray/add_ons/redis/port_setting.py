@@ -5,8 +5,6 @@ arguments, which would reopen a port that was switched off. Ray's store lasts as
 do, and polling also reaches a coordinator that was paused or cut off during a change.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 `bytes`, `str`, `int`, `None`, `list` and `dict` stand for the protocol's types of the same meaning.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A coordinator's Redis server, which holds the state and limits that all connections share."""
 
-from __future__ import annotations
-
 import hmac
 import logging
 import math

@@ -1,7 +1,5 @@
 """Runs Redis commands on the cluster's linearizable keys, through the local coordinator."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

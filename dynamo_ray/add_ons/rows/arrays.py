@@ -3,8 +3,6 @@
 pyarrow's own conversion would round numbers, drop fields and time zones, and accept str as bytes.
 """
 
-from __future__ import annotations
-
 import base64
 import math
 from collections import deque

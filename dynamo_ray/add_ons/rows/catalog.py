@@ -3,8 +3,6 @@
 The stored rows hold no types, so `write_dataset` and the `load` command write identical rows.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ pyarrow's own conversion depends on whether pandas is installed, and ignores sev
 only the Parquet schema or the writer's metadata declares.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import struct

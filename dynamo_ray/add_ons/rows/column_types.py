@@ -4,8 +4,6 @@ A type is a list of a name and parameters, such as ["list", ["float"]]. Arrow's 
 is not used, because reading it runs the code of extension types, some of which unpickle.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pyarrow as pa

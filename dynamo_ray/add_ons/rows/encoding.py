@@ -3,8 +3,6 @@
 Text and numbers keep their exact input form. Other types, such as dates, become standard text.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import math

@@ -1,7 +1,5 @@
 """Finds one type for a column from its values, however they are divided into blocks."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from functools import partial, reduce
 from itertools import chain

@@ -4,8 +4,6 @@ A table has no sets, enums or instances, and Ray chooses between lists and array
 gets the form that its field names. Any other cell reaches the class as it is.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar

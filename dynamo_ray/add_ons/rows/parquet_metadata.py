@@ -1,7 +1,5 @@
 """Reads the type information that Spark, Hive, pandas and DuckDB put in Parquet metadata."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping

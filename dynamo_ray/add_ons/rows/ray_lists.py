@@ -1,7 +1,5 @@
 """Restores the lists that Ray Data has turned into numpy arrays, as `map_batches` does."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Converts stored rows to the Arrow tables that `read_dataset` returns."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import re

@@ -1,7 +1,5 @@
 """Converts a dataset's rows (dicts) to and from instances of a class that is used as a codec."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any

@@ -3,8 +3,6 @@
 Converting a date outside the years 1 to 9999 raises OverflowError or ValueError.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta, tzinfo

@@ -1,7 +1,5 @@
 """Converts the rows of an Arrow table to the keys and values that `write_dataset` stores."""
 
-from __future__ import annotations
-
 import json
 import warnings
 from collections import Counter

@@ -3,8 +3,6 @@
 Clients created with `coordination="client"` share a separate thread and event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import os

@@ -4,8 +4,6 @@ The call runs the same code as in AsyncClient, but each request blocks the threa
 awaiting a reply. This lets the requests take the blocking client's fast path (direct.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, TypeVar

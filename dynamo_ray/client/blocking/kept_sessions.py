@@ -4,8 +4,6 @@ Opening a session takes a lookup, a thread and several handshakes, which is long
 task takes. A later client with the same arguments only checks that the cluster still answers.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Hashable
 from contextvars import Context

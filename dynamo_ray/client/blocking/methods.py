@@ -1,7 +1,5 @@
 """The base class and decorators for synchronous wrappers of the asynchronous clients."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Mapping
 from inspect import signature
 from typing import Any, Concatenate, Protocol, TypeVar
@@ -29,6 +27,7 @@ def wraps_async[Async, **P, T](
 def documented_like(method: Callable[..., Any]) -> Callable[[Method], Method]:
     def document(function: Method) -> Method:
         shown = signature(method)
+        # The method's module has `from __future__ import annotations`, so this is text.
         result = shown.return_annotation.removeprefix("Async")
         function.__doc__ = method.__doc__
         function.__annotations__ = {**method.__annotations__, "return": result}

@@ -3,8 +3,6 @@
 Sockets and threads do not survive a fork, so a Client has one `ProcessClient` in each process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import weakref

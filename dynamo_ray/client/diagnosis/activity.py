@@ -1,7 +1,5 @@
 """Samples all coordinators at once, and adds up their busiest keys and clients."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Helpers for `usage` and `activity`: kinds of keys, errors, and the results' form in JSON."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Iterable
 from dataclasses import fields, is_dataclass

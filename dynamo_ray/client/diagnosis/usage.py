@@ -1,7 +1,5 @@
 """Measures what takes a cluster's memory. One owner counts each partition, and sends only sums."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import Any

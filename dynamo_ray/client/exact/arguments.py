@@ -1,7 +1,5 @@
 """Validates the arguments of `client.exact`, the API for linearizable keys."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from functools import partial

@@ -4,8 +4,6 @@ The separate task lets a write to the lock's key finish even if the caller is ca
 matters because releasing the lock needs the outcome of that write.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

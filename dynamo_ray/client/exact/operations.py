@@ -1,7 +1,5 @@
 """Builds the requests and parses the replies of a client's linearizable operations."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from typing import Any, NamedTuple

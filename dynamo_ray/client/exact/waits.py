@@ -5,8 +5,6 @@ connection their replies could go unread: the event loop stops reading a socket 
 calls use it directly from their own threads (single_requests.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """Send requests with tracing, for clients that have the `trace` option."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

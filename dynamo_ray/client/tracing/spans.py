@@ -4,8 +4,6 @@ Spans are recorded only if the program sets a tracer provider before it connects
 imports OpenTelemetry itself, so programs that do not use it pay nothing.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence

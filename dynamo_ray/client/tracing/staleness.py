@@ -1,7 +1,5 @@
 """Measure how stale reads can be, using probes and the coordinators' counters."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

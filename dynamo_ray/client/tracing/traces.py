@@ -1,7 +1,5 @@
 """Request traces, which show the coordinators and nodes that handled a request, and when."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, fields

@@ -1,7 +1,5 @@
 """Combine concurrent single-key operations into multi-key requests."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """A client's channels to the coordinators, and load balancing between them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol, cast

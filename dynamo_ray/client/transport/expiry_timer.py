@@ -1,7 +1,5 @@
 """A timer that times out operations while they wait in a client's queue."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from dynamo_ray.client.transport.shared_timer import SharedTimer

@@ -1,7 +1,5 @@
 """Performs the effects of a client's call: sends, pings and wakes. core/client/call.py decides."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Client-side flow control: limit the requests in flight to a cluster, and queue the rest."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

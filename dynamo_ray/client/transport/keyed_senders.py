@@ -6,8 +6,6 @@ several callers are reading. A batch asks for each key once, so its callers shar
 leaves after all of them have begun (rule fresh-reads).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from typing import Any

@@ -4,8 +4,6 @@ A put's result is its new context, or a `DegradedWritten`. A single get's result
 which the client builds a `Found`. A failed operation's result is a DynamoError.
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Tells a client's own faults, a revoked token or a lack of descriptors, from an outage."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from dynamo_ray.core.client.token_refusal import is_refused

@@ -1,7 +1,5 @@
 """Dials a forwarded address again, because a load balancer may then pick another coordinator."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

@@ -1,7 +1,5 @@
 """Asks any member through a coordinator (server/coordinator/relay.py)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Any

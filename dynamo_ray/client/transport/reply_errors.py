@@ -1,7 +1,5 @@
 """Convert the error codes in coordinators' replies to exceptions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from typing import Any
 

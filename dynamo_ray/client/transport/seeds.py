@@ -1,7 +1,5 @@
 """Connections to seed addresses, from which a client without a coordinator learns the members."""
 
-from __future__ import annotations
-
 from asyncio import CancelledError
 from collections.abc import Callable, Collection, Iterable
 

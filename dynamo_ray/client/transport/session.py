@@ -8,8 +8,6 @@ A background task fetches the view again every few seconds, and soon after a con
 no coordinator answers, the task asks the storage nodes, and looks up the cluster's addresses again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -5,8 +5,6 @@ If the loop already has a session with that cluster, the client then uses it and
 A Ray worker also reuses sessions without opening one (blocking/kept_sessions.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Hashable
 from typing import Any

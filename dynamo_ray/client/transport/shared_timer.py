@@ -4,8 +4,6 @@ Nearly all calls end before their first wake-up, and starting and cancelling a t
 large part of their cost.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Hashable
 from contextvars import Context

@@ -5,8 +5,6 @@ loop, and send and receive in their own threads. If the client routes operations
 operations take the fast path too (keyed_senders.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

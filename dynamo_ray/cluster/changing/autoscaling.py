@@ -4,8 +4,6 @@ A change is written both to Ray's key-value store (actors/autoscaling/records.py
 cluster, and to CLUSTER.json, for the next start.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Mapping
 from dataclasses import asdict, replace

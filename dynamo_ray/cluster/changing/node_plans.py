@@ -4,8 +4,6 @@ This module contacts no member and changes nothing, so a dry run shows exactly w
 would do. A planner is a function that takes the ring and each node's status, and returns a Plan.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace

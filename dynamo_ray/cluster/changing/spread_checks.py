@@ -5,8 +5,6 @@ chooses the machines, `checked` also verifies that they can run the cluster's me
 lists warnings for the user. This module changes nothing; spreading.py makes the change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass

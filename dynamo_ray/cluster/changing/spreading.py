@@ -11,8 +11,6 @@ the cluster config keep their empty machine names, because the first ring is com
 Those nodes publish their disk's name by gossip instead.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Mapping, Sequence

@@ -8,8 +8,6 @@ Connecting by address and token does not need Ray. A cluster name is looked up i
 In an application's tests, redirection.py replaces all lookups.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

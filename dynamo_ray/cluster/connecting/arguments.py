@@ -1,7 +1,5 @@
 """The arguments of `connect`: their checks, and their form in pickles."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field
 from functools import partial

@@ -1,7 +1,5 @@
 """Queries of a cluster that need only its addresses and token, and no Ray."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import aclosing
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Looks up the addresses and the token of a cluster by its name."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Names this process, so that `dynamo-ray activity` can tell who calls."""
 
-from __future__ import annotations
-
 import os
 import sys
 

@@ -1,7 +1,5 @@
 """Runs coroutines and asynchronous generators for callers that block."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Coroutine, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor

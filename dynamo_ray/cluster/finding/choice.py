@@ -4,8 +4,6 @@ Its name, address, token and data directory each come from an argument, else fro
 else from the profile. What the user gives is used or refused, never replaced by a looked-up value.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence

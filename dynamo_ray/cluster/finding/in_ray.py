@@ -1,7 +1,5 @@
 """Decides whether the cluster of a profile still runs, when its addresses may have changed."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Rebuilds a lost or outdated CLUSTER.json from its copies on the machines that hold the data."""
 
-from __future__ import annotations
-
 import logging
 import secrets
 import time

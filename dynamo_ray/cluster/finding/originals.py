@@ -9,8 +9,6 @@
 The members of a copy that passes all this stay apart by their deployment id (wire/deployments.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

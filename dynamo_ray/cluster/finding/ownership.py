@@ -1,7 +1,5 @@
 """Keeps handles, profiles and commands from acting on another cluster that has the same name."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Probes of the addresses in a cluster's profile."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor

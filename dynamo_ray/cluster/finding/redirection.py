@@ -4,8 +4,6 @@ dynamo_ray.testing publishes the address and token of the test's cluster as the 
 link. Children inherit only the link's path, so one that outlives a test finds the next cluster.
 """
 
-from __future__ import annotations
-
 import os
 import posix  # unlike `os`, not replaced by a test's mocks
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Detection of this user's running clusters, and the choice of one when no name is given."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Gathers the signs of whether a cluster runs (core/cluster_state.py), the quick ones first."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path

@@ -4,8 +4,6 @@ A `name` is that of the Helm release, and also the cluster's. This is no public 
 works with the images of its own release and later ones.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from importlib import import_module

@@ -1,7 +1,5 @@
 """The few requests to Kubernetes' API server that the chart's pods make, as their own account."""
 
-from __future__ import annotations
-
 import json
 import os
 import ssl

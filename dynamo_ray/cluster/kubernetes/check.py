@@ -1,7 +1,5 @@
 """The command of `helm test`, which uses the store as an application would."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import time

@@ -3,8 +3,6 @@
 The store serves without this pod. It is needed only to restart members, and for changes.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

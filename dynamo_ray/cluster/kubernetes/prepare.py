@@ -1,7 +1,5 @@
 """The hook that Helm runs, with the new image, before it installs, upgrades or rolls back."""
 
-from __future__ import annotations
-
 import logging
 import secrets
 import time

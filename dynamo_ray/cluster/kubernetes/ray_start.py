@@ -1,7 +1,5 @@
 """The command with which the head's pod and the storage pods start Ray."""
 
-from __future__ import annotations
-
 from dynamo_ray.actors.ray_cluster.offline_ray import RAY_COMMAND
 
 # A raylet aborts unless it learns the ports of its agents within 15 s, which a busy host can

@@ -9,8 +9,6 @@
 Helm does not own this ConfigMap, so it outlasts `helm uninstall`, as the disks do.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import platform

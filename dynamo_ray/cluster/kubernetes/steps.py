@@ -4,8 +4,6 @@ Most are the commands that an operator would run. A process that has joined Ray 
 head, and the loop that takes the steps must not.
 """
 
-from __future__ import annotations
-
 import logging
 import subprocess
 import sys

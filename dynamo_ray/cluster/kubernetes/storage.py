@@ -1,7 +1,5 @@
 """The command of a storage pod, which joins Ray as a machine with the pod's name."""
 
-from __future__ import annotations
-
 import os
 import socket
 

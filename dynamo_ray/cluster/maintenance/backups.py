@@ -1,7 +1,5 @@
 """The blocking calls behind `Cluster.backup` and `Cluster.restore`."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """Collects a member's log files from all machines. This works even if the member is dead."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from dynamo_ray import actors

@@ -4,8 +4,6 @@ Only `repair` changes files; `plan` is its dry run. None of the tools needs Ray.
 directory so that no node starts meanwhile.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The steps of `start` that run in Ray: choosing the machines, and starting the members."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Checks that a cluster can start, and creates its data directory at the first start."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

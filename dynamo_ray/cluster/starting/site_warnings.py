@@ -1,7 +1,5 @@
 """Warns of the disks and zones that a cluster's nodes would get, before any node is created."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from pathlib import Path
 

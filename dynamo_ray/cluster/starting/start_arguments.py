@@ -1,7 +1,5 @@
 """The arguments of `start`: their validation, and the cluster config that they describe."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections import Counter

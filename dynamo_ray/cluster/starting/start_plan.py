@@ -4,8 +4,6 @@ A stopped cluster is created or restarted, and a running one is adjusted (start_
 may then be spread over Ray's machines. lifecycle.py carries the plan out.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The table of what `start` does with each of its options if the cluster is already running."""
 
-from __future__ import annotations
-
 from dynamo_ray.ray_adapter.ray_options import AttachOptions, StartOptions
 
 APPLIED = "applied"  # it changes the cluster

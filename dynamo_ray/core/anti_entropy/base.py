@@ -8,8 +8,6 @@ initiator.py runs it.
 # comparison never waits while it holds a state, and tombstones/collector.py waits for messages in
 # flight to expire before it removes a tombstone (rule whole-blocks).
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass, field

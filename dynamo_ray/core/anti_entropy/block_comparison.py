@@ -10,8 +10,6 @@ receiver lists its fingerprints, and gets blocks of the states whose fingerprint
           MergeBlock: my other states    ──► merged; repeated until the last
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from dynamo_ray.core.anti_entropy.base import (

@@ -1,7 +1,5 @@
 """The comparisons with a node of a release before Level.BLOCKS, which has no fingerprints."""
 
-from __future__ import annotations
-
 from dynamo_ray.core.anti_entropy.base import Comparison, Direction, Steps, Wait, require
 from dynamo_ray.core.anti_entropy.merkle_comparison import MerkleComparison
 from dynamo_ray.core.messages.repair import Copy

@@ -5,8 +5,6 @@ and in the order that a schedule chooses. Those of schedule.py move data both wa
 only pulls, and a transfer only pushes.
 """
 
-from __future__ import annotations
-
 from typing import Any, Protocol
 
 from dynamo_ray.core.anti_entropy.base import (

@@ -8,8 +8,6 @@ the usual comparison by fingerprints (block_comparison.py) in two cases:
 - The peer has no fingerprints (earlier_releases.py).
 """
 
-from __future__ import annotations
-
 from dynamo_ray.core.anti_entropy.base import (
     Comparison,
     ComparisonError,

@@ -12,8 +12,6 @@ merged and fsynced the data of one of these two groups:
 The node retries until it has that data. See the rule proven-copies in docs/internals/invariants.md.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from dynamo_ray.core.anti_entropy.base import Comparison, Direction, Traffic

@@ -10,8 +10,6 @@ digests.
 # Replies wait until the data that they reflect is in the log (rule persist-first). Clients may send
 # some of these requests too, so all fields are validated.
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 

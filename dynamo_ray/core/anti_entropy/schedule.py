@@ -10,8 +10,6 @@ While it has clients, it spreads those with each peer over at least SPREAD_S. Th
 node by itself, but after an outage all nodes compare with the same one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Set
 from functools import cache
 from hashlib import blake2b

@@ -16,8 +16,6 @@ is no spare, a *temporary* node is started on a machine that is already in use. 
 node's data, transfers that data to other nodes, and is then removed.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -3,8 +3,6 @@
 Each check returns why the node must not be replaced now, or "" if it may be.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace

@@ -3,8 +3,6 @@
 Used when a full rebalance would give replicas to nodes that are down or about to be replaced.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from dynamo_ray.core.autoscaling.checks import Observation

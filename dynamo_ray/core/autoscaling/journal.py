@@ -4,8 +4,6 @@ This leader records each decision before acting, so that a successor can finish 
 of the journal can be saved in Ray only once, so two leaders never act on conflicting decisions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any

@@ -4,8 +4,6 @@ While a cluster is not healthy, some pod must be missing or not ready. So a new 
 health of the whole cluster, also if it has no node yet, as it may be about to get one.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """The setting that says whether, and up to what size, a cluster follows Ray's machines."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 REPLACE_AFTER_S = 300.0

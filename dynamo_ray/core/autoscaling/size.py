@@ -4,8 +4,6 @@ A *spare* is a node that was started for a vacancy. It is removed again if the m
 should replace comes back in time.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from hashlib import blake2b

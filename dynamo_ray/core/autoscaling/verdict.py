@@ -1,7 +1,5 @@
 """The verdict on a pod. It is apart from readiness.py, so that a probe has little to import."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -18,8 +18,6 @@ until the estimate of the usual time has followed. A coordinator answers pings i
 after one short stall could keep a large cluster slow.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from enum import Enum

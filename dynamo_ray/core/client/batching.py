@@ -1,7 +1,5 @@
 """The queue in which the Python client, the Redis server and `first_seen` batch operations."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable

@@ -42,8 +42,6 @@ The fast path sends a first attempt without this class, and hands it over when a
 reply is unusual. client/transport/failover.py performs the effects.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from enum import Enum

@@ -12,8 +12,6 @@ unhealthy one, and last one without a connection. Connections are pinged between
 Times are monotonic, in seconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from itertools import islice

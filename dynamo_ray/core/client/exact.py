@@ -14,8 +14,6 @@ The id for a retry depends on how the write failed:
 See the rule known-outcomes in docs/internals/invariants.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from hashlib import blake2b
 from typing import Any, NamedTuple

@@ -8,8 +8,6 @@ to correct the timestamps of its next ids. No reply shows that a correction has 
 one that moves timestamps ahead fades: owners keep a tombstone until its timestamp is a minute old.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice
 from struct import Struct

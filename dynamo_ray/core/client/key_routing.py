@@ -4,8 +4,6 @@ Each coordinator then talks to only a few nodes, so its batches stay large as th
 coordinator can serve any key, so an outdated routing table only slows requests down.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from dynamo_ray.core.membership.membership import MemberRecord

@@ -8,8 +8,6 @@ A busy client also connects to the rest of its zone, so that it can route by key
 Times are monotonic, in seconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from hashlib import blake2b
 from math import inf

@@ -7,8 +7,6 @@ The client times its lease from when it sent the last successful write, so it gi
 before the key expires. See the rule lock-ends-first in docs/internals/invariants.md.
 """
 
-from __future__ import annotations
-
 import math
 from enum import Enum, auto
 from typing import NamedTuple

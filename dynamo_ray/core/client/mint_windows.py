@@ -31,8 +31,6 @@ one has been measured. Lapses and long windows also affect the call (call.py, at
   in time is a duplicate too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from math import exp2, inf

@@ -1,7 +1,5 @@
 """Fails the puts whose lifetimes count from before their call (core/versions/dates.py)."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from dynamo_ray.core.messages.messages import Code, Failure, PutDone

@@ -1,7 +1,5 @@
 """Decides when to warn of calls that wait through an outage, such as `exact.lock`."""
 
-from __future__ import annotations
-
 from math import inf
 
 MIN_GAP_S, MAX_GAP_S = 60.0, 3600.0

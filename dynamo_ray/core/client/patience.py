@@ -1,7 +1,5 @@
 """Decides how long a client tries to connect: briefly if nothing is there, and long in a crowd."""
 
-from __future__ import annotations
-
 from enum import Enum, auto
 
 FACTOR = 12  # a member that has answered earns this many times `absent_s`, if that is more

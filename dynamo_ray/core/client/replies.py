@@ -1,7 +1,5 @@
 """Inspects the replies to requests for many keys, and combines several of them key by key."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any

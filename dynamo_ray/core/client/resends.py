@@ -1,7 +1,5 @@
 """Chooses the coordinator, the pause and the options of a call's next attempt (call.py)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from dynamo_ray.core.backoff import Backoff

@@ -5,8 +5,6 @@ second put, because only it knows that the call has not returned. A coordinator 
 delayed attempt, and would replace what was written since (rule overwrites).
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from dynamo_ray.core.messages.messages import ClientPut, Code, PutDone, Refused

@@ -5,8 +5,6 @@ operation is sent, and grows while replies are slow. With it, an operation can w
 up to MAX_WAIT_S, as long as the cluster answers other requests.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Protocol
 

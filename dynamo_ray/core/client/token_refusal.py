@@ -1,7 +1,5 @@
 """Decides when a client whose token is refused tells its callers so."""
 
-from __future__ import annotations
-
 from math import inf
 
 LOOKUP_S = 20.0  # longer than the pause between two lookups in Ray (cluster/connecting.py)

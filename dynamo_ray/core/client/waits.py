@@ -9,8 +9,6 @@ waiters on a key share its reads and its watch. Reads back off if they fail, or 
 keep coming for an unchanged key. On clusters that cannot watch keys, this amounts to polling.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable
 from math import inf
 

@@ -6,8 +6,6 @@ only when it is sent, so waiting does not make it fail.
 Data is measured as a weight: a request's bytes, plus KEY_WEIGHT per key. Times are in seconds.
 """
 
-from __future__ import annotations
-
 from math import exp2
 
 KEY_WEIGHT = 256

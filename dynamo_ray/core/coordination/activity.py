@@ -1,7 +1,5 @@
 """A coordinator's record of who calls it: samples of keys and clients, and its slow calls."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Admission control: the checks that a client request must pass before a coordinator starts it."""
 
-from __future__ import annotations
-
 from dynamo_ray.core.messages.messages import LAPSED, ClientGet, Code, Refused
 from dynamo_ray.core.messages.unions import ClientRequest, Message
 from dynamo_ray.core.settings import Limits

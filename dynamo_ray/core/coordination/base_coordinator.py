@@ -4,8 +4,6 @@ A coordinator holds only the requests in flight, so any coordinator can serve an
 losing one loses no data. Callers pass in monotonic seconds (`now`) and wall time (`wall_ms`).
 """
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections import deque

@@ -1,7 +1,5 @@
 """Combines the replies to a message that was split across several nodes after a ring change."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from dynamo_ray.core.coordination.rerouting import Part

@@ -7,8 +7,6 @@ grows while the estimate is below TARGET_QUEUED, and shrinks otherwise.
 Work is measured as a weight: the bytes of the values, plus KEY_COST per key. Times are in seconds.
 """
 
-from __future__ import annotations
-
 import math
 
 from dynamo_ray.core.messages.sizes import KEY_COST as KEY_COST

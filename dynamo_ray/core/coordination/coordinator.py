@@ -15,8 +15,6 @@ If the C extension is loaded, its fast path serves healthy requests. It reports 
 module, and hands over the requests that it cannot finish.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Mapping, Sequence, Set
 from dataclasses import replace
 from itertools import takewhile

@@ -10,8 +10,6 @@ for many gets at once, and Python repairs a batch of keys far more cheaply than 
 The age comes from system clocks, which may be wrong. That changes only when a repair is made.
 """
 
-from __future__ import annotations
-
 from dynamo_ray.core.batches import batches_of
 from dynamo_ray.core.messages.messages import COLUMNS, Merge, with_rows
 from dynamo_ray.core.versions.duplicate_puts import has_marks, marked_puts

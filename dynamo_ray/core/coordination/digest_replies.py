@@ -3,8 +3,6 @@
 A digest counts only if the owners' states at hand contain all that it shows (rule digest-reads).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence, Set
 
 from dynamo_ray.core.messages.messages import Fetched

@@ -4,8 +4,6 @@ Each operation is forwarded to one owner, which acts as its proposer. Gets first
 If the proposer is late and silent, or overdue, the next owner is asked too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ The coordinator may send an operation to several owners in turn. It still takes 
 because the key stores the ids of applied operations.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from dynamo_ray.core.coordination.row_results import RowResults

@@ -1,7 +1,5 @@
 """Fair queueing at a coordinator, so that a busy client does not slow down the others."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Hashable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The data that a coordinator's C fast path exchanges with Python, e.g. in a fallback."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable
 from typing import NamedTuple
 

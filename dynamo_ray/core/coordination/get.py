@@ -13,8 +13,6 @@ What a stand-in returns goes only into a degraded answer, and never into a repai
 replaced, which changes no partition's epoch, and hold deleted values (rule joint-removal).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from dynamo_ray.core.coordination.digest_replies import DigestReplies

@@ -24,8 +24,6 @@ A get of a large value is hedged regardless of the budget. The value's size exte
 while the node keeps sending, and at most to half the timeout.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from heapq import heappop, heappush
 from math import inf

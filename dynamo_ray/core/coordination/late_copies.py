@@ -5,8 +5,6 @@ in Python would take longer than serving it did. So the C code keeps them, and p
 versions, when its routes change or `times.linger_s` is over.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence, Set
 from typing import NamedTuple
 

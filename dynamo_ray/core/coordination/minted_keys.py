@@ -1,7 +1,5 @@
 """Tracks the first phase of a batch of puts, in which one replica creates the new versions."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import compress

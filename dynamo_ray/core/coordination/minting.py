@@ -1,7 +1,5 @@
 """Chooses the node that mints a put (assigns its version), and the next ones if that fails."""
 
-from __future__ import annotations
-
 from itertools import islice
 
 from dynamo_ray.core.coordination.routing import Route, minters

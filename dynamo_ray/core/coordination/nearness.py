@@ -3,8 +3,6 @@
 Traffic between zones costs money, so zones decide, and ping times only order the other zones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from math import inf
 

@@ -1,7 +1,5 @@
 """Turns the conditions that nodes report into a coordinator's choice of nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Set
 
 from dynamo_ray.core.membership.ring import NodeId, Ring

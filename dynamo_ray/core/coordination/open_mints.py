@@ -5,8 +5,6 @@ replace later writes. So the mint expires with the client's window at the latest
 (core/client/mint_windows.py), and the coordinator holds a successful answer until it has.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import inf
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """A put or get in flight at a coordinator, with its open calls and its deadlines."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import NamedTuple, cast

@@ -56,8 +56,6 @@ If two nodes have minted one put, clients show the two versions as one value
 the owner up to date. The methods of `Put` describe the rarer cases.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from enum import Enum

@@ -1,7 +1,5 @@
 """A coordinator's attempt to read linearizable keys from a majority, without a Paxos round."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Validates a client's put or get request, groups its keys by owners, and builds the reply."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property

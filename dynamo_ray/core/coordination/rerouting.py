@@ -5,8 +5,6 @@ whose reply counts instead. That is safe, because a node takes over a slot only 
 the previous owner's writes. See the rule synced-transfer in docs/internals/invariants.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple

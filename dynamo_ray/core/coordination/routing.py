@@ -5,8 +5,6 @@ preference list, reachable or not. Its `candidates` are the remaining nodes, fro
 are chosen. `suspected` are the nodes that the member considers unreachable; all others are healthy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import field
 from itertools import filterfalse

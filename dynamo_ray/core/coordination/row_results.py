@@ -1,7 +1,5 @@
 """Collects the per-key results of a client's request. A row is one key and its arguments."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Iterable
 

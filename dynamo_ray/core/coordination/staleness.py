@@ -10,8 +10,6 @@ This module instead measures how long a write takes to become visible to reads a
 `StaleReads` counts the stale reads that actually occur. All times are in ms.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from math import inf

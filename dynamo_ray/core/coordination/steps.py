@@ -7,8 +7,6 @@ The trace is JSON, whose unknown fields clients ignore. client/tracing/traces.py
 fields, except `ended_ms`, which is the time at which the reply was sent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass
 from typing import Any

@@ -8,8 +8,6 @@ All subscriptions at an owner count as ended if the owner is suspected or a poll
 changes need no handling here: a node ends a partition's subscriptions when it stops owning it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

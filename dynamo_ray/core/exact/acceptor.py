@@ -9,8 +9,6 @@ promise, and keeps the promises themselves in memory. After a restart it treats 
 promised for every key of the partition. See the rule fsynced-votes in docs/internals/invariants.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Iterator, Mapping
 from itertools import chain, compress, groupby, islice
 from operator import itemgetter

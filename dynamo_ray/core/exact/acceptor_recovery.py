@@ -15,8 +15,6 @@ another node kept when the partition moved (retained_votes.py).
 See the rule one-vote-history in docs/internals/invariants.md.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from itertools import compress

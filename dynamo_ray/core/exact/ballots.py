@@ -9,8 +9,6 @@ Integers are big-endian, so ballots can be compared as bytes. An acceptor that h
 takes an id with a greater number, so ballots with the new id outrank the earlier ones.
 """
 
-from __future__ import annotations
-
 import struct
 from functools import lru_cache
 from typing import NamedTuple

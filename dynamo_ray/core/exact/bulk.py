@@ -12,8 +12,6 @@ Other operations get a full Paxos round per key (`Proposer`). A batch (*bulk rou
 to full rounds if it is refused or times out, or if the owners change.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

@@ -12,8 +12,6 @@ Skipping is safe with two kinds of ballot:
 native/exact/ implements the same rules in C. This module is their specification.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 from typing import NamedTuple
 

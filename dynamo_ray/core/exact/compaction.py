@@ -13,8 +13,6 @@ When all owners are back, one more compaction overwrites the outdated values, an
 See the rule whole-removal in docs/internals/invariants.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import Enum
 

@@ -6,8 +6,6 @@ or for about a minute. A write whose id is older than that is refused, because i
 duplicate.
 """
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_left
 from typing import NamedTuple

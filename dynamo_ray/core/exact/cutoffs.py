@@ -7,8 +7,6 @@ Older releases ignore cutoffs, and could revive the deleted keys. So a node comp
 nodes support cutoffs, and it has marked its data directory so that older releases refuse it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from dynamo_ray.core.exact.acceptor import Acceptor, Row

@@ -4,8 +4,6 @@ Each key has at most one entry, which bounds the size. Distant times are rounded
 key may be returned early, and the caller then adds it again.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 

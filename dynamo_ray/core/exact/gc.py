@@ -14,8 +14,6 @@ The partition's first reachable owner does this work. The other owners wait long
 whatever it missed. If an owner stays unavailable, compaction.py removes tombstones without it.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from operator import itemgetter
 

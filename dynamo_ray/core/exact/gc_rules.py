@@ -3,8 +3,6 @@
 native/exact/ implements the same rules in C. This module is their specification.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from enum import IntEnum

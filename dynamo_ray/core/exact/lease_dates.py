@@ -8,8 +8,6 @@ A date replaces the start of `Content.since`, which earlier releases only compar
     DATED | wall time in ms (6 bytes), monotonic time in s or SEVERAL_MACHINES (4 bytes)
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from dynamo_ray.core.membership.cluster_time import TOLERANCE_S, ClusterTime, Reading

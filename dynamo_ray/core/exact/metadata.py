@@ -11,8 +11,6 @@ cutoff        the ballot at which a key missing from this node counts as deleted
               older value on another replica cannot come back (compaction.py)
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Mapping
 from itertools import accumulate, pairwise

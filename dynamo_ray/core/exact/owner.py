@@ -5,8 +5,6 @@
 removes tombstones while a replica is down.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from typing import Protocol, TypeGuard, assert_never

@@ -7,8 +7,6 @@ written back, so this is not linearizable, and no client reads this way.
 An owner's answer for a key is its age in ms (u64), followed by a register without a promise.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 

@@ -4,8 +4,6 @@ A refused Paxos round is retried with a greater ballot, after exponential backof
 the ids of applied operations, so the retry applies none of them twice.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

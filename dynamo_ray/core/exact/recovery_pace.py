@@ -1,7 +1,5 @@
 """Makes the recovery of lost Paxos votes (acceptor_recovery.py) give way to clients."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

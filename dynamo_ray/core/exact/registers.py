@@ -4,8 +4,6 @@ Paxos is safe only if a node never forgets a vote that it has sent, so replies w
 every durability level. If the log fails, unsynced changes can be rolled back: no peer saw them.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from heapq import nsmallest

@@ -19,8 +19,6 @@ gc.py chooses the keys, and retries those that fail. Clients' operations never w
 they preempt it with a higher ballot.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Tracks a Paxos proposer's unfinished operations, and collects their results into replies."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from dynamo_ray.core.exact.content import (

@@ -5,8 +5,6 @@ completes, the other has the only copy. So whichever node ends up without the pa
 copy until the owner has all votes (see acceptor_recovery.py).
 """
 
-from __future__ import annotations
-
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import Effect, PersistVotes, Send

@@ -3,8 +3,6 @@
 native/exact/timers.c implements the same class in a fifth of the memory.
 """
 
-from __future__ import annotations
-
 from dynamo_ray.core.exact.due_index import DueIndex
 from dynamo_ray.core.exact.registers import KeyRef, Keys
 

@@ -1,7 +1,5 @@
 """Checks that Paxos state received from other nodes is well-formed, before a node stores it."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Sequence
 

@@ -8,8 +8,6 @@ A partition's *floor* is a number that each later write exceeds. It is stored as
 GC watermark, which owners of every release log, transfer and recover.
 """
 
-from __future__ import annotations
-
 VERSIONS_PER_MS = 1 << 10
 VERSION_GAP = 1 << 40  # more versions than can be used between a backup and a restore
 TIMED_VERSIONS = 1 << 49  # only a jump to the time reaches this

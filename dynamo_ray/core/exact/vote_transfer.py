@@ -4,8 +4,6 @@ The source sends all registers in pages, and resends those that change. It then 
 sends the remaining changes and the partition's metadata. It votes again only if the transfer fails.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 
 from dynamo_ray.core.exact.acceptor import Acceptor

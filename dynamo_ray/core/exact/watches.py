@@ -4,8 +4,6 @@ The watching coordinator is notified when this node's copy of the key changes (c
 the value expires, or the node can no longer take part in Paxos for the key.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from dynamo_ray.core.deadlines import Deadlines

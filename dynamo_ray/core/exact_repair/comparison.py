@@ -1,7 +1,5 @@
 """Finds the exact keys of a partition for which another owner has accepted other ballots."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from dynamo_ray.core.anti_entropy.block_comparison import MAX_HASHING_TRIPS

@@ -4,8 +4,6 @@ They work as those of ordinary keys do (replica/fingerprints.py), but cover only
 accepted ballot, which identifies the content. native/table/fingerprints.c computes the same.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from hashlib import blake2b
 from heapq import nsmallest

@@ -8,8 +8,6 @@ If the latest value is not known to be chosen, as when another owner is down, th
 again in a full Paxos round (rule chosen-repair).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter
 

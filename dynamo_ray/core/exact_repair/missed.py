@@ -3,8 +3,6 @@
 Nothing here is stored. A node that restarts compares all its partitions instead (repairer.py).
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from math import inf

@@ -8,8 +8,6 @@ every `times.repair_s`, and at an operator's request.
 Values whose tombstones were removed without this node are left to exact/compaction.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 

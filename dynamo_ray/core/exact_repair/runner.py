@@ -1,7 +1,5 @@
 """Performs the steps of one repair at a time, at the pace of the rate limiter."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from dynamo_ray.core.exact_repair.steps import Ask, Pause, Steps

@@ -1,7 +1,5 @@
 """The comparisons of exact keys that a node has yet to make: which partition, with which owner."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Iterator
 from dataclasses import dataclass
 from enum import IntFlag

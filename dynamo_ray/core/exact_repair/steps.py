@@ -1,7 +1,5 @@
 """The steps of which a repair consists. Generators yield them, and repairer.py performs them."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Sequence
 from typing import NamedTuple, TypeVar
 

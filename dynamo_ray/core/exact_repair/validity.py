@@ -1,7 +1,5 @@
 """Checks that the requests with which owners repair exact keys are well-formed."""
 
-from __future__ import annotations
-
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.paxos import CompareRegisters, ListRegisters
 from dynamo_ray.core.messages.unions import ExactRepairRequest

@@ -5,8 +5,6 @@ returned and delivered its hints, deleted values would come back. See the rule j
 docs/internals/invariants.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from dynamo_ray.core.membership.membership import View

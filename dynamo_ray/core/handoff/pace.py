@@ -1,7 +1,5 @@
 """The pace of hinted handoff: one block per tick, and more while a backlog remains."""
 
-from __future__ import annotations
-
 from dynamo_ray.core.messages.effects import Effect
 from dynamo_ray.core.messages.messages import Merge
 from dynamo_ray.core.pace import RateLimiter

@@ -1,7 +1,5 @@
 """The reasons, for the status, why members stay down although they have not failed to start."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from dynamo_ray.core.keeper.observation import Actor

@@ -5,8 +5,6 @@ members. One, the leader, also moves members (repairs.py), and adds and replaces
 (core/autoscaling/autoscaler.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from math import inf

@@ -1,7 +1,5 @@
 """A keeper's observation of Ray and of the members in one round."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 

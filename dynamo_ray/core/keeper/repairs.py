@@ -4,8 +4,6 @@ A repair does no harm if it is made twice or late: Ray gives a name to only one 
 and a repair that ends an actor names it by its id.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

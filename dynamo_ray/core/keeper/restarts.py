@@ -1,7 +1,5 @@
 """The pauses that keep a member's restarts from becoming a loop of kills or failed starts."""
 
-from __future__ import annotations
-
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.keeper.observation import Death
 

@@ -1,7 +1,5 @@
 """Works out which nodes the cluster waits for, and the command by which to give them up."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, field
 

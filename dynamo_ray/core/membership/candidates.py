@@ -5,8 +5,6 @@ within a zone. This order spreads a failed node's partitions over different stan
 change when other partitions move. Nodes are yielded lazily, because a request needs only a few.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -16,8 +16,6 @@ Every member computes this layout from the cluster config, so the result must ne
 releases, not even in how ties are broken.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections import Counter
 from collections.abc import Iterator, Sequence

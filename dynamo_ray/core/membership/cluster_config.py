@@ -4,8 +4,6 @@ Every member receives the cluster config at startup, so no central service has t
 the settings can change. The initial ring is computed from the cluster config (Dynamo §4.2).
 """
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 

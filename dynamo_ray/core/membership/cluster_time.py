@@ -15,8 +15,6 @@ time moves against this member's monotonic clock, all readings are outdated, and
 All times in this module are offsets: wall time minus this process's monotonic time, in seconds.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable, Iterable, Mapping
 from math import inf

@@ -4,8 +4,6 @@ A partition's N replicas should span N zones and N machines, or as many as exist
 rebalance.py). Nodes with weight 0 are not counted, because they are assigned no replicas.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 Both are sampled at the periodic tick. slow_members.py compares the members' figures.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 WINDOW_S = 12

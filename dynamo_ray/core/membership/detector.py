@@ -30,8 +30,6 @@ changed flags, a clock that has jumped, or a node that is suspected or slow.
 # is within four deviations of the mean. The resulting timeout is clamped to between one and four
 # times the setting `suspect_s`.
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from math import ceil, dist, exp, inf, log1p

@@ -4,8 +4,6 @@ Earlier releases reject a membership record with further fields, so the phase is
 of the revision. core/tombstones/emptying.py decides when it changes.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from enum import IntEnum
 

@@ -1,7 +1,5 @@
 """Tracks which of a node's background writes keep failing, so that its status can say so."""
 
-from __future__ import annotations
-
 from math import inf
 from typing import NamedTuple
 

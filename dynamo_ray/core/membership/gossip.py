@@ -20,8 +20,6 @@ and any other with the buckets that differ. The config is nil if it is unchanged
 ignore the request for changes, and send everything.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import fields
 from functools import lru_cache

@@ -4,8 +4,6 @@ A cluster is healthy if `problems` finds none. `status`, the live page, the metr
 restarts all ask it. A field that an earlier release does not report counts as no problem.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple

@@ -3,8 +3,6 @@
 Nodes are numbered, and node sets are bitmasks. `partners` always means a partition's other owners.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from fractions import Fraction

@@ -10,8 +10,6 @@ write files that its old release cannot read after a rollback.
 # the earliest releases publish no level, so theirs is inferred from their reply to a status
 # request.
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from enum import IntEnum
 

@@ -11,8 +11,6 @@ Each storage node is tied to a machine name permanently, because Ray node ids ch
 restart and addresses may change too.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

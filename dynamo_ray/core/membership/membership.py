@@ -11,8 +11,6 @@ a higher generation replaces one with a lower, and the removal of a node is fina
 merges does not matter, so all members converge without a central service.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass, field
 from math import isfinite

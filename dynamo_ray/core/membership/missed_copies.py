@@ -6,8 +6,6 @@ the owner, it also has another node pass the report on, because a coordinator in
 no status, and may exit at any time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from math import inf
 from typing import NamedTuple

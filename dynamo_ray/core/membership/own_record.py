@@ -1,7 +1,5 @@
 """Keeps a member's own record ahead of those that its earlier processes have left in the view."""
 
-from __future__ import annotations
-
 from dynamo_ray.core.membership.membership import MemberRecord, View
 
 

@@ -4,8 +4,6 @@ A plan is a pure function of the ring and the requested change. It moves as few 
 zones allow. A replacement node gets exactly the slots of the node that it replaces.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -8,8 +8,6 @@ clients stop using it. A later coordinator with the same name publishes a newer 
 # A command may also publish such a record for an unresponsive coordinator, which stops serving when
 # it sees the record.
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 

@@ -15,8 +15,6 @@ spread evenly over the positions in those lists, because the first owner has mor
 With many nodes this takes tenths of a second, so do not call it while serving a request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from fractions import Fraction
 from itertools import islice

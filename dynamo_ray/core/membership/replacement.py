@@ -1,7 +1,5 @@
 """Chooses the machine for a replacement node, keeping replicas spread over zones and machines."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import replace

@@ -14,8 +14,6 @@ A ring is immutable. `claim` makes a cluster's first ring, and `reclaim` one for
 # In a new ring, the role of first owner is also shared out by weight. After a membership change,
 # `reclaim` restores the spread and the slot counts with few moves, and adds few owner lists.
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

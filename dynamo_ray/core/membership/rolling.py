@@ -8,8 +8,6 @@ problem. A member whose earlier restart was interrupted goes first. A large clus
 group of members at a time, which costs no key a second owner and no client its last coordinator.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any

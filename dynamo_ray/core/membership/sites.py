@@ -1,7 +1,5 @@
 """The warnings about the disk and the zone that a node is to get."""
 
-from __future__ import annotations
-
 from dynamo_ray.core.membership.machines import RAY_ZONE, ZONE
 
 NETWORK_FILE_SYSTEMS = frozenset(

@@ -17,8 +17,6 @@ slot has the request's generation, so each of these new entries ends it:
 G is the next multiple of GENERATION_JUMP, so it beats any transfer that A may have published.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property

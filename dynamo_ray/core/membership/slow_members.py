@@ -5,8 +5,6 @@ remedy. A member that does not report a figure, as in an earlier release, is lef
 comparison.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple

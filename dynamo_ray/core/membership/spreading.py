@@ -4,8 +4,6 @@ It ends with the nodes that a new cluster would have on those machines. The plan
 present ring and machines, so planning again continues an interrupted change.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Validates the type and range of every field in a client's request, which is untrusted."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

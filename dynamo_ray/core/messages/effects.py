@@ -1,7 +1,5 @@
 """Effects: the I/O that a state machine returns as data, for its server to perform."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import field
 

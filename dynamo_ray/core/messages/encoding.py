@@ -4,8 +4,6 @@ A message is encoded as the fields of its dataclass, in order. Messages from cli
 validated (client_checks.py). Members hold the cluster's secret, so their messages are trusted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import fields, replace
 from operator import attrgetter

@@ -10,8 +10,6 @@ epoch refuses the request, and both sides exchange membership views before a ret
 - So do requests for pages to a stand-in, which keeps its copies until an owner has them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from dynamo_ray.core.membership.ring import Ring

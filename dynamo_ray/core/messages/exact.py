@@ -12,8 +12,6 @@ During an upgrade, a node may get an operation that its release does not know:
   which makes the node reject them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import IntEnum
 from typing import ClassVar, NamedTuple

@@ -1,7 +1,5 @@
 """The numeric message types of administrative requests and their replies."""
 
-from __future__ import annotations
-
 # Each message is shown with its fields:
 #
 #   request                     purpose                           reply

@@ -12,8 +12,6 @@ A poll's deadline and epoch are ignored. A poll through a Ray call is answered a
 reply says how long to pause before the next one.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from itertools import chain, islice

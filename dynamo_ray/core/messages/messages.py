@@ -21,8 +21,6 @@ Some fields have further rules:
 - Despite its name, a `Refused` with the code UNKNOWN may have had an effect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from enum import IntEnum

@@ -7,8 +7,6 @@ If a coordinator refuses an option with BAD_REQUEST, the client resends without 
 `began_ms`. If the coordinator refuses `mint_by_ms` too, the client omits that there for 10 s.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 

@@ -1,7 +1,5 @@
 """Messages between replicas of linearizable keys: Paxos, recovery, transfers and tombstone GC."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import ClassVar, NamedTuple
 

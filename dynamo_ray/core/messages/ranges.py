@@ -4,8 +4,6 @@ A client sends ClientRange to a coordinator, which sends Range to every node. Th
 keys and their version metadata but no values. That is enough to tell which keys currently exist.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, ClassVar
 

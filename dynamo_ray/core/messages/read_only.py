@@ -1,7 +1,5 @@
 """Decides which requests the read-only token allows. A kind that is not named here is refused."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -8,8 +8,6 @@ the read began. Otherwise the read falls back to Paxos. A reply's layout, with b
 The stamp is the ids of the partition's Paxos acceptors, followed by the accepted ballot.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from typing import NamedTuple

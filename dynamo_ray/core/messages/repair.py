@@ -1,7 +1,5 @@
 """Messages between storage nodes for background work."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import ClassVar
 

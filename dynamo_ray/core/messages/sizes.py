@@ -1,7 +1,5 @@
 """The size of a client's request, as a measure of the work that it causes."""
 
-from __future__ import annotations
-
 from dynamo_ray.core.messages.messages import ClientPut, Mint
 from dynamo_ray.core.messages.unions import ClientRequest
 

@@ -4,8 +4,6 @@ A summary consists of the version number (u64, 0 if the key is absent), the size
 and the accepted ballot.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import NamedTuple
 

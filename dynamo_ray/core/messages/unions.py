@@ -1,7 +1,5 @@
 """The families of messages, as unions. A message that is in none of them cannot be encoded."""
 
-from __future__ import annotations
-
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone, FetchedExact, FetchExact, Operate
 from dynamo_ray.core.messages.messages import (
     ClientGet,

@@ -4,8 +4,6 @@ A *watch* is a key and a version number, or 0 for an absent key. It ends with on
 which says that the key may no longer have that version. The client must read the key to find out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import ClassVar
 

@@ -8,8 +8,6 @@ Counters restart at 0 with each process. The collector adds the labels `cluster`
 ignores metrics that it does not know, because a newer member may export more than an older one.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 COUNTER, GAUGE, HISTOGRAM = "counter", "gauge", "histogram"

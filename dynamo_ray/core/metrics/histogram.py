@@ -4,8 +4,6 @@ All histograms use the same buckets, so they can be added across members. Subtra
 copy of a histogram from a later one gives the latencies recorded in between.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 

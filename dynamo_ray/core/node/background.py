@@ -13,8 +13,6 @@ Each part goes on at a tick, at a timer, and at the reply to its last request. W
 be written, a tick only delivers hints.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from dynamo_ray.core.anti_entropy.initiator import AntiEntropy

@@ -4,8 +4,6 @@ Where a backup may have gone unrecorded, the node assumes one that holds all key
 keeps some tombstones for longer, while a missing backup could revive deleted keys.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from math import inf
 

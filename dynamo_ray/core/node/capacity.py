@@ -1,7 +1,5 @@
 """Turns measurements of a node's memory and disk into limits on its writes (write_admission.py)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

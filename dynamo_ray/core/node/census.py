@@ -7,8 +7,6 @@ A partition is stored in a Python dict or in the C extension's hash table. The C
 own tombstones, so its eventually consistent keys need a scan only if some have a TTL.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import compress, islice
 from math import gcd

@@ -8,8 +8,6 @@ so that they get only the time that clients leave (core/pace.py). That of the me
 pages and blocks does not: a client waits for them, or their sender has paced them.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from dynamo_ray.core.node.node import Node

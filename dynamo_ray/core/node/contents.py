@@ -1,7 +1,5 @@
 """Gives a server a node's data, to write snapshots and to return freed memory."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from dynamo_ray.core.node.node import Node

@@ -3,8 +3,6 @@
 Dead data is the deleted and expired keys that the node has not removed yet.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -31,8 +31,6 @@ its own required bookmark. A partition that may have missed writes when the requ
 advance is *behind* until it has caught up. N - W + 1 such owners must vouch together.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass, field, replace

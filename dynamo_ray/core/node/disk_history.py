@@ -4,8 +4,6 @@ A *bookmark* says how far a node had fsynced its two logs. Other nodes store it.
 reached one of its own node's bookmarks is an earlier copy (rule current-disks).
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Passes a node's events to the state machines of its exact keys."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from dynamo_ray.core.exact.lease_dates import LeaseClock

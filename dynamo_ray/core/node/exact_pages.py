@@ -8,8 +8,6 @@ is flagged incomplete if the node is a recovering acceptor, and so may be missin
 # include every acknowledged key. A page is sent only after the registers that it describes are
 # fsynced (rule fsynced-votes).
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from dynamo_ray.core.exact.ballots import ACCEPTOR_ID_BYTES

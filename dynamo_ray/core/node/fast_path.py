@@ -9,8 +9,6 @@ ways, which all keep the rules of held_replies.py:
     otherwise, its replies wait like any other  `on_batch`
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 

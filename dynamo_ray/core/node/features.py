@@ -9,8 +9,6 @@
 The first two write what an earlier release cannot read, or would lose when it transfers a slot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from dynamo_ray.core.membership.levels import Level, published_level

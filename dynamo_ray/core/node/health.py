@@ -5,8 +5,6 @@ A node cannot know which writes it has missed. So its partitions fall behind
 leaves, and when one reports copies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 

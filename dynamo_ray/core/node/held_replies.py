@@ -21,8 +21,6 @@ refuses only `durable` replies. If an fsync fails, the process exits.
 Votes on exact keys always wait for the fsync of their own log (core/exact/registers.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from dynamo_ray.core.messages.effects import (

@@ -4,8 +4,6 @@ A replay goes through the node's history, in which the data may have been larger
 Up to the node's limit that does no harm, and costs nothing.
 """
 
-from __future__ import annotations
-
 # These two, and what one step of a replay takes, must stay below the promised 1.2.
 PUT_OFF_RATIO = 1.06
 REGROWTH_RATIO = 1.03  # between two attempts to return memory

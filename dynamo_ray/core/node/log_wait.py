@@ -1,7 +1,5 @@
 """Measures how long a node's writes have been waiting for one of its logs."""
 
-from __future__ import annotations
-
 from dynamo_ray.core.settings import Times
 
 STALLED_S = 1.0

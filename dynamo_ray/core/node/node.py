@@ -16,8 +16,6 @@ ignores a recent jump of the clocks (core/membership/cluster_time.py). The gloss
 docs/internals/architecture.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from dynamo_ray.core.exact.owner import ExactOwner

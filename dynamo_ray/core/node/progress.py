@@ -1,7 +1,5 @@
 """Estimates how far a node's recoveries and transfers are, and how long they will take."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping
 from typing import Any

@@ -4,8 +4,6 @@ A query needs a sorted index of the keys. If there is none, the node builds it i
 between other requests, and queries wait until it is complete.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 

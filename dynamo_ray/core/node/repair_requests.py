@@ -1,7 +1,5 @@
 """Answers scans, and the requests of other nodes' background work (background.py)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Never
 

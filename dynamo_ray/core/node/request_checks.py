@@ -1,7 +1,5 @@
 """The checks of a node's requests that need none of its state."""
 
-from __future__ import annotations
-
 from dynamo_ray.core.messages.exact import FetchExact, Operate
 from dynamo_ray.core.messages.messages import (
     Code,

@@ -4,8 +4,6 @@ A request needs two of three owners, so one that is busy delays it little. But o
 would take their snapshots together. Each node derives its turn from its place in the ring.
 """
 
-from __future__ import annotations
-
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.pace import SLICE_KEYS, IdleTime, pause_after
 from dynamo_ray.core.replica.blocks import BLOCK_KEYS

@@ -6,8 +6,6 @@ reserve, the node refuses new data from clients. Below half the reserve, it also
 other nodes. To avoid both, it takes a snapshot early if its log is too large for the space left.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sized
 from dataclasses import replace
 from math import ceil

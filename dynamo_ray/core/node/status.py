@@ -1,7 +1,5 @@
 """Reads a node's state for its status, its metrics and the check of its disk. Changes nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Set
 from typing import Any, NamedTuple
 

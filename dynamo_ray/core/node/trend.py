@@ -1,7 +1,5 @@
 """Forecasting of when a resource will run out, based on its recent growth."""
 
-from __future__ import annotations
-
 from collections import deque
 
 SAMPLE_INTERVAL_S = 60.0

@@ -6,8 +6,6 @@ At this level, writes are acknowledged before they are logged, so they cannot be
 # Until the retried append is fsynced, the node confirms no write as durable. A stand-in deletes its
 # copy when it gets such a confirmation, so a false one could lose data (rule durable-release).
 
-from __future__ import annotations
-
 from collections import deque
 
 from dynamo_ray.core.messages.effects import Persist

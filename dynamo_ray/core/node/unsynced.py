@@ -1,7 +1,5 @@
 """Measures the age of a node's oldest acknowledged write that a power loss would take."""
 
-from __future__ import annotations
-
 from collections import deque
 
 

@@ -1,7 +1,5 @@
 """Counts a node's keys for `usage`, a slice at a time (core/usage.py)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from typing import Any
 

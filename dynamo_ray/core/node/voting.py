@@ -1,7 +1,5 @@
 """Starts a node's voting on exact keys, and reads their state for listings and the status."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from dynamo_ray.core.exact.owner import ExactOwner

@@ -12,8 +12,6 @@ Replication of keys that the node owns continues for longer, as do merging resto
 Reads are never refused here. See the rule bounded-resources in docs/internals/invariants.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -4,8 +4,6 @@
 the C extension, native/table/export.c and native/node/import.c do the work for each key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 

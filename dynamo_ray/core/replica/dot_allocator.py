@@ -8,8 +8,6 @@ a key also forgets the key's counter. To avoid reusing a dot, its next write of 
 # If a dot were minted twice, any clock that covers the first version would make the second one
 # disappear (compare Riak's bug kv#679).
 
-from __future__ import annotations
-
 from array import array
 
 from dynamo_ray.core.versions.clock import KEY_EPOCH_BYTES, Dot

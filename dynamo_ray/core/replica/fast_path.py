@@ -4,8 +4,6 @@ The fast path handles reads, writes and merges, unless they involve a retry or a
 the same results as the Python code in replica/replica.py, which handles all other requests.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import IntEnum
 from typing import NamedTuple, Protocol

@@ -17,8 +17,6 @@ All releases must compute these alike:
     leaf         position × W // 65,536, where a tree for K keys has W = min(4,096, 1 + K // 16)
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator, Mapping, Sequence
 from hashlib import blake2b

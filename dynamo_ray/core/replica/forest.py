@@ -10,8 +10,6 @@ hashed once. Rehashing runs in short steps, so that it does not delay requests.
 # meanwhile makes its bucket stale again. A partition that is empty or was never compared has no
 # tree.
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from hashlib import blake2b
 from zlib import crc32

@@ -9,8 +9,6 @@ Most hinted copies are beyond W, and only spare the owner some anti-entropy. The
 room, and leave the rest to the copies that a put needs for its quorum.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """The interface by which the C extension validates and merges blocks (native/blocks.py)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from dynamo_ray.core.messages.messages import Merge

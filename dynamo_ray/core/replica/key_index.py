@@ -8,8 +8,6 @@ on first use, a few at a time to avoid blocking the event loop. Later writes kee
 # stand-in hands to its owner between two pages. With the C extension, each partition's table keeps
 # its own index (native/table/order.h), and inserts new keys only at the next range request.
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from heapq import merge

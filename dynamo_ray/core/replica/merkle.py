@@ -16,8 +16,6 @@ mod 1,024. The inputs of the digests are:
     root      the digests of the 32 branches
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from hashlib import blake2b
 from zlib import crc32

@@ -1,7 +1,5 @@
 """The result of minting each key of a message, and the limits on siblings that can refuse a key."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

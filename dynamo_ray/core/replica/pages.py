@@ -4,8 +4,6 @@ A reader first requests the keys after b"", and then the keys after the last key
 it gets a page that is not full. Each page reflects the data at the time of its request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import chain
 from operator import lt

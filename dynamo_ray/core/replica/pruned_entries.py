@@ -4,8 +4,6 @@ A busy key always has contexts and copies in flight that still have the entry. L
 would be safe, but the key's clock would never shrink.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 

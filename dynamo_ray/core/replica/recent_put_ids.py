@@ -5,8 +5,6 @@ that version is replaced or deleted, its put id is kept here for at least `keep_
 limit is reached first. See the rule known-outcomes in docs/internals/invariants.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from dynamo_ray.core.versions.merge import replaced

@@ -6,8 +6,6 @@ rolled back. At durability `memory`, nothing is rolled back and few replies wait
 (core/node/held_replies.py). See the rule persist-first in docs/internals/invariants.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from itertools import compress

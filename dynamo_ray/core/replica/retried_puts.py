@@ -9,8 +9,6 @@
 versions/duplicate_puts.py explains the marks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 

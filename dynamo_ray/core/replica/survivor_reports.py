@@ -4,8 +4,6 @@ Such a put replaces only what its minter held. A node that has seen more replies
 which the coordinator looks for survivors. So does a node that knows that the put is replaced.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import compress
 

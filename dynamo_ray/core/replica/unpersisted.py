@@ -5,8 +5,6 @@ latest change. A failed append rolls back all unlogged changes, newest first. Se
 persist-first in docs/internals/invariants.md.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping, Sequence
 from itertools import compress, repeat

@@ -5,8 +5,6 @@ becomes one. So while a partition's slots stay where they are, no earlier write 
 that held nothing of it. See the rule whole-scans in docs/internals/invariants.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from dynamo_ray.core.membership.levels import Level, published_level

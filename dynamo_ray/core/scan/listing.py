@@ -4,8 +4,6 @@ A majority of owners has accepted each acknowledged write, so any majority has e
 owner that may have lost data does not count towards the majority.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from itertools import compress, repeat

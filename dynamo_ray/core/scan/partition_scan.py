@@ -8,8 +8,6 @@ The result is not a consistent snapshot across keys. Nodes that could not be rea
 because a write that only they hold is missing from the result.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import field

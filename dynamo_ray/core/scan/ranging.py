@@ -4,8 +4,6 @@ A key that exists throughout the listing appears exactly once, provided that a r
 with complete data replies. A key that is written or deleted meanwhile may or may not appear.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence

@@ -4,8 +4,6 @@ The client fetches those nodes' view and retries at once. A second refusal of th
 that the nodes are out of date. The client then retries for about 5 s, while gossip updates them.
 """
 
-from __future__ import annotations
-
 PAUSE_S = 0.1
 TRIES = 50
 

@@ -6,8 +6,6 @@ with only higher writer ids is in no backup. Nodes merge these records, so they 
 See the rule backup-grace in docs/internals/invariants.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from dynamo_ray.core.versions.clock import NODE_BYTES, WRITER_BYTES

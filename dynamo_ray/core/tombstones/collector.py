@@ -52,8 +52,6 @@ the model specs/tombstones.pml.
 # A clock entry may be removed even if its writer is still running, because a node that finds no
 # entry of its own in a key's clock switches to a new writer id (rule new-dots).
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

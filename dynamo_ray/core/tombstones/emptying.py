@@ -12,8 +12,6 @@ Both steps send a `Confirm` without keys. See the rule empty-when-drained in
 docs/internals/invariants.md, and the model specs/tombstones.pml.
 """
 
-from __future__ import annotations
-
 from dynamo_ray.core.membership.drained import Phase, all_know_phases, phase_in, record_id
 from dynamo_ray.core.membership.levels import Level, published_level
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord

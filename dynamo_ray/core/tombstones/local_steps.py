@@ -4,8 +4,6 @@ A node frees expired values on its own, but removes a tombstone or an unused clo
 all nodes have agreed. This module answers the requests of that agreement protocol (collector.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import compress
 

@@ -5,8 +5,6 @@ any, so that it keeps up with any rate of writes. The other looks for clocks to 
 low pace. While the node has clients, a tick's share of either is cut into slices.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from math import ceil, inf
 from typing import Any

@@ -9,8 +9,6 @@ copy goes to the partition's owners by hinted handoff instead. See the rule sync
 docs/internals/invariants.md.
 """
 
-from __future__ import annotations
-
 from typing import TypeGuard
 
 from dynamo_ray.core.membership.slots import Placement

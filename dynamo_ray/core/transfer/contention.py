@@ -4,8 +4,6 @@ All transfers from or to one machine share one limit. Senders need not coordinat
 computes its own share from the pending transfers in the membership view.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 

@@ -16,8 +16,6 @@ partition's data from the other owners (anti_entropy/rebuild.py).
 # The steps are not recorded on disk: after a restart, the node repeats them if the partition is
 # still doubted (rule synced-transfer).
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from dynamo_ray.core.membership.membership import Slot, View

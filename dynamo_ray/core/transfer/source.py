@@ -19,8 +19,6 @@ step 2, the source repeats an `Offer` that is over a second old.
 # Slots are copied one at a time, but steps 2 to 4 run in batches, because every member must process
 # each change of the ring, which costs more than copying a small partition.
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from enum import Enum
 from typing import Any

@@ -12,8 +12,6 @@ them to their owners as hints, unless the new owner has confirmed a transfer (re
 # accepts no other slot of that partition. A target that has restarted since the `Offer` may have
 # lost data, so it refuses the `CommitTransfer`. A removed or replaced node deletes nothing.
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from itertools import compress, filterfalse

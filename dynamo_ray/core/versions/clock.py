@@ -12,8 +12,6 @@ Invariants: `join` is commutative, associative and idempotent. `join(a, b)` cove
 that `a` or `b` covers. Two compact clocks that cover the same dots are equal.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import field
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 Callers use native/columns.py, which runs the equal code in native/versions/columns.c if it can.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from enum import IntEnum
 from itertools import compress, count

@@ -9,8 +9,6 @@ context that deletes siblings it never saw, even future ones. A token that was a
 belongs to another key or cluster, is rejected rather than treated as an empty context.
 """
 
-from __future__ import annotations
-
 import hmac
 import struct
 from collections.abc import Iterable, Sequence

@@ -6,8 +6,6 @@ that into the version's age, and the client compares the age with how long its c
 put that was only slow, or was resent, is thus not affected. See the rule majority-time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from dynamo_ray.core.versions.version import EXPIRY_AT, WALL_AT, decode, is_simple

@@ -5,8 +5,6 @@ The first byte of a log record gives its type. A record of type 1 is a whole sta
 layout, but is merged into the key's state. Replaying all records in order restores the state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from operator import itemgetter
 

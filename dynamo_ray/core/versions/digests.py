@@ -7,8 +7,6 @@ exist only in replies to coordinators, and every parser of states rejects them.
 The first byte is 3, and the payloads' lengths stay.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from dynamo_ray.core.versions.merge import merge

@@ -22,8 +22,6 @@ cases, and otherwise shows the duplicates:
 # Hidden versions may thus be needed again, so they stay in the state until a write that has seen
 # them overwrites them. Those of a put with a context are not, so their writer drops them.
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from enum import IntEnum
 from functools import reduce

@@ -9,8 +9,6 @@ A client normally sends a duration, because its system clock may differ from the
 absolute time only to rewrite a value without changing its expiry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 TTL_MAX_MS = 100 * 366 * 24 * 3600 * 1000

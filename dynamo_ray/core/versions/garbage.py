@@ -6,8 +6,6 @@ tombstones/collector.py sets the times at which it is due. native/table/garbage.
 rules.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping
 from enum import IntEnum

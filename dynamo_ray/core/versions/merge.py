@@ -12,8 +12,6 @@ hide the other version (versions/duplicate_puts.py).
 # Invariants: merge is commutative and idempotent, and associative except for marks. The shortcuts
 # for common cases give the same result as the general merge.
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 
 from dynamo_ray.core.versions.clock import Clock, join

@@ -12,8 +12,6 @@ delta's clock as its next context, so its next put cannot replace a sibling that
 Source: Almeida, Shoker, Baquero, "Delta state replicated data types" (2018).
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import NamedTuple
 

@@ -17,8 +17,6 @@ the entry must stay until no copy of those items can arrive (rule lasting-remova
   bit 61 · the time in seconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from hashlib import blake2b
 from zlib import crc32

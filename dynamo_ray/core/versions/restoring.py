@@ -5,8 +5,6 @@ restore reads the key, and writes the backup's values as new versions whose cloc
 read. Any replica that merges the new state drops those old versions, as it would for a put.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from hashlib import blake2b
 

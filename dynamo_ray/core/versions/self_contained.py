@@ -9,8 +9,6 @@ The writer id says whether a version is self-contained, so that all releases pre
 its key epoch has the bits SELF_CONTAINED, so is each of its versions that has an expiry.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from dynamo_ray.core.versions.clock import KEY_EPOCH_BYTES

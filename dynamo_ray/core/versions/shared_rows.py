@@ -4,8 +4,6 @@ One sibling may record the removal of an item that another still holds. If the f
 the item would be back. Only the items' ids are read here; add_ons/crdt/encoding.py has the format.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Collection
 from typing import NamedTuple

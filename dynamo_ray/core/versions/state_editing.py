@@ -5,8 +5,6 @@ one byte string (a *piece*) per version, and the pieces are compared and joined 
 starts with its dot, so sorting the pieces gives the order in which a state stores its versions.
 """
 
-from __future__ import annotations
-
 from bisect import bisect
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple

@@ -5,8 +5,6 @@ reports the coordinator decides whether the put must be made again, with a conte
 them. See the rule overwrites in docs/internals/invariants.md, and specs/overwrite.pml.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 
 from dynamo_ray.core.versions.clock import Clock, Dot, is_later

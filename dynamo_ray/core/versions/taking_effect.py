@@ -15,8 +15,6 @@ never held the first version cannot tell this write from an older value. So:
 The model is specs/effect_once.pml.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import reduce
 from typing import NamedTuple

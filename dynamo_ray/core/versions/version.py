@@ -13,8 +13,6 @@ A context is a state without versions. Nearly every state is *simple*: it has on
 that writer's latest version. Merges and puts read such states at fixed offsets, without decoding.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Collection, Iterable
 from enum import IntEnum

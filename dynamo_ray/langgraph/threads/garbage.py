@@ -7,8 +7,6 @@ ever reused, so an unused key stays unused, and no decision needs a clock.
 Callers must list the keys *before* they read `head`, or a newly written key could look unused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 
 from dynamo_ray.langgraph.layout import ThreadKeys, parse_piece

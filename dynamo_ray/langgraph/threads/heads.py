@@ -5,8 +5,6 @@ several times smaller. The entries form one unfinished deflate stream, so a comm
 those that it adds.
 """
 
-from __future__ import annotations
-
 import zlib
 from contextlib import suppress
 from typing import Any

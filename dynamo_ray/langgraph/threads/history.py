@@ -1,7 +1,5 @@
 """Reads a thread's stored checkpoints and channel histories, and returns LangGraph's types."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ therefore sorts after all those stored earlier, whatever its id. An overwritten 
 place, an imported one is sorted by its id, and no checkpoint sorts before its parent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable
 
 from dynamo_ray.langgraph.threads.records import CheckpointEntry, Entry

@@ -1,7 +1,5 @@
 """Lists the stored batches of a LangGraph thread's older checkpoints lazily, newest first."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from dynamo_ray.langgraph.layout import Page, ThreadKeys, id_bound, parse_page

@@ -6,8 +6,6 @@ or retry always store identical pages. For that, all releases must use the same 
 constants below are part of the stored format.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 

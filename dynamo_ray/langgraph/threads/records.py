@@ -6,8 +6,6 @@ their own keys. Any change to the encoding needs a new FORMAT and an update of
 docs/internals/formats.md, and earlier formats must stay readable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 

@@ -4,8 +4,6 @@ Each takes effect with one atomic commit, which also flags the thread as having 
 operation is interrupted before it has deleted those keys, the thread's next run deletes them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 
 from dynamo_ray.errors import steps

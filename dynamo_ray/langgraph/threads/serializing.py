@@ -1,7 +1,5 @@
 """Conversion between LangGraph's checkpoints and the entries of a thread's log."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Container, Mapping, Sequence
 from typing import Any, NamedTuple, cast

@@ -1,7 +1,5 @@
 """Reads a consistent snapshot of a LangGraph thread, fetching older checkpoints on demand."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterable, Sequence
 from typing import NoReturn

@@ -11,8 +11,6 @@ If checkpoints stored only their differences instead, reads would have to follow
 pruning would have to rewrite it.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Stores one LangGraph thread in the cluster: atomic commits, expiry and garbage collection."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import lru_cache

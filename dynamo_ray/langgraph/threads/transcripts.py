@@ -4,8 +4,6 @@ Until the channel has been loaded from a checkpoint once, it passes only the new
 be saved. When loading, it expects the full list, so each checkpoint must store the full list.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from langgraph.checkpoint.base import Checkpoint

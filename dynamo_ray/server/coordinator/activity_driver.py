@@ -3,8 +3,6 @@
 Keys are sampled only while somebody asks. Slow calls are always noted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, NamedTuple, Protocol
 

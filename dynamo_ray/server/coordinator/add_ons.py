@@ -1,7 +1,5 @@
 """Creates the services that add-ons, such as the Redis port, run inside a coordinator."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from dynamo_ray.add_ons.first_seen.server import FirstSeenRequests

@@ -5,8 +5,6 @@ counted, so a request that the client retries is counted once per attempt. Only 
 not, because that is no sign of a fault.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial

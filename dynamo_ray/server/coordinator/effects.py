@@ -1,7 +1,5 @@
 """Runs a coordinator's state machine: performs its effects and feeds the results back to it."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Hashable

@@ -3,8 +3,6 @@
 This removes a network hop and a point of failure, but the client must hold the cluster's secret.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -9,8 +9,6 @@ The coordinator is also recreated once all connected nodes report new cluster se
 follows a change of the secret in place.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -4,8 +4,6 @@ These queries bypass the state machine for gets and puts, but use the same conne
 They are safe to retry, because they change no live data.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import replace

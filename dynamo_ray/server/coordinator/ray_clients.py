@@ -1,7 +1,5 @@
 """Tells apart the clients whose requests arrive as Ray calls, and so have no connection."""
 
-from __future__ import annotations
-
 from dynamo_ray.core.coordination.activity import ClientName
 from dynamo_ray.wire.calls import RAY_CALL_BITS
 

@@ -3,8 +3,6 @@
 Only questions that change nothing are passed on, and only to the members in the view.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from typing import Any

@@ -10,8 +10,6 @@ The server's only state is the requests in flight and caches. With client-driven
 through `submit`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Hashable, Sequence

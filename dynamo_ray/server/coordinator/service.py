@@ -1,7 +1,5 @@
 """The interface between a coordinator and the services that add-ons run inside it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Hashable
 from typing import Any, Protocol

@@ -4,8 +4,6 @@ Traced requests always run in Python, not in C. The reply is delayed until the t
 but for at most HOLD_S seconds and never past the client's deadline.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable, Hashable

@@ -3,8 +3,6 @@
 Polls bypass the coordinator's queues and limits, and do not count as requests in flight.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

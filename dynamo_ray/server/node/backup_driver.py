@@ -1,7 +1,5 @@
 """Keeps a node's record of the backups (core/node/backup_record.py) on its disk."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Any

@@ -3,8 +3,6 @@
 The work waits in a CommandQueue (core/node/command_queue.py), which also sets the pauses.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

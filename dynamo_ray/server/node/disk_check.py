@@ -1,7 +1,5 @@
 """Connects the check for an old disk (core/node/disk_check.py) to the network and the disk."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import struct

@@ -4,8 +4,6 @@ A write that fails, as on a full disk, is reported to the caller and may be retr
 ends the process. The methods block; the caller decides in which thread they run.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress

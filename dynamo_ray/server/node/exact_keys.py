@@ -8,8 +8,6 @@ If that file exists at startup but the registers do not, the node knows that it 
 # Votes also count as lost if the file with the node's saved view is missing. Without that file, the
 # node could vote for a slot that it has already given to another node (rule one-vote-history).
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Enables new features on a storage node once all nodes support them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from dynamo_ray.core.membership.levels import Level

@@ -4,8 +4,6 @@ The node goes on serving reads, because its memory may be the last copy of the d
 named-files in docs/internals/invariants.md.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Measures how long a node's fsyncs take of late, and how far they lag behind its writes."""
 
-from __future__ import annotations
-
 from dynamo_ray.core.membership.delays import FsyncTimes
 from dynamo_ray.core.node.status import last_acknowledged
 from dynamo_ray.core.node.unsynced import UnsyncedWrites

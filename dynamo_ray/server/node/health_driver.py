@@ -1,7 +1,5 @@
 """Passes reports of missed copies, repair requests and the load to core/node/health.py."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from typing import Any

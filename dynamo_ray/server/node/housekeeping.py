@@ -1,7 +1,5 @@
 """Monitors a storage node's memory and disk usage, returns freed memory, and takes snapshots."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Any

@@ -4,8 +4,6 @@ Pings that arrive on the connection then prove that this peer is alive, which sa
 Asking is necessary because the handshake does not identify the peer.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from contextlib import suppress

@@ -3,8 +3,6 @@
 The C code drives the state machine between `lend` and `take_back` (native/exact/serving.h).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple

@@ -5,8 +5,6 @@ event loop, because handing them to a thread costs more than the write. Fsyncs h
 thread, so that appends continue meanwhile.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 

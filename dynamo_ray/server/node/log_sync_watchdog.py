@@ -9,8 +9,6 @@ The watchdog runs outside Ray and ignores termination signals. It is not a child
 because a Ray worker that loses its raylet kills its children.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

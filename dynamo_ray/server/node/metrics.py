@@ -1,7 +1,5 @@
 """Metrics of a storage node: the latency and refusals of members' requests."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Records on disk that a node has rebuilt partitions (core/anti_entropy/rebuild.py)."""
 
-from __future__ import annotations
-
 from dynamo_ray.core.messages.effects import RecordComplete
 from dynamo_ray.server.node.log_driver import LogDriver
 

@@ -4,8 +4,6 @@ A node has two logs, one for ordinary keys and one for exact keys. Each is norma
 pass. If memory runs short, the replay leaves some partitions to later passes (storage/passes.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cached_property
 

@@ -3,8 +3,6 @@
 Other threads read the recovery thread's counters without a lock, so may see inconsistent values.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

@@ -5,8 +5,6 @@ whatever the cluster's durability level. Concurrent votes share one append and o
 recovery finds the store damaged or missing, it reports the partitions whose votes may be lost.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress

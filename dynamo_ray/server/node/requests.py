@@ -1,7 +1,5 @@
 """Validates and parses the requests that a storage node receives."""
 
-from __future__ import annotations
-
 from typing import Any, get_args
 
 from dynamo_ray.core.lateness import MAX_KEYS

@@ -8,8 +8,6 @@ The server and its drivers pass events into the core, and perform its effects. M
 `on_message`, because fast_path.py takes their bytes from the connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Sequence

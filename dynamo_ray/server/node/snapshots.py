@@ -11,8 +11,6 @@ safe, because recovery replays all changes that were logged after the snapshot b
 # A slice may include changes that are not logged yet. So the snapshot is committed only once those
 # changes are in the log, and is discarded if an append fails meanwhile.
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Persists a node's eventually consistent keys, recent put ids and membership view."""
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Mapping, Sequence

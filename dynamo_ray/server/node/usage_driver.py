@@ -1,7 +1,5 @@
 """Serves the requests for `usage` between a node's other requests (core/node/usage.py)."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from typing import Any

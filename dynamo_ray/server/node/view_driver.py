@@ -1,7 +1,5 @@
 """Saves a node's view on its disk."""
 
-from __future__ import annotations
-
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.server.member_server import MemberServer
 from dynamo_ray.server.node.exact_keys import ExactKeyDriver

@@ -5,8 +5,6 @@ event loop if the thread is idle. A queued operation runs even if the task that 
 cancelled, because a thread cannot be interrupted.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

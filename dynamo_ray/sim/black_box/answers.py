@@ -1,7 +1,5 @@
 """The promises about which calls succeed. Each rule names the promise that it checks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain
 

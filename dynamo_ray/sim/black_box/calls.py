@@ -1,7 +1,5 @@
 """The calls that clients made, with their results. Times are in µs of one clock that is right."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field
 

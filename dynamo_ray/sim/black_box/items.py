@@ -1,7 +1,5 @@
 """The promises about the items of shared values. Each rule names the promise that it checks."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterator, Sequence
 
 from dynamo_ray.sim.black_box.calls import FAILED, FOREVER, OK, Calls, Change, Get, by_key

@@ -19,8 +19,6 @@ The methods of `Limits` explain the excuses that depend on a call. These apply t
 A backup counts as a read of every key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import chain

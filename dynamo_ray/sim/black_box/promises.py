@@ -1,7 +1,5 @@
 """Judges all calls of a run. The promises about locks are here too."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from itertools import chain, islice

@@ -1,7 +1,5 @@
 """The promises about the values of ordinary keys. Each rule names the promise that it checks."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterator, Sequence
 
 from dynamo_ray.sim.black_box.calls import FAILED, OK, Calls, Get, Put, by_key

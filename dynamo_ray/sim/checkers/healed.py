@@ -1,7 +1,5 @@
 """Checks that all owners of exact keys agree once the faults have ended, without any read."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from dynamo_ray.core.exact.content import decode_content

@@ -1,7 +1,5 @@
 """The history of a simulated run: client operations, and the versions that nodes create and log."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import lru_cache

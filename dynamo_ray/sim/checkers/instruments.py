@@ -3,8 +3,6 @@
 The patches wrap the original functions, so production code needs no hooks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Any

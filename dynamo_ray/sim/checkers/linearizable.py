@@ -16,8 +16,6 @@ its step limit reports "undecided", never "linearizable".
 # - Identical operations with unknown outcomes are linearized in the order of their calls, and only
 #   if no unconditional write would overwrite them before a read.
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set

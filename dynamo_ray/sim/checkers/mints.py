@@ -4,8 +4,6 @@ Such a mint is a fault even if it replaces nothing, so these checkers find it fa
 does. They follow every put of every client, also of the keys that the history leaves out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice

@@ -1,7 +1,5 @@
 """Reduces a history to what its clients saw, for the checkers in sim/black_box/."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 from dynamo_ray.sim.black_box.calls import FOREVER, UNKNOWN, Calls, Get, Put

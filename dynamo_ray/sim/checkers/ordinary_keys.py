@@ -12,8 +12,6 @@ The *closure* of a set of versions is that set plus every version that they repl
 indirectly. A state's clock must cover exactly the closure of the state's versions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from functools import reduce

@@ -5,8 +5,6 @@ had no value during the query must not be listed. A key that changed meanwhile m
 A query may miss an earlier write only if the read and write quorums do not overlap.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
 

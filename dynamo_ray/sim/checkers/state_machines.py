@@ -3,8 +3,6 @@
 A broken one is an AssertionError in the simulated process, which fails the run.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from dynamo_ray.core.client.call import Call

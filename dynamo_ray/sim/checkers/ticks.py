@@ -4,8 +4,6 @@ A tick that comes although a part has not asked for it must find nothing to do t
 no tick is left out, so that each of those moments is checked.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from dynamo_ray.core.coordination.coordinator import Coordinator

@@ -1,7 +1,5 @@
 """Records which versions a simulated node creates, what it logs, and which data it loses."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Injects short faults, each of which begins as a message of a write leaves its sender."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from random import Random

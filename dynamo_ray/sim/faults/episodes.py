@@ -4,8 +4,6 @@ Faults that overlap at random excuse most of what happens to a call with default
 episodes, mostly one machine is faulty or none, so the promises about such calls apply.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import permutations

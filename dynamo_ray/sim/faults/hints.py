@@ -8,8 +8,6 @@
 The first owner leads the removal, and so reaches all nodes while a stand-in has an old value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 

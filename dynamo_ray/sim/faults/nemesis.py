@@ -1,7 +1,5 @@
 """Injects scheduled faults into a simulated cluster. schedule.py lists the kinds of faults."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 

@@ -4,8 +4,6 @@ The snapshot is restored only once the other nodes must be able to recognise it.
 excuse no more than for a lost disk.
 """
 
-from __future__ import annotations
-
 from copy import deepcopy
 
 from dynamo_ray.core.membership.levels import Level

@@ -4,8 +4,6 @@ At intervals, the operator picks a random node, and requests the transfers that 
 ring as that node sees it. This tests commands that rest on stale views or overlap earlier commands.
 """
 
-from __future__ import annotations
-
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.plan import rebalance_moves
 from dynamo_ray.sim.hosts import Hosts, NodeHost

@@ -8,8 +8,6 @@ Erratic links, and disks that take 10 ms, count as faults too. A period lasts at
 beyond its fault.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Emulates members of earlier releases by restricting the current server code."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace

@@ -33,8 +33,6 @@ and upgrades are not undone. The kinds of faults are:
     take back       an unfinished upgrade is rolled back
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from random import Random

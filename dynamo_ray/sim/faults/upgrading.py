@@ -1,7 +1,5 @@
 """Rolling upgrades of a simulated cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The clocks of a simulated machine, which fall behind while it is frozen or asleep."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -1,7 +1,5 @@
 """Simulated computers, each with a disk that survives process crashes and power losses."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import PurePosixPath
 from typing import Any

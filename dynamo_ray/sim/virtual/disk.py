@@ -15,8 +15,6 @@ These members of `SimulatedDisk` inject faults:
                     succeeds; reads may still return them from the cache
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from random import Random

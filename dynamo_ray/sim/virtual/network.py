@@ -1,7 +1,5 @@
 """Simulated TCP connections between simulated processes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, deque
 from collections.abc import Callable

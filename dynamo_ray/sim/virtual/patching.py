@@ -1,7 +1,5 @@
 """Patches dynamo_ray to use simulated clocks, randomness, threads, connections and disks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial

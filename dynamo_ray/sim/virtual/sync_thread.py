@@ -1,7 +1,5 @@
 """The simulated counterpart of the C thread that appends and fsyncs Paxos votes."""
 
-from __future__ import annotations
-
 import errno
 
 from dynamo_ray.server.node.durable_log import DurableLog

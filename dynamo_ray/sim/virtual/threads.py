@@ -1,7 +1,5 @@
 """Locks, events and futures for the threads of simulated processes (see world.py)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from typing import Any

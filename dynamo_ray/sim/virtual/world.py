@@ -10,8 +10,6 @@ Different seeds therefore try different interleavings, and a seed that finds a r
 """
 
 # mypy: disable-error-code="override"
-from __future__ import annotations
-
 import asyncio
 import heapq
 from asyncio import events

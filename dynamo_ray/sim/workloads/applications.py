@@ -3,8 +3,6 @@
 A steady load of large batches would cost too much, and most bugs show at those moments.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace

@@ -4,8 +4,6 @@ Besides the usual checks, a run checks that no write stored on W nodes is lost, 
 stays unavailable, and each machine up to the limit ends up with one node that has its share.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Reads a simulated cluster as a backup does, so that the checkers can judge its contents."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from dynamo_ray.admin.scan import open_reader

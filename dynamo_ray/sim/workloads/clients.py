@@ -5,8 +5,6 @@ retry it with the same put id, as `Client.update` does. A successful retry makes
 After a failed retry the outcome stays unknown, because the first attempt may have been applied.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import closing

@@ -3,8 +3,6 @@
 They record their calls for sim/black_box/, and run in the simulator and against real clusters.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from random import Random

@@ -4,8 +4,6 @@ Other runs spend most of their time on starting, idling and settling. Here a fau
 as the last one is over, and the checkers in sim/black_box/ and checkers/mints.py judge the calls.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from dataclasses import replace

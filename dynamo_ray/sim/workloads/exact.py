@@ -1,7 +1,5 @@
 """Simulated clients of linearizable keys, and the recording and checking of their operations."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from operator import add

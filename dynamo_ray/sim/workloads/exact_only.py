@@ -5,8 +5,6 @@ to provoke conflicts. They move from one group of keys to the next, and return t
 garbage is being collected.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from dataclasses import replace

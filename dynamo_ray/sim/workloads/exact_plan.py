@@ -1,7 +1,5 @@
 """Picks random parameters and faults for a short simulation of linearizable ("exact") keys."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

@@ -1,7 +1,5 @@
 """Writes the keys of one partition in step with the faults of faults/hints.py."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import count, islice
 

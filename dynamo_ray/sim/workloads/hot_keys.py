@@ -1,7 +1,5 @@
 """Reads two keys with many callers of one client, which share reads, while another writes them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace

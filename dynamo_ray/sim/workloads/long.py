@@ -4,8 +4,6 @@ Programs use the public client, and only the checkers in sim/black_box/ judge th
 one after another, and are long enough for keys to be removed meanwhile.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress

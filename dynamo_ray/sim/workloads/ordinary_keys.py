@@ -11,8 +11,6 @@ removed (-). Each key is used in one of these styles:
     mixed        blind and concurrent puts, stale contexts, and multi-key requests
 """
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

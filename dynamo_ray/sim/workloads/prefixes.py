@@ -1,7 +1,5 @@
 """Simulated clients that run prefix queries and record the pages for the checkers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 

@@ -3,8 +3,6 @@
 They run in the simulator and against real clusters, so they get the time from their caller.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """Makes calls of ordinary keys with the public client, and records them for sim/black_box/."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import count
 from typing import Any

@@ -5,8 +5,6 @@ end, the run checks that no client missed a change, that waiting on an unchanged
 requests, and that a write, an expiry and a delete each wake all waiting clients promptly.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, replace
 from traceback import format_exception

@@ -3,8 +3,6 @@
 No third write follows, so a value that a late attempt has replaced is missing in the end.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from random import Random

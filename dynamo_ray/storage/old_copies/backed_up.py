@@ -4,8 +4,6 @@ Earlier releases ignore the file, and serve backups without recording them. So t
 incarnation that wrote it, and is complete only if no other one has used the directory since.
 """
 
-from __future__ import annotations
-
 from dynamo_ray.storage.checksummed import read_checksummed, write_checksummed
 from dynamo_ray.storage.disk import Disk
 from dynamo_ray.storage.errors import StorageError

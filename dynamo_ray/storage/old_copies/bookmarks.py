@@ -3,8 +3,6 @@
 core/node/disk_check.py explains its content. Earlier releases ignore the file.
 """
 
-from __future__ import annotations
-
 import struct
 from contextlib import suppress
 from dataclasses import replace

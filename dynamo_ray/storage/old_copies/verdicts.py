@@ -3,8 +3,6 @@
 The verdict stays in the file BOOKMARKS until the data is safe, and may be carried out again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tells an outage of an object store from a refusal, and keeps secrets out of both errors."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Describes a request to an object store, for the caller that repeats it and limits its time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol, TypeVar

@@ -1,7 +1,5 @@
 """Makes the pyarrow file system for a URI, with time limits on its requests."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -3,8 +3,6 @@
 pyarrow must never wait for a server while it holds the GIL, because no time limit would work then.
 """
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Loads and validates this process's TLS certificate files, and reloads them when they change."""
 
-from __future__ import annotations
-
 import logging
 import os
 import ssl

@@ -4,8 +4,6 @@ The native cipher (native/loop/cipher.c) calls the OpenSSL that `ssl` has loaded
 the fallback where that is impossible, for example if OpenSSL is linked into the Python executable.
 """
 
-from __future__ import annotations
-
 import ssl
 from typing import Protocol
 

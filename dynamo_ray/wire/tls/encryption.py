@@ -17,8 +17,6 @@ text `dynamo_ray/1 tls`, keyed with the client's authentication key. The PSK ide
 authentication key's id, in hexadecimal.
 """
 
-from __future__ import annotations
-
 import os
 import ssl
 from collections.abc import Iterable, Sequence

@@ -5,8 +5,6 @@ This one wraps the event loop's TCP transport, and buffers only an incomplete TL
 Cipher object. So the socket and that object are all that C code needs to continue the stream.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Tests of the Ray side of `--follow-machines`, with Ray replaced by fakes."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests that a node which Ray restarts with an empty disk finds the cluster by itself."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

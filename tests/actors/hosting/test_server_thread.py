@@ -1,7 +1,5 @@
 """Tests of the thread that hosts a server inside an actor, run without Ray."""
 
-from __future__ import annotations
-
 import gc
 import queue
 import subprocess

@@ -1,7 +1,5 @@
 """Tests of a cluster without named machines, in a Ray cluster that workers can join."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.actors import fleet

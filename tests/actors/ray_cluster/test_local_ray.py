@@ -1,7 +1,5 @@
 """Tests of the local Ray cluster: failed starts, its token, and what its end kills."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Tests of mapping Ray nodes to machines when Ray still lists a dead node, with a fake Ray."""
 
-from __future__ import annotations
-
 import socket
 from itertools import pairwise
 from types import SimpleNamespace

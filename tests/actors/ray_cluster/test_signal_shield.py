@@ -1,7 +1,5 @@
 """Tests that an interrupt is deferred until a critical section has finished."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Tests that the cleaning of temporary folders spares a running cluster's files."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import time

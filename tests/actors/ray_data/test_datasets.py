@@ -1,7 +1,5 @@
 """Tests of read_dataset and write_dataset against a real cluster on Ray."""
 
-from __future__ import annotations
-
 from datetime import date
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that limits change without a restart on real Ray, and reach a node that was down."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of restarting one member with the installed release while the others serve."""
 
-from __future__ import annotations
-
 import sys
 import time
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Fixtures for the tests that use tests/add_ons/crdt/model.py."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.add_ons.crdt.logic import policy

@@ -4,8 +4,6 @@ The calls are the real client's. The nodes use the store's own functions to allo
 merge, hide duplicates and prune clocks.
 """
 
-from __future__ import annotations
-
 import types
 from itertools import count
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Runs shared values on a cluster in virtual time, and records or delays their requests."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import wraps
 from inspect import Parameter, Signature, signature

@@ -1,7 +1,5 @@
 """Shared values for the tests of the tools that read them."""
 
-from __future__ import annotations
-
 import msgpack
 
 from dynamo_ray import Client

@@ -1,7 +1,5 @@
 """Concurrent changes that one client makes to one shared value, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

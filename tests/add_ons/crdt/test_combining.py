@@ -1,7 +1,5 @@
 """Tests of the rules by which a client combines and orders its changes of a shared value."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import pytest

@@ -1,7 +1,5 @@
 """Exact cases for the names of entries, and for each rule of a compaction."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.add_ons.crdt.encoding import decode, encode

@@ -3,8 +3,6 @@
 Those of riak 415, riak 483, riak_kv 50 and yokozuna 423 need a cluster: see test_requests.py.
 """
 
-from __future__ import annotations
-
 from itertools import permutations
 
 from dynamo_ray.add_ons.crdt.logic import policy

@@ -1,7 +1,5 @@
 """Tests that removed items stay removed when siblings expire, or the key is deleted."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import combinations, product
 

@@ -1,7 +1,5 @@
 """Property tests of the merge of shared values, and of their stored form."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import pairwise
 from random import Random

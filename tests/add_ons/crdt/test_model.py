@@ -1,7 +1,5 @@
 """Random histories in which every copy must show what a plain observed-remove set says."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

@@ -1,7 +1,5 @@
 """Exact cases for pruning the clock of a shared value that is in use (rule lasting-removals)."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.add_ons.crdt.encoding import encode

@@ -1,7 +1,5 @@
 """Calls that follow an interrupted call of a shared value, in virtual time."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray import CONCURRENT, DynamoError, TooManySiblingsError, ValueTooLargeError

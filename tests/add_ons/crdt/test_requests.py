@@ -1,7 +1,5 @@
 """The requests that shared values make, their limits, and their outcomes, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """The interfaces of shared sets, dicts and flags, with a blocking client over real sockets."""
 
-from __future__ import annotations
-
 import enum
 import pickle
 import random

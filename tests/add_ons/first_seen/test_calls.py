@@ -1,7 +1,5 @@
 """`exact.first_seen` and `exact.forget_seen` on real servers and clients, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -1,7 +1,5 @@
 """A set of `first_seen` whose exact keys are missing, replaced or garbled, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 

@@ -1,7 +1,5 @@
 """The index, the log's state machine and the cache behind `exact.first_seen`."""
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
 from hashlib import blake2b

@@ -1,7 +1,5 @@
 """What `first_seen` concludes from Ray's runtime context, and when it says that it cannot know."""
 
-from __future__ import annotations
-
 import sys
 import warnings
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """A cluster with a Redis port, and a minimal Redis client that also works in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """No command, script or transaction gets past the limits on memory and CPU time."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import resource

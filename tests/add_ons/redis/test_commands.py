@@ -1,7 +1,5 @@
 """Tests that commands get the replies that Redis gives, or a refusal that says what to do."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import re

@@ -1,7 +1,5 @@
 """Tests of commands, transactions and scripts that race at different coordinators."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that each numbered database has its own keys. commands.txt has the replies of Redis."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

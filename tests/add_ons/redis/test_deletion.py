@@ -1,7 +1,5 @@
 """Tests of how FLUSHDB and FLUSHALL delete: in batches, beside other clients, and completely."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of Redis connections whose sockets the event loop's C code reads."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import ssl

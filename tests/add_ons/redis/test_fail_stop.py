@@ -1,7 +1,5 @@
 """Tests that the Redis server's error handling does not hide a failed assertion of the core."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

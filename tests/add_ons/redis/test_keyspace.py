@@ -1,7 +1,5 @@
 """Tests of SCAN, its cursors, and the patterns of SCAN and KEYS."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import cycle
 

@@ -1,7 +1,5 @@
 """The limits of the Redis server: endless input, many connections, slow readers, lost clients."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

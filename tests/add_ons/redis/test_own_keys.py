@@ -1,7 +1,5 @@
 """Redis clients can neither change nor list the keys of first_seen and LangGraph."""
 
-from __future__ import annotations
-
 import re
 
 import msgpack

@@ -1,7 +1,5 @@
 """The parser of commands: its results, and its time and memory on endless or damaged input."""
 
-from __future__ import annotations
-
 import random
 import tracemalloc
 

@@ -1,7 +1,5 @@
 """Tests that a SET or INCR without a job behaves exactly like the same command with one."""
 
-from __future__ import annotations
-
 from random import Random
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Opening and closing the Redis port: stand-by, take-over, draining, and earlier releases."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

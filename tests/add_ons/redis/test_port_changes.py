@@ -1,7 +1,5 @@
 """Tests of setting the Redis port: its validation, and how it is kept, with a fake Ray."""
 
-from __future__ import annotations
-
 import socket
 import sys
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests of the short way of a SET or INCR that arrives alone on an idle connection."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

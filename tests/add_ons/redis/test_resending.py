@@ -1,7 +1,5 @@
 """No failure of a key makes a common client resend commands that have taken effect."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the state machine that turns Redis commands into operations on exact keys."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

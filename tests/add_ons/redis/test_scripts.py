@@ -1,7 +1,5 @@
 """Tests of the limits and the isolation of Lua scripts."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

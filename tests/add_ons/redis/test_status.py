@@ -1,7 +1,5 @@
 """Tests of how the Redis port appears in the status, the summary, `top` and the metrics."""
 
-from __future__ import annotations
-
 from urllib.parse import unquote, urlsplit
 
 import pytest

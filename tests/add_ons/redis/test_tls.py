@@ -1,7 +1,5 @@
 """The Redis port with and without TLS, through redis-py."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 

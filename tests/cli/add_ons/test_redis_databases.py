@@ -1,7 +1,5 @@
 """Tests of --db, and of the refusal to write keys that no Redis client could reach."""
 
-from __future__ import annotations
-
 import pytest
 
 import dynamo_ray

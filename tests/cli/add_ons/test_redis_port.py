@@ -1,7 +1,5 @@
 """Tests of `dynamo-ray redis` and `start --redis-port`, without Ray."""
 
-from __future__ import annotations
-
 import socket
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Tests of the commands that read, write, dump and back up shared sets, dicts and flags."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Reads an input as `load` does, for the tests of its formats."""
 
-from __future__ import annotations
-
 import json
 from decimal import Decimal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of loading the files of `aws dynamodb batch-write-item`."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

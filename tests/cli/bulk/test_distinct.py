@@ -1,7 +1,5 @@
 """Tests of counting repeated keys during a load."""
 
-from __future__ import annotations
-
 import random
 from tempfile import SpooledTemporaryFile
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of how `dump` turns a block of states into lines."""
 
-from __future__ import annotations
-
 import io
 import json
 

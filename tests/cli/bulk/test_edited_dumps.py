@@ -1,7 +1,5 @@
 """Tests of loading dumps that were filtered, sorted, joined or edited."""
 
-from __future__ import annotations
-
 import base64
 import csv
 import json

@@ -1,7 +1,5 @@
 """`load` says so when it ignores a field that looks like a lifetime or a database."""
 
-from __future__ import annotations
-
 import json
 
 import pyarrow as pa

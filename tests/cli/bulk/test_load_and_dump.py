@@ -1,7 +1,5 @@
 """Tests of `load` and `dump` against a cluster."""
 
-from __future__ import annotations
-
 import errno
 import gzip
 import json

@@ -1,7 +1,5 @@
 """Tests that `load` stores all rows of an input in one shape, whatever their order."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

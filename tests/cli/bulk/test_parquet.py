@@ -1,7 +1,5 @@
 """Tests of loading the types and metadata that Spark, Hive, pandas, Polars and DuckDB write."""
 
-from __future__ import annotations
-
 import base64
 import json
 import zlib

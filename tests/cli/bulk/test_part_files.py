@@ -1,7 +1,5 @@
 """Tests of loading folders of part files, and compressed files."""
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import io

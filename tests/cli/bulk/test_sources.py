@@ -1,7 +1,5 @@
 """Tests of the input formats of `load`, including malformed rows."""
 
-from __future__ import annotations
-
 import base64
 import csv
 import gzip

@@ -1,7 +1,5 @@
 """Tests of the files that `load` and `dump` exchange with spreadsheets."""
 
-from __future__ import annotations
-
 from itertools import product
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of CSV files with a title above their header."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

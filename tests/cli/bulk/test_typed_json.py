@@ -1,7 +1,5 @@
 """Tests of loading exports of DynamoDB and MongoDB, and of keys from paths or several fields."""
 
-from __future__ import annotations
-
 import gzip
 import json
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """Tests of `delete-cluster`, which requires confirmation and refuses a running cluster."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of `dynamo-ray clusters`, which lists running and stopped clusters."""
 
-from __future__ import annotations
-
 import fcntl
 from dataclasses import replace
 from pathlib import Path

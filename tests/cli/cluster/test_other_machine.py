@@ -1,7 +1,5 @@
 """Tests of commands on a machine that shares its home with the one that runs the cluster."""
 
-from __future__ import annotations
-
 import errno
 import shutil
 from unittest.mock import Mock

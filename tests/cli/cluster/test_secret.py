@@ -1,7 +1,5 @@
 """Tests of `token`, and of commands and saved tokens around a change of the secret."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the arguments and output of `settings`, `restart` and `start --set`."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

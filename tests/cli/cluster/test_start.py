@@ -1,7 +1,5 @@
 """Tests of `start`, without Ray."""
 
-from __future__ import annotations
-
 import json
 import logging
 import threading

@@ -1,7 +1,5 @@
 """Tests of `stop`, without Ray."""
 
-from __future__ import annotations
-
 import socket
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of the plan, confirmation and errors of `dynamo-ray upgrade`, with a fake Ray."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of `dynamo-ray demo` on real actors, including its cleanup."""
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

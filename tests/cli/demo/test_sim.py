@@ -1,7 +1,5 @@
 """Tests of `sim run` and `sim soak`."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the commands on exact keys."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

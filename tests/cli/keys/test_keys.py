@@ -1,7 +1,5 @@
 """Tests of `get`, `put` and `delete`."""
 
-from __future__ import annotations
-
 import base64
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of `dynamo-ray lock` with real processes: exclusion, release and loss of the lock."""
 
-from __future__ import annotations
-
 import os
 import pty
 import signal

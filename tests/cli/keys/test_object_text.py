@@ -1,7 +1,5 @@
 """Tests of how `get` shows values of the codec "objects"."""
 
-from __future__ import annotations
-
 import sys
 from datetime import date
 

@@ -1,7 +1,5 @@
 """Tests that a command which finds nothing names the other kind or Redis database that matches."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of `keys` and of the --prefix option of `get`, `delete` and `dump`."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.admin.scan import Reader

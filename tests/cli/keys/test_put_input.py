@@ -1,7 +1,5 @@
 """Tests that `put` reads no more input than the cluster's size limit allows."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import os

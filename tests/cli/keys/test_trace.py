@@ -1,7 +1,5 @@
 """Tests of `--trace`, which shows the nodes that a request reached without changing stdout."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cli.conftest import Command

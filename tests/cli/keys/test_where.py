@@ -1,7 +1,5 @@
 """Tests of `where`, which shows the nodes that store a key."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cli.conftest import Command, soon

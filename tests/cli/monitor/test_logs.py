@@ -1,7 +1,5 @@
 """Tests of `dynamo-ray logs`."""
 
-from __future__ import annotations
-
 import logging
 import os
 import re

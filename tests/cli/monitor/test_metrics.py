@@ -1,7 +1,5 @@
 """Tests of `dynamo-ray metrics`, both printing once and serving Prometheus scrapes."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

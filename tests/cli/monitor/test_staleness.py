@@ -1,7 +1,5 @@
 """Tests of the table and the summary that `dynamo-ray staleness` prints."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cli.conftest import Command

@@ -1,7 +1,5 @@
 """Tests of `status`."""
 
-from __future__ import annotations
-
 import json
 import socket
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests of the `status` table with large numbers, and of its warnings."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from xml.etree import ElementTree
 

@@ -1,7 +1,5 @@
 """Tests of `dynamo-ray top`: its layout at every size, and restoring the terminal."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

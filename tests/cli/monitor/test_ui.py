@@ -1,7 +1,5 @@
 """Tests of `dynamo-ray ui` and of the live page that the demo serves."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -3,8 +3,6 @@
 The clusters are real ones over loopback. Calls through Ray are faked.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests of `coordinator scale`, without Ray."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.errors import BadRequestError, UnavailableError

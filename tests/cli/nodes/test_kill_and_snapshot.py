@@ -1,7 +1,5 @@
 """Tests of `node kill` and `node snapshot`, without Ray."""
 
-from __future__ import annotations
-
 import os
 import socket
 from typing import Any

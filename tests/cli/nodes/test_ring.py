@@ -1,7 +1,5 @@
 """Tests of `ring`, and of `ring plan`, which previews a node change."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cli.conftest import Command

@@ -1,7 +1,5 @@
 """Tests of `backup create`, `list`, `verify` and `restore`, with one round trip on real actors."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Tests of backups on a real S3 server: outages, refusals, damage and secrets."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

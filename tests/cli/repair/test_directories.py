@@ -1,7 +1,5 @@
 """Tests of `data inspect`, `verify` and `repair` on the directories of a stopped cluster."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tests of backups, dumps and datasets while a zone is down."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

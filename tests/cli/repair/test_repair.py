@@ -1,7 +1,5 @@
 """Tests of `repair run`, `repair status` and `verify`."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cli.conftest import Command

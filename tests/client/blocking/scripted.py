@@ -1,7 +1,5 @@
 """A blocking client with a scripted coordinator."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -1,7 +1,5 @@
 """Tests of a blocking client that coordinates its requests in its caller's thread."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """Tests of a blocking `update`, which runs in its caller's thread."""
 
-from __future__ import annotations
-
 import sys
 from itertools import count
 

@@ -1,7 +1,5 @@
 """Tests that a client closes its own file descriptors, and no others."""
 
-from __future__ import annotations
-
 import os
 import stat
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Tests of a blocking client that sends and receives in its caller's thread."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -1,7 +1,5 @@
 """Tests of clients in a forked child of a process that is connected to Ray."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

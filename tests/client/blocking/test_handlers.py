@@ -4,8 +4,6 @@ The interrupted code keeps its locks while the handler runs. These tests use a t
 instead of signals, to run the handler before every line of each kind of call.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests that a Ray worker reuses a session only where a new one would be alike."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import threading

@@ -1,7 +1,5 @@
 """Tests of threads that have operations in flight on one lent connection at the same time."""
 
-from __future__ import annotations
-
 import gc
 import random
 import signal

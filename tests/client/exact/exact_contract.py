@@ -3,8 +3,6 @@
 It has the same structure and cluster limits as contract.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 It lets clients and coordinators be tested on their own.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

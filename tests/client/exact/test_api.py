@@ -1,7 +1,5 @@
 """Tests of how AsyncExactKeys handles the replies of a scripted session."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

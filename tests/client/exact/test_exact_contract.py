@@ -1,7 +1,5 @@
 """Run the suite in exact_contract.py with each kind of client over real sockets."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of `exact.renew`, also against members of the previous release."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

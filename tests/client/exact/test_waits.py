@@ -1,7 +1,5 @@
 """Tests of `exact.wait` against real servers: its results, its cost, and its wake-up in faults."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import threading

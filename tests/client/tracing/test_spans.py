@@ -1,7 +1,5 @@
 """Tests that operations create OpenTelemetry spans only if the program has set a provider."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

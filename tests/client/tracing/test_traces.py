@@ -1,7 +1,5 @@
 """Tests of how traces are rendered as text and JSON."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """A scripted coordinator for a client's single requests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that concurrent operations are sent in batches and that none waits beyond its timeout."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

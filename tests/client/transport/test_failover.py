@@ -1,7 +1,5 @@
 """Tests of a single request whose event loop is blocked, or whose callers stop waiting."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any

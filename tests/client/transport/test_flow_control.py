@@ -1,7 +1,5 @@
 """Tests of client-side flow control: excess load queues, and only short timeouts fail."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of a session whose cluster is upgraded, restarts on new ports, or does not answer."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import closing

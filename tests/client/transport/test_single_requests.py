@@ -1,7 +1,5 @@
 """Tests that single operations behave alike on a client's fast path (`Sender`) and slow path."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

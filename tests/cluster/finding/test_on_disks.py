@@ -1,7 +1,5 @@
 """Tests of a cluster on several machines that has lost its CLUSTER.json."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from types import SimpleNamespace

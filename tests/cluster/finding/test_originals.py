@@ -1,7 +1,5 @@
 """Tests of what `start` does with a copied or moved data directory."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

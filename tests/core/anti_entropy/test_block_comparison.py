@@ -1,7 +1,5 @@
 """Tests of anti-entropy by fingerprints and blocks: its cost, its limits and its failures."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

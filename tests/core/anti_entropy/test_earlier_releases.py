@@ -1,7 +1,5 @@
 """Tests of the Merkle comparison with an earlier release: its messages, limits and failures."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of rebuilding doubted partitions from enough complete owners, or from all owners."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of scheduling Merkle comparisons: periodically, after an outage, and on demand."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A model of a cluster without data, which follows Ray's machines."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of the decisions that follow Ray's machines, on a model without data."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.core.autoscaling.autoscaler import (

@@ -1,7 +1,5 @@
 """Tests of how a client retries one request at one coordinator after another."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of the client for exact keys, against the function with which owners apply operations."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.core.client import exact

@@ -1,7 +1,5 @@
 """Tests of operation ids for exact keys: ordering, uniqueness, and tracking of finished ones."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Tests of the client's window, which adapts the bytes in flight to response times."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.core.client.window import INITIAL_SIZE, MAX_SIZE, MIN_SIZE, SHARES, CongestionWindow

@@ -1,7 +1,5 @@
 """A coordinator's state machine, and the requests and replies that tests give it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

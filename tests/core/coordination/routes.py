@@ -1,7 +1,5 @@
 """A small ring, and keys and puts that take different routes on it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from dynamo_ray.core.coordination.requests import RoutingContext

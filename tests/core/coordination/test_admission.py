@@ -1,7 +1,5 @@
 """Tests of which requests a coordinator refuses to start, and of the error messages."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

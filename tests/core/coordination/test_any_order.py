@@ -4,8 +4,6 @@ In any order of events, each request gets exactly one correct answer with its ke
 order, and no request stays open.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests of combining the replies to a message that was split into parts."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from dynamo_ray.core.coordination.combined_reply import CombinedReply, Failed

@@ -1,7 +1,5 @@
 """Tests of the coordinator's concurrency limit, which adapts to the nodes' response time."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.core.coordination.concurrency_limit import (

@@ -1,7 +1,5 @@
 """Tests of the coordinator state machine: each request is answered once and then cleaned up."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that the read repair of a recent version is delayed, and is still made if it is needed."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of gets in which only the nearest owner sends values, and of the choice of that owner."""
 
-from __future__ import annotations
-
 from itertools import permutations, product
 
 import pytest

@@ -5,8 +5,6 @@ copies are equal, and a put is missing only if a later put replaced it. At no mo
 hide a live value. It shows a replaced one only if puts without a context make that doubtful.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace

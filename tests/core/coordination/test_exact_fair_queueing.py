@@ -1,7 +1,5 @@
 """Tests of fair queueing between clients for exact keys when the owners are at capacity."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any

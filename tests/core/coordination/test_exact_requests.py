@@ -1,7 +1,5 @@
 """Tests of how a coordinator routes requests for exact keys and evaluates the answers."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

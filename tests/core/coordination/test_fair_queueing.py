@@ -1,7 +1,5 @@
 """Tests of fair queueing between clients at a coordinator whose nodes are at capacity."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of the fair queue: clients share by weight, keep their order, and never starve."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

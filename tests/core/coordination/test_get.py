@@ -1,7 +1,5 @@
 """Tests of the get state machine: quorum counting, merging and read repair."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of which calls to nodes a coordinator may hedge."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.core.coordination.hedging import BURST, Hedging

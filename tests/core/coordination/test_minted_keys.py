@@ -1,7 +1,5 @@
 """Tests of a put's mint results: states to replicate, contexts to return, and failed keys."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

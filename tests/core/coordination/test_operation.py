@@ -1,7 +1,5 @@
 """Tests of where an operation sends its messages if the ring has changed since it began."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any, cast
 

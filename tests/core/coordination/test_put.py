@@ -1,7 +1,5 @@
 """Tests of the put state machine: which nodes it contacts, and when and how it answers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

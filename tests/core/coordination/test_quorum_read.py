@@ -1,7 +1,5 @@
 """Tests of a coordinator's quorum reads of exact keys, and of their fallback to a proposer."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of how a coordinator validates a request, splits it by route and combines the results."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

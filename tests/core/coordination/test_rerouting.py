@@ -1,7 +1,5 @@
 """Tests of rerouting a message that a node refused because the ring has changed."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from dynamo_ray.core.coordination.rerouting import Part, reroute

@@ -1,7 +1,5 @@
 """Tests of routes: the order of minters, and the choice of stand-ins."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of predicting and counting stale reads."""
 
-from __future__ import annotations
-
 from math import inf
 from typing import Any
 

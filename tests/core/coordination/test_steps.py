@@ -1,7 +1,5 @@
 """Tests of request traces, which list a coordinator's calls and are sent after the last one."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from dynamo_ray.core.coordination.coordinator import Coordinator, ToClient

@@ -4,8 +4,6 @@ Each bug is a function that takes pytest's monkeypatch. test_safety_rules.py, te
 test_every_order.py show what goes wrong with it. No bug affects the C code.
 """
 
-from __future__ import annotations
-
 import inspect
 import textwrap
 from collections.abc import Callable

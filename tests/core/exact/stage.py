@@ -4,8 +4,6 @@ A scenario controls which nodes can reach each other. At the end, the history of
 checked for linearizability.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Sequence, Set
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that partitions whose votes cannot be recovered yet do not hold up the others."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Scenarios in which expired values are replaced with tombstones without a Paxos prepare."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.core.exact import gc

@@ -3,8 +3,6 @@
 A scenario fails if its history is not linearizable, or if it returns False.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

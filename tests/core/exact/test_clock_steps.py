@@ -1,7 +1,5 @@
 """Tests of writes by a client whose system clock is stepped, for example by NTP."""
 
-from __future__ import annotations
-
 from collections import deque
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """Tests that tombstones are removed while an owner is down, and that no old value returns."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Tests of applying operations to an exact key's content, and of recognising retries."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests that an owner stores no corrupt content or register from another node."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.core.exact import gc

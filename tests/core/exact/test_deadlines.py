@@ -1,7 +1,5 @@
 """Tests what an owner reports when an operation on an exact key runs out of time."""
 
-from __future__ import annotations
-
 from dynamo_ray.core.messages.exact import Kind, Operate
 from dynamo_ray.core.messages.messages import Code
 from tests.core.exact.stage import Stage

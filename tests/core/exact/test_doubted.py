@@ -1,7 +1,5 @@
 """Test that an owner's doubted votes stay invalid even if the log record of the doubt fails."""
 
-from __future__ import annotations
-
 from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.membership.ring import Member, Ring
 from dynamo_ray.core.settings import Settings

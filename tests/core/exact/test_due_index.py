@@ -1,7 +1,5 @@
 """Tests of the index of exact keys by due time."""
 
-from __future__ import annotations
-
 import random
 
 from dynamo_ray.core.exact.due_index import BUCKET_MS, DueIndex

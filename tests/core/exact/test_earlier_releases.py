@@ -1,7 +1,5 @@
 """Tests that a slot moves to a node without exact-key support only if the slot has no votes."""
 
-from __future__ import annotations
-
 from dynamo_ray.core.exact.content import Content
 from dynamo_ray.core.exact.vote_transfer import VoteTransfer
 from dynamo_ray.core.messages.messages import Code, Refused

@@ -15,8 +15,6 @@ indexes. Messages can be reordered or delayed forever. Only one case retries a r
 test_world.py covers retries with random runs.
 """
 
-from __future__ import annotations
-
 import io
 import pickle
 from collections import deque

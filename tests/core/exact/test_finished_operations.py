@@ -1,7 +1,5 @@
 """Tests that an exact key remembers an operation's id only until its client has finished it."""
 
-from __future__ import annotations
-
 from dynamo_ray.core.client.ids import IdGenerator
 from dynamo_ray.core.exact.content import ENTRY, Content, ExactOperation, Result, apply, pruned
 from dynamo_ray.core.messages.exact import Kind, Outcome

@@ -1,7 +1,5 @@
 """Test that a node with full memory refuses only the exact operations that add data."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from dynamo_ray.core.messages.exact import ExactDone, Kind, Operate

@@ -1,7 +1,5 @@
 """Tests that garbage collection of many keys works in bounded batches and loses track of none."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.core.exact import gc

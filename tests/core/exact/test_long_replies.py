@@ -1,7 +1,5 @@
 """Tests of Paxos rounds whose votes together exceed the size limit of a reply."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from dynamo_ray.core.messages.exact import Kind

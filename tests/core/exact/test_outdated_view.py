@@ -3,8 +3,6 @@
 It begins to recover their votes, which must not cost the slots' real owners their right to vote.
 """
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

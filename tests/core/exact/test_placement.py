@@ -1,7 +1,5 @@
 """Tests of the partitions in which an acceptor votes after a change of the view."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.core.exact.acceptor import Acceptor

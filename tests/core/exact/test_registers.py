@@ -1,7 +1,5 @@
 """Tests of ballots, acceptor ids and registers: encoding, ordering, and waiting for fsync."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Scenarios in which removing a register too early would lose a write or bring a value back."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.core.exact import gc

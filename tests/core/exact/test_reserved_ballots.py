@@ -1,7 +1,5 @@
 """Tests that promises without their own log record survive restarts and slot transfers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from dynamo_ray.core.exact.acceptor import RESERVED_PARTITIONS

@@ -1,7 +1,5 @@
 """Scenarios in which one side of a transfer is lost, and the other has the only registers."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.core.exact import gc

@@ -1,7 +1,5 @@
 """Minimal scenarios for the safety rules of exact keys. Each one fails if its rule is disabled."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -4,8 +4,6 @@ To print the events of a failing seed, run `python -m tests.core.exact.world SEE
 does 50,000 runs, with more than a million operations.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -10,8 +10,6 @@ Logged records survive a kill, and fsynced records survive a power loss. In both
 records may survive too. A connection delivers messages in order, and a lost message ends it.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 import sys

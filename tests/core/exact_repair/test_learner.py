@@ -1,7 +1,5 @@
 """Scripted races of a healing owner, n2. Each safety story must fail without its rule."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.core.exact import bulk_rules

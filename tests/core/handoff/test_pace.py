@@ -1,7 +1,5 @@
 """Tests of the pace at which a stand-in delivers a backlog of hints."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.core.messages.messages import Merge

@@ -1,7 +1,5 @@
 """Tests of the command that `status` prints for lost nodes, and of its risk."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.core.autoscaling.checks import Observation, only_copy

@@ -1,7 +1,5 @@
 """Tests of the arithmetic that assigns slots to nodes: shares, dealing and ring layout."""
 
-from __future__ import annotations
-
 from collections import Counter
 from cProfile import Profile
 from fractions import Fraction

@@ -1,7 +1,5 @@
 """Tests of the search for copies that share a machine or a zone without need."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Tests which stalls and fsync times a member reports as recurring."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

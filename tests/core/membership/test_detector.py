@@ -1,7 +1,5 @@
 """Tests of the failure detector: lost connections, adaptive timeouts and observer pauses."""
 
-from __future__ import annotations
-
 from itertools import accumulate
 from random import Random
 

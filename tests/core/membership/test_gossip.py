@@ -1,7 +1,5 @@
 """Tests of gossip: views converge through news and digests, and little data is transferred."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from itertools import permutations

@@ -1,7 +1,5 @@
 """Tests of the members' feature levels, and of when a new feature may be enabled."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.core.membership.levels import (

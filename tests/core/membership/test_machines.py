@@ -1,7 +1,5 @@
 """Tests of reading machines from Ray node labels, and of placing storage nodes on them."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.core.membership.machines import (

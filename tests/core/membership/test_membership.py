@@ -1,7 +1,5 @@
 """Tests of merging views: the newer entry wins in any order, and a removal is permanent."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of the reports that tell a node which copies it has missed."""
 
-from __future__ import annotations
-
 from dynamo_ray.core.membership.missed_copies import MissedCopies
 
 A, B = b"a", b"b"

@@ -1,7 +1,5 @@
 """Tests of rebalancing plans: minimal moves, and warnings about partitions with few copies."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Tests of the coordinator pool: its size, departures, and the order in which clients use it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

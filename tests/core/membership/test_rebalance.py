@@ -1,7 +1,5 @@
 """Tests of adapting an existing slot layout to changed members with few moves."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from cProfile import Profile

@@ -1,7 +1,5 @@
 """Tests of the ring: partitioning of keys, ownership, and rebalancing when members change."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import random

@@ -1,7 +1,5 @@
 """Tests of rolling restarts: which member is next, and which conditions block a restart."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of deriving the ring from a view: equal views give equal rings, which are always valid."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

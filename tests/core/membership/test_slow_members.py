@@ -1,7 +1,5 @@
 """Tests which members are named as slow, and with which cause."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the plan by which a cluster on one machine spreads to several."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Tests of message encoding: round trips, and rejection of malformed client input."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of the epoch check: sender and receiver must agree on the owners (rule same-ring)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

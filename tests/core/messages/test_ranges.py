@@ -1,7 +1,5 @@
 """Tests of how a node answers prefix queries: in key order, and only with logged keys."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

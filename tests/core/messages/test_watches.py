@@ -1,7 +1,5 @@
 """Tests of the state machines behind `exact.wait`, fed with events in any order."""
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import replace
 from math import inf

@@ -1,7 +1,5 @@
 """A node's state machine, and functions that ask it and read its answers."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of the count of live keys, in dicts and in the tables of the fast path."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of how the requests of backups, restores and scans give way to clients."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.core.messages.messages import Fetch

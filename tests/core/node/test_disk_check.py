@@ -1,7 +1,5 @@
 """Tests of the decisions about old disks. tests/sim/old_disks.py tests whole clusters."""
 
-from __future__ import annotations
-
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member

@@ -1,7 +1,5 @@
 """Tests of the pages in which an owner lists its exact keys. They show only fsynced data."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of when a loading node returns memory and puts partitions off."""
 
-from __future__ import annotations
-
 from dynamo_ray.core.node.loading import LoadingLimit
 from dynamo_ray.core.replica.recent_put_ids import RecentPuts
 

@@ -1,7 +1,5 @@
 """Tests of the node state machine: request deadlines, and answers that wait for the log."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

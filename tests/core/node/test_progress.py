@@ -1,7 +1,5 @@
 """Tests of a node's estimates of its progress and the time left."""
 
-from __future__ import annotations
-
 from dynamo_ray.core.node.progress import Progress
 
 WEEK_S = 604_800

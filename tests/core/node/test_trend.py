@@ -1,7 +1,5 @@
 """Tests of predicting when a resource runs out from its growth over the last day."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.core.node.trend import DAY_S, SAMPLE_INTERVAL_S, Trend

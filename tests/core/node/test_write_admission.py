@@ -1,7 +1,5 @@
 """Tests of which requests a node accepts while it is short of memory or disk space."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

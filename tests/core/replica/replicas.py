@@ -1,7 +1,5 @@
 """A node's replica, and the mints and merges that tests give it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from dynamo_ray.core.messages.messages import Merge, Mint, Minted

@@ -1,7 +1,5 @@
 """Tests that a node stores no corrupt state from another member, however it arrives."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.core.messages.messages import Merge

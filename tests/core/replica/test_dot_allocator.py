@@ -1,7 +1,5 @@
 """Tests that a node never reuses a dot, even after it has deleted a key or restarted."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

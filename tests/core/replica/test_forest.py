@@ -1,7 +1,5 @@
 """Tests of how Merkle trees are kept up to date within a hashing budget."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

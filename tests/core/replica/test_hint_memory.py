@@ -1,7 +1,5 @@
 """Tests that delivered hints leave no memory behind."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 from dynamo_ray.core.replica import hints

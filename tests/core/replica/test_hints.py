@@ -1,7 +1,5 @@
 """Tests of a stand-in's hints: bookkeeping, size limit and delivery order."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests of the sorted key index, which must match a full sort after any sequence of changes."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Any

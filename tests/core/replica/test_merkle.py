@@ -1,7 +1,5 @@
 """Tests of Merkle trees: roots are equal exactly if the contents are, in any update order."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from hashlib import blake2b
 

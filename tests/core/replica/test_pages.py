@@ -1,7 +1,5 @@
 """Tests of reading a partition page by page while its keys change."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

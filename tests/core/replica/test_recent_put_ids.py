@@ -1,7 +1,5 @@
 """Tests of remembering the put ids of replaced versions, within limits on time and count."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests of a storage node's replica: mints, merges, hints, and what is persisted before answers."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 from unittest import mock

@@ -1,7 +1,5 @@
 """Tests of listing a partition's exact keys from its owners without missing an accepted key."""
 
-from __future__ import annotations
-
 from itertools import combinations
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of reading a whole partition in pages from all its nodes without missing a key."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import pairwise
 from random import Random

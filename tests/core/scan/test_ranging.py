@@ -1,7 +1,5 @@
 """Tests of prefix search across all nodes: each acknowledged key is found exactly once."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from itertools import pairwise
 from random import Random

@@ -1,7 +1,5 @@
 """Tests of retries after an epoch mismatch: first immediate, then with pauses, then given up."""
 
-from __future__ import annotations
-
 from dynamo_ray.core.scan.retries import PAUSE_S, TRIES, StaleRingRetries
 
 

@@ -1,7 +1,5 @@
 """Tests of the reaper, which removes tombstones once all nodes confirm (rule joint-removal)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of a drained node's phases, with nodes that learn and save views only when told to."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

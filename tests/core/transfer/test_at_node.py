@@ -5,8 +5,6 @@ Cases that random simulation finds quickly are in tests/sim/guards/.
 Rules proven-copies, joint-removal, same-ring and synced-transfer.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the source of a slot keeps its copy until the target has taken over, at N = 1."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.core.membership.membership import View

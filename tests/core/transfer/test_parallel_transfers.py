@@ -3,8 +3,6 @@
 Each partition has a single copy, so no other owner can hide a lost write.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

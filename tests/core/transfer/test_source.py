@@ -1,7 +1,5 @@
 """Tests of giving slots away. The source stays the only owner until the target has all data."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import groupby, pairwise
 from typing import Any

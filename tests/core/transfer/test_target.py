@@ -1,7 +1,5 @@
 """Tests of receiving slots: promises to keep a slot, and deletion of leftover copies."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of clocks: examples, algebraic laws, and a comparison with plain sets of events."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests of context tokens, which are valid only for the key and cluster that signed them."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Tests of puts minted at several nodes: replacing one of the versions replaces all of them."""
 
-from __future__ import annotations
-
 from itertools import permutations, product
 
 import pytest

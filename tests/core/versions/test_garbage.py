@@ -1,7 +1,5 @@
 """Tests of detecting dead states, and of removing idle writers from a clock."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of merging states: examples, algebraic laws, and a comparison with a reference model."""
 
-from __future__ import annotations
-
 from functools import reduce
 from itertools import combinations, product
 

@@ -1,7 +1,5 @@
 """Tests of which versions a mint replaces: published examples, laws and a reference model."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 

@@ -1,7 +1,5 @@
 """Tests of splitting a state into per-sibling pieces, and of the work that this saves."""
 
-from __future__ import annotations
-
 import gc
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests of the state encoding: each state has one canonical form, and other bytes are refused."""
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from itertools import combinations
 

@@ -1,7 +1,5 @@
 """Tests of a coordinator's metrics on client requests."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of which coordinator a client with `coordination="client"` uses after an outage."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 

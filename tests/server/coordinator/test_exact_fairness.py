@@ -1,7 +1,5 @@
 """Tests that a busy client of exact keys does not crowd out other clients."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that a busy client does not slow down other clients. Delay is measured in keys written."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

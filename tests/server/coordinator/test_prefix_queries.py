@@ -1,7 +1,5 @@
 """Tests of prefix queries while members are down, run an older release or transfer data."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of `staleness()` against real servers."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that tracing a request records its steps and does not change its result."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

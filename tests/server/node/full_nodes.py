@@ -1,7 +1,5 @@
 """Settings and a status request for nodes that run out of memory."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.admin.status import Status, status

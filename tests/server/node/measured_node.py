@@ -1,7 +1,5 @@
 """Runs one node in a process of its own, which reports its peak memory."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests of a cluster whose nodes run out of memory or disk, and of how limits are determined."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterable

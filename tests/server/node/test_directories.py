@@ -1,7 +1,5 @@
 """Tests of data directory ownership, and of a node's port and view after a restart."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

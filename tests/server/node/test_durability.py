@@ -1,7 +1,5 @@
 """Tests of when writes are acknowledged at each durability level, and of disk failures."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """The contract of `DurableLog`, tested on the logs of ordinary keys and of exact keys."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.core.membership.cluster_config import ClusterConfig

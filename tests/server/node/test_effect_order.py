@@ -1,7 +1,5 @@
 """Tests of the order in which a node's server performs the effects of its state machine."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

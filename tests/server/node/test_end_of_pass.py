@@ -1,7 +1,5 @@
 """Tests of what a starting node does with its memory at the end of a pass."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

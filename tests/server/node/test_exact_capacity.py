@@ -1,7 +1,5 @@
 """Tests of nodes whose memory or disks fill up with exact keys."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import tracemalloc

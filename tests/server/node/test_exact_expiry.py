@@ -1,7 +1,5 @@
 """Tests that expired and deleted exact keys leave the nodes as quickly as clients write them."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import Counter

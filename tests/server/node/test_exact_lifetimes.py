@@ -1,7 +1,5 @@
 """Tests that Redis TTLs end on time and leases never early, across restarts and transfers."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

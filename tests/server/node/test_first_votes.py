@@ -1,7 +1,5 @@
 """Tests of a node's first votes on exact keys while its VOTED file cannot be written."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from types import SimpleNamespace

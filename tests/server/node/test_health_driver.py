@@ -1,7 +1,5 @@
 """Tests of how a node validates reports of missed copies."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Tests that only one node of each pair sends pings, and that both detect the other's failure."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of the watchdog process that syncs a node's log if the node is killed."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

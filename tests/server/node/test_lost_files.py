@@ -1,7 +1,5 @@
 """Tests of running nodes whose files disappear, or whose background writes keep failing."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tests of a storage node's request metrics, with and without the fast path."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests a node that starts from an old copy of a real directory."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

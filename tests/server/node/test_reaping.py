@@ -1,7 +1,5 @@
 """Tests that deleted and expired keys are removed from memory and disk once all nodes are up."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

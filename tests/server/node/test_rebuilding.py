@@ -1,7 +1,5 @@
 """Tests that a node with doubted partitions counts for reads again after copying from its peers."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that a node's resident memory follows its data."""
 
-from __future__ import annotations
-
 import json
 import platform
 import random

@@ -1,7 +1,5 @@
 """Tests that a node loads what it has served within 1.2 times its memory limit."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import platform

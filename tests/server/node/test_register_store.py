@@ -1,7 +1,5 @@
 """Tests that the store of exact registers keeps synced data and doubts lost data."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """Tests that both logs of a node schedule their snapshots and retries alike, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

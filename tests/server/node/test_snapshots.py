@@ -1,7 +1,5 @@
 """Tests of when a node takes snapshots, and of what they contain under concurrent writes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import resource

@@ -1,7 +1,5 @@
 """Tests that a node reads back its VIEW file, and ignores a damaged or oversized one."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that the log writer runs appends and other operations one at a time and in order."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -4,8 +4,6 @@ Times are in seconds. Unless a case says otherwise, a call is strict, takes 1 ms
 all members are faulty for the first 50 s.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.core.client.misdated_puts import MISDATED

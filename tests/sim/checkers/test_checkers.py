@@ -4,8 +4,6 @@ Each visitor corrupts a valid history in one place, as a real bug would. It chan
 that a client received or the final data of the nodes.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from dataclasses import replace

@@ -4,8 +4,6 @@ The brute-force checker tries every order, expiry time and version number. It sh
 search nor the limits on versions with the real one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from math import inf

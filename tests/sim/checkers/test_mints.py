@@ -1,7 +1,5 @@
 """Tests the checkers of mints with written histories of one put. Times are in µs."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.sim.black_box.calls import FAILED, OK, UNKNOWN, Put

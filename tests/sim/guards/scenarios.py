@@ -1,7 +1,5 @@
 """The plans, fault schedules and patches that guards of several subjects share."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from dynamo_ray.sim.faults.schedule import Fault

@@ -1,7 +1,5 @@
 """Tests that the rules for ordinary keys have guards, and that random seeds find them too."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.sim.run import run_seed

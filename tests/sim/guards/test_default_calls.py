@@ -3,8 +3,6 @@
 The runs are random seeds of `mixed`, without the C code, so that all calls pass the changed lines.
 """
 
-from __future__ import annotations
-
 from functools import cache
 
 import pytest

@@ -1,7 +1,5 @@
 """Stories and mutation tests of the rule empty-when-drained."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

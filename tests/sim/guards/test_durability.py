@@ -1,7 +1,5 @@
 """Mutation tests for the safeguards of logging and recovery."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 

@@ -5,8 +5,6 @@ at the owners of one key. tests/core/exact/ checks the same rules on the state m
 runs add coordinators, logs and client retries.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

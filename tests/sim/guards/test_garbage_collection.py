@@ -1,7 +1,5 @@
 """Mutation tests for the safeguards of tombstones, expiry and clock pruning."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Mutation tests for the safeguards of adding, removing and replacing nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

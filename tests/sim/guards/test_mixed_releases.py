@@ -4,8 +4,6 @@ All members start on the first release (sim/faults/releases.py). While requests 
 upgraded, rolled back, and upgraded again together with all others.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

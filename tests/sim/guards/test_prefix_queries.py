@@ -4,8 +4,6 @@ Each test patches a guard out of the production code and injects a few faults
 at the owners of one key.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Mutation tests of the rule repeatable-recovery."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.core.node.disk_history import DiskHistory

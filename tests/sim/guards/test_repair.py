@@ -1,7 +1,5 @@
 """Mutation tests for the safeguards of hinted handoff and anti-entropy."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

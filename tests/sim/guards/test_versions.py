@@ -1,7 +1,5 @@
 """Mutation tests for the safeguards of versions, retried puts and refused puts."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

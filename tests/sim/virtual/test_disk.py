@@ -1,7 +1,5 @@
 """Tests of the simulated disk: what survives a crash or power loss, and how writes fail."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of virtual time, simulated processes, and the connections between them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that a simulated cluster follows its machines, and that each safeguard is needed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace

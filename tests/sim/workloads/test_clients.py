@@ -1,7 +1,5 @@
 """Scripted scenarios with real clients on a simulated cluster."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

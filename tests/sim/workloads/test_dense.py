@@ -1,7 +1,5 @@
 """Tests that writes survive many short faults, and that such runs notice when they do not."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Short simulated runs of exact keys on the C path, and tests that they expose broken rules."""
 
-from __future__ import annotations
-
 import gc
 from random import Random
 

@@ -1,7 +1,5 @@
 """Tests that the promises hold in long runs, and that such runs notice when they do not."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.core.tombstones.backed_up import BackedUp

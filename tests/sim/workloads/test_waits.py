@@ -1,7 +1,5 @@
 """Simulated runs with waits and renewals of exact keys, and tests that their checks can fail."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs the tests of the C library and of the stored formats on an emulated Arm processor."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from functools import partial

@@ -3,8 +3,6 @@
 The test process never attaches to Ray, so it survives when Ray's own processes are killed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

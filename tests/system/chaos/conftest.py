@@ -1,7 +1,5 @@
 """Fixtures of the chaos drills. They are listed in docs/internals/faults.md."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from pathlib import Path

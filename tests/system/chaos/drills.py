@@ -4,8 +4,6 @@ The load starts 2 s before the fault and ends 1 s after it is healed. The drill 
 replicas converge, runs the simulator's checkers and returns its measurements as a `DrillResult`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import subprocess

@@ -4,8 +4,6 @@ Many writers share a few keys. They run put-if-absent, compare-and-set, addition
 and reads. Times are in seconds of this machine's monotonic clock.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """What the result of a drill must show."""
 
-from __future__ import annotations
-
 from tests.system.chaos.drills import DrillResult
 
 # Three times the failure detection time, to allow for a busy machine, plus the request itself.

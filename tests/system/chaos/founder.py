@@ -3,8 +3,6 @@
 This is a separate process, because Ray kills attached processes when its own components die.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 

@@ -1,7 +1,5 @@
 """Makes a real node's system calls on its files hang, with a preloaded library."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -13,8 +13,6 @@ the outdated duplicates that the put removed. The values then tell whose each do
 nothing is reaped during a drill.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 

@@ -6,8 +6,6 @@
 The process prints "ready", works until stdin is closed, and pickles its history to stdout.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pickle

@@ -13,8 +13,6 @@ There are three kinds of workers:
     shared  several writers add elements to the same sets, and merge the siblings they find
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator

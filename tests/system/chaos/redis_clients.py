@@ -1,7 +1,5 @@
 """redis-py clients without retries that record their commands, and the times they held a lock."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

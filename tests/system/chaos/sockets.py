@@ -9,8 +9,6 @@ It duplicates another process's sockets with pidfd_getfd and applies one of two 
 Needs Linux 5.6 or later and permission to trace the process. `hindrance` reports what is missing.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

@@ -1,7 +1,5 @@
 """Formats the results of chaos drills as a Markdown table."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from tests.system.chaos.drills import DrillResult

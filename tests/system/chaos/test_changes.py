@@ -4,8 +4,6 @@ Each change runs as a `dynamo-ray` command in its own process. `make chaos` runs
 `make test-all` those not marked slow.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -4,8 +4,6 @@ The history comes from real clients and servers in virtual time, with one node k
 alters one detail as a bug would, and expects the responsible checker to report it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import random

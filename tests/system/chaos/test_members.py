@@ -5,8 +5,6 @@ unresponsive node. `make chaos` runs all drills, and `make test-all` those not m
 each way in which a replica catches up.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A drill in which programs with default options write through a stalled disk and a long outage."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A drill in which programs put, overwrite and delete without contexts, judged by what they see."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -3,8 +3,6 @@
 tests/system/machines kills raylets, because the members of this cluster all run on Ray's head.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """A chaos drill for the Redis port: redis-py clients, while members are killed and paused."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

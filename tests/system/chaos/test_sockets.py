@@ -1,7 +1,5 @@
 """Tests of the injected connection faults, against an echo server."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

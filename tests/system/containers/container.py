@@ -4,8 +4,6 @@ It has its own processes, mounts, /tmp and boot id, and a network with only the 
 Its disk is an image that is mounted only inside, so the kernel frees it with the last process.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

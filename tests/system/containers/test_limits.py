@@ -1,7 +1,5 @@
 """Runs clusters in a container whose memory and processor time the kernel limits."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

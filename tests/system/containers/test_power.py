@@ -1,7 +1,5 @@
 """Cuts the power of real file systems under a running cluster. No drive's cache is modelled."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

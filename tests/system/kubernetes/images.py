@@ -3,8 +3,6 @@
 The base is what `python:3.14-slim` is too: a minimal Debian, with a Python in /usr/local.
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 import tomllib

@@ -4,8 +4,6 @@ The control plane has a network namespace of its own, with a bridge to the hosts
 link to the computer's network. A host is containerd, kube-proxy and a kubelet (host.sh).
 """
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

@@ -1,7 +1,5 @@
 """The release `carts` of the chart, as its operator and its application see it."""
 
-from __future__ import annotations
-
 import base64
 import json
 from pathlib import Path

@@ -7,8 +7,6 @@ the rest. This replaces netem on kernels that lack it.
 It exits when stdin is closed, which removes the devices.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import select

@@ -1,7 +1,5 @@
 """Fixtures that emulate the machines of cluster.yaml in namespaces and start Ray on them."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import shutil

@@ -9,8 +9,6 @@ So hosts have the addresses and paths of cluster.yaml, cannot reach this machine
 cannot see or kill processes outside themselves.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -5,8 +5,6 @@ it reads back every acknowledged key and prints the results. That read waits for
 repair would otherwise distort the time that replicas take to converge.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

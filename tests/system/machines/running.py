@@ -1,7 +1,5 @@
 """Helpers that run clients and observe members while a test injects faults into machines."""
 
-from __future__ import annotations
-
 import json
 import math
 import subprocess

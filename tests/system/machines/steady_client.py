@@ -1,7 +1,5 @@
 """A client that writes until stdin is closed, then reads all back and prints the result as JSON."""
 
-from __future__ import annotations
-
 import json
 import select
 import sys

@@ -1,7 +1,5 @@
 """Tests that a cluster follows real Ray nodes, with the settings of cluster.yaml."""
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Tests of the emulated slow link, both in isolation and between two hosts."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests that a cloned machine, in a Ray cluster of its own, stays apart from its original."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from pathlib import Path

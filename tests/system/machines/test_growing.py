@@ -1,7 +1,5 @@
 """A cluster that began on one machine spreads to several, under load and with interruptions."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import subprocess

@@ -1,7 +1,5 @@
 """Tests of the list of missing prerequisites for emulated hosts."""
 
-from __future__ import annotations
-
 import os
 import shutil
 

@@ -4,8 +4,6 @@ Ray is started with the commands of cluster.yaml. The cluster is then operated t
 line on the hosts, as the documentation describes.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -4,8 +4,6 @@ The file is used unchanged, except for what these hosts lack: Docker, a package 
 `ubuntu`. `ray stop` is omitted too, because nothing ran on the hosts before.
 """
 
-from __future__ import annotations
-
 import json
 import secrets
 import time

@@ -1,7 +1,5 @@
 """Tests of the helpers that evaluate members' reports and client latencies."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.system.machines.running import Watched, all_connected, no_hints, p99s

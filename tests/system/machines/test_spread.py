@@ -1,7 +1,5 @@
 """Tests of `start --spread` in a Ray cluster with default settings and without labels."""
 
-from __future__ import annotations
-
 import secrets
 import shutil
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ other. When stdin is closed, it prints one [time, member, report] per change as 
 from this machine's monotonic clock, which all hosts share.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

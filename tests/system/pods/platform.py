@@ -1,7 +1,5 @@
 """Pods on emulated hosts, with the Ray settings and the readiness probe of deploy/kuberay."""
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

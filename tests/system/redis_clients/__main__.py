@@ -3,8 +3,6 @@
 `make redis-test` runs all suites of suites.toml. The exit code is 1 if any result is unexpected.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

@@ -1,7 +1,5 @@
 """The pinned clients and their source distributions, installed under build/."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

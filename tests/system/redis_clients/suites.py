@@ -1,7 +1,5 @@
 """The suites of suites.toml: how one is run, and how its results are judged."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import tomllib

@@ -1,7 +1,5 @@
 """Installs two releases side by side, with a symlink that selects the active one."""
 
-from __future__ import annotations
-
 import json
 import os
 import runpy

@@ -5,8 +5,6 @@ writer and all quorums are strict, so the right answer to every read is known. I
 once it has stored some data, and a JSON report at the end. It uses only the API of `BASELINE`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -1,7 +1,5 @@
 """Tests of the check, before an upgrade, that the installed code loads."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

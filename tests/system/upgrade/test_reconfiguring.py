@@ -1,7 +1,5 @@
 """Tests of `settings`, `restart` and `start --set`, with a fake Ray and a real CLUSTER.json."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

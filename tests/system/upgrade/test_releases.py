@@ -1,7 +1,5 @@
 """Tests of the environment in which the upgrade tests run a release."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of rolling restarts in groups, with a fake Ray."""
 
-from __future__ import annotations
-
 import threading
 import time
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests of the rolling upgrade's order and error handling, with a fake Ray."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests upgrading a real cluster from earlier releases to this one without a failed request."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

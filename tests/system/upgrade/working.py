@@ -4,8 +4,6 @@ It uses only the API of release 0.1. It prints "ready", and finally a JSON repor
 requests, the longest latency in seconds and the last acknowledged value of each key.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

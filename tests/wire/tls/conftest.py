@@ -3,8 +3,6 @@
 The certificates are generated at run time, so they never expire unexpectedly.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

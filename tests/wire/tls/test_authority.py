@@ -1,7 +1,5 @@
 """Tests that a client configured with a CA file trusts only servers with a certificate from it."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

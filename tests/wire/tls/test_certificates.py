@@ -1,7 +1,5 @@
 """Tests that invalid certificate files give clear errors, and that renewed files are reloaded."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests of the two ciphers, and of the TLS transport with peers that use asyncio's own TLS."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import random

@@ -1,7 +1,5 @@
 """End-to-end tests of encrypted clusters, both over loopback and on a real Ray cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests of TLS connections: admission, how clients discover TLS, and the errors on refusal."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ssl

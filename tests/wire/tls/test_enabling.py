@@ -1,7 +1,5 @@
 """Tests that a running plaintext cluster can switch to TLS without failing any request."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

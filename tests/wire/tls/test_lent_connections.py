@@ -1,7 +1,5 @@
 """Tests of encrypted connections that C code uses: in the event loop and in caller threads."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """Tests of many simultaneous TLS handshakes, and of servers too busy to complete them in time."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from pathlib import Path

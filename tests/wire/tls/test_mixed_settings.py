@@ -1,7 +1,5 @@
 """Tests that members can reach each other while they temporarily use different TLS settings."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

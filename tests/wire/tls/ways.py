@@ -1,7 +1,5 @@
 """Fixtures that run a test with each way of encrypting."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

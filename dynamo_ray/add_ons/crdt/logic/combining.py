@@ -1,7 +1,5 @@
 """Combines a sequence of CRDT updates into a single equivalent update."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Hashable, Iterable, Sequence
 

@@ -3,8 +3,6 @@
 It also saves space by dropping duplicate elements, and metadata that no future merge can need.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from dynamo_ray.add_ons.crdt.logic.header import is_reservation

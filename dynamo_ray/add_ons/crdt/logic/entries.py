@@ -9,8 +9,6 @@
 The shapes do not overlap, so a write of the wrong type cannot damage a key's entries.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
 from operator import itemgetter
 from typing import Any, NamedTuple

@@ -10,8 +10,6 @@ Two special values carry no data:
   siblings (policy.py).
 """
 
-from __future__ import annotations
-
 from dynamo_ray.add_ons.crdt.logic.value import Kind
 from dynamo_ray.core.versions.version import Kind as VersionKind
 from dynamo_ray.core.versions.version import Version, value_hash

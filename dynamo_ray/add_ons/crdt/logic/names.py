@@ -9,8 +9,6 @@ With a single put, a retry could store an element under a second id, which a rem
 See the rule one-name in docs/internals/invariants.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import chain
 

@@ -13,8 +13,6 @@ W nodes have the result, that client tells them so by writing an empty sibling (
 the result in a read is not enough, because it may have reached only one node.
 """
 
-from __future__ import annotations
-
 from dynamo_ray.add_ons.crdt.logic.header import is_compaction_notice
 from dynamo_ray.core.versions.clock import Dot
 from dynamo_ray.core.versions.version import State, Version

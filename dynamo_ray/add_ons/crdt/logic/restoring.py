@@ -4,8 +4,6 @@ The backup's entries get new ids, because their old ids may be recorded as remov
 entries are recorded as removed, so that merging with an old copy cannot bring them back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from dynamo_ray.add_ons.crdt.logic.names import BLOCK

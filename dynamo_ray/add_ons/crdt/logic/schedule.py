@@ -7,8 +7,6 @@ are always written in the order in which they were made. See the rule ordered-ch
 docs/internals/invariants.md.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Hashable
 from itertools import chain, count

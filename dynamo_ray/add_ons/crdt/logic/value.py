@@ -10,8 +10,6 @@ Invariants: `merge` is commutative, associative and idempotent. A state's causal
 the ids of all its entries. An id stands for the same entry in all states.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Checks the results of simulated CRDT operations against the model in crdt/sim/history.py."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from dynamo_ray.add_ons.crdt.sim.history import (

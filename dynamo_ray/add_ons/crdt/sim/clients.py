@@ -4,8 +4,6 @@ Each call is recorded for crdt/sim/checks.py. Its gets and puts also go into the
 ordinary keys, so all checkers of sim/checkers/ordinary_keys.py apply to them too.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial

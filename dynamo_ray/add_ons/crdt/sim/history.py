@@ -4,8 +4,6 @@ The model uses no code of crdt/logic/ and decodes no payload. It identifies an a
 that made it, and keeps every addition and removal for ever.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ An item is a member of a set, also of one in a dict's field, or a flag that is s
 of a dict hide each other, so only the model in crdt/sim/history.py judges them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from typing import Any
 

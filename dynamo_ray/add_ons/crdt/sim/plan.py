@@ -1,7 +1,5 @@
 """The parameters of a simulated run that tests CRDTs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace

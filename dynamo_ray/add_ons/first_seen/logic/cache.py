@@ -1,7 +1,5 @@
 """A coordinator's cache of the sets of seen keys. An evicted set is reloaded from the cluster."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 from dynamo_ray.add_ons.first_seen.logic.checksummed_log import ChecksummedLog

@@ -10,8 +10,6 @@ A retry has the same task, but a different attempt or process. A call made outsi
 fake task id.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 
 TASK, ATTEMPT, RUN = slice(0, 8), slice(8, 12), slice(8, 16)

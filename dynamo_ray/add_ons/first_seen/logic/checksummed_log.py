@@ -9,8 +9,6 @@ until a separately stored checksum covers the entries that the answer depends on
 may run meanwhile. See the rule checksummed-sets in docs/internals/invariants.md.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple

@@ -9,8 +9,6 @@
 Both hashes are seeded with the log's key prefix, so a record is valid for only one log.
 """
 
-from __future__ import annotations
-
 import struct
 from hashlib import blake2b
 from typing import NamedTuple

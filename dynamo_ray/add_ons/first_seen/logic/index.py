@@ -6,8 +6,6 @@ is a byte string of records, searched with `rfind`. Each record is a 16-byte dig
 u32 index into a separate array of call ids.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from dynamo_ray.add_ons.first_seen.logic.messages import CALLER_BYTES, DIGEST_BYTES

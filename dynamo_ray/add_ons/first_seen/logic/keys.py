@@ -8,8 +8,6 @@ A set is an append-only log of hashes. Its keys begin with PREFIX, and sort in t
     log:<name hash>:<log id>:999999999999    a deletion marker, kept until the log is removed
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 
 PREFIX = b"dynamo-ray:first-seen:"

@@ -8,8 +8,6 @@ A key is reported as new only once its segment is stored. So the index is only a
 coordinators can serve one set. See the rule first-caller in docs/internals/invariants.md.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The messages between client and coordinator for `exact.first_seen`, which deduplicates keys."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from dynamo_ray.core.messages.encoding import BadMessageError, register

@@ -6,8 +6,6 @@ key      the log's prefix · the segment's number, in 12 decimal digits, counted
 value    u8 format = 1, then for each entry: caller id (24 bytes) · u32 count · the hashes
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The recorded calls of `first_seen`, and the checkers that judge their answers."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field

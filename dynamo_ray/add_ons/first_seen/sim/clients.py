@@ -4,8 +4,6 @@ The clients retry failed calls. They also repeat some successful calls, as a rer
 They use two deduplication sets: they repeatedly delete one, and in some runs corrupt the other.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import replace

@@ -4,8 +4,6 @@ A running cluster keeps the port number in Ray's key-value store (redis/port_set
 stopped one in CLUSTER.json. A change writes both.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import time

@@ -1,7 +1,5 @@
 """Summarises what the coordinators report about the Redis port."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

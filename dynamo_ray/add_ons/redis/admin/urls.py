@@ -1,7 +1,5 @@
 """`redis_url`, which tells a Redis client where and how to connect. Needs no Ray."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from dynamo_ray.cluster.connecting import connect_args

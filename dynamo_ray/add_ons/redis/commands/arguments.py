@@ -1,7 +1,5 @@
 """Parses the arguments that many commands share. The errors are those of Redis."""
 
-from __future__ import annotations
-
 import re
 
 from dynamo_ray.add_ons.redis.logic.cell import CommandError

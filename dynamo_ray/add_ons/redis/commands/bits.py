@@ -1,7 +1,5 @@
 """The commands that treat a value as an array of bits. Bit 0 is the first byte's highest."""
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

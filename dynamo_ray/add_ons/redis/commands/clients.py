@@ -1,7 +1,5 @@
 """The commands with which a client sets up and describes its connection."""
 
-from __future__ import annotations
-
 import re
 
 from dynamo_ray.add_ons.redis.commands.arguments import (

@@ -5,8 +5,6 @@ That is allowed, because SCAN may return a key more than once. Each restart incr
 so that the scan finishes even if every call goes to a different coordinator.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import NamedTuple
 

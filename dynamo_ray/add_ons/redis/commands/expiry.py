@@ -1,7 +1,5 @@
 """The commands that read and change the expiry of a key."""
 
-from __future__ import annotations
-
 from dynamo_ray.add_ons.redis.commands.arguments import MAX_INTEGER, MIN_INTEGER, integer, name_of
 from dynamo_ray.add_ons.redis.logic.cell import Cell, CommandError, Write
 from dynamo_ray.add_ons.redis.logic.jobs import Words

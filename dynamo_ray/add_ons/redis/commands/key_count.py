@@ -1,7 +1,5 @@
 """The cached key count for INFO. Counting lists all keys, so it is rate-limited."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """The Redis commands that need several requests to the cluster: those that list keys, and COPY."""
 
-from __future__ import annotations
-
 from dynamo_ray.add_ons.redis.commands.arguments import SYNTAX, database_number, integer
 from dynamo_ray.add_ons.redis.commands.patterns import Pattern
 from dynamo_ray.add_ons.redis.commands.plans import partly_applied

@@ -1,7 +1,5 @@
 """The LCS command: the longest common subsequence of two values."""
 
-from __future__ import annotations
-
 from dynamo_ray.add_ons.redis.commands.arguments import SYNTAX, integer
 from dynamo_ray.add_ons.redis.commands.plans import Plan, for_keys
 from dynamo_ray.add_ons.redis.commands.strings import get

@@ -1,7 +1,5 @@
 """The Redis commands INCR, INCRBY, INCRBYFLOAT, DECR and DECRBY."""
 
-from __future__ import annotations
-
 import re
 from decimal import Context, Decimal
 

@@ -1,7 +1,5 @@
 """The glob patterns of KEYS and SCAN: `*`, `?`, `[a-c]`, `[^a]`, and `\\` to escape."""
 
-from __future__ import annotations
-
 import re
 from itertools import takewhile
 

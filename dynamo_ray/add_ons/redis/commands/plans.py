@@ -1,7 +1,5 @@
 """Plans: how a Redis command splits into single-key steps, whose replies are then combined."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from operator import itemgetter
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The commands of Redis that are not supported, each with the reason and an alternative."""
 
-from __future__ import annotations
-
 from dynamo_ray.add_ons.redis.logic.cell import CommandError, Refusal
 from dynamo_ray.add_ons.redis.logic.databases import DATABASES
 from dynamo_ray.add_ons.redis.logic.jobs import Words

@@ -1,7 +1,5 @@
 """A coordinator's cache of Lua scripts, which checks their size and syntax when loading them."""
 
-from __future__ import annotations
-
 import re
 from collections import OrderedDict
 from hashlib import sha1

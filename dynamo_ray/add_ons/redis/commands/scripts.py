@@ -1,7 +1,5 @@
 """EVAL and SCRIPT. A Lua script may use only one key, and changes that key atomically."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """The commands that read, write and delete string values."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from dynamo_ray.add_ons.redis.commands.arguments import SYNTAX, integer, name_of, wrong_arity

@@ -1,7 +1,5 @@
 """The table of supported commands."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from enum import Enum
 from functools import cache, partial

@@ -4,8 +4,6 @@ A transaction is atomic per key, but not across keys. After WATCH, it may use on
 A single conditional write then both checks that the key is unchanged and applies the transaction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

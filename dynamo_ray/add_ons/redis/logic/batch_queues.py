@@ -1,7 +1,5 @@
 """Queues the reads and writes of Redis commands, and batches them into coordinator requests."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol

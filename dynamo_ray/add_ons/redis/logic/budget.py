@@ -4,8 +4,6 @@ All code that builds replies must count their size toward these limits. A comman
 cannot be interrupted, so that work must take time linear in the size of its input.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

@@ -5,8 +5,6 @@ looking at the old value, as a plain SET does, the key need not be read. Otherwi
 NeedsRead, and the command runs again on a cell that holds the result of a read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

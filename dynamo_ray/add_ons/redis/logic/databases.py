@@ -3,8 +3,6 @@
 A key of database 0 is the exact key of the same name. Each other database has a prefix.
 """
 
-from __future__ import annotations
-
 from dynamo_ray.add_ons.keys import DATABASES_PREFIX
 
 DATABASES = 16  # as in Redis by default

@@ -1,7 +1,5 @@
 """Translates the failures of operations on linearizable keys into Redis errors."""
 
-from __future__ import annotations
-
 from dynamo_ray.core.client.exact import OUTCOME_UNKNOWN, may_retry
 from dynamo_ray.core.messages.messages import Code, Failure
 

@@ -1,7 +1,5 @@
 """Runs Redis commands on one key. A Step is one command, and a Job an atomic group of them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple

@@ -3,8 +3,6 @@
 Redis clients may read them by name, but can neither list nor change them.
 """
 
-from __future__ import annotations
-
 from dynamo_ray.add_ons.keys import (
     AMBIGUOUS,
     COLUMNS_PREFIX,

@@ -14,8 +14,6 @@ To save CPU time, a single SET or increment of an idle key is sent without creat
 PlainWrite). If it times out or fails, it is converted to a job and handled like any other.
 """
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 from zlib import crc32

@@ -5,8 +5,6 @@ worker to serve that socket, and reports the worker's pid and later its exit cod
 kills a worker whose script exceeds the CPU time limit.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import resource

@@ -1,7 +1,5 @@
 """Compiles and runs scripts in Lua 5.1, the version that Redis has, and counts their memory."""
 
-from __future__ import annotations
-
 import os
 import traceback
 from collections.abc import Callable

@@ -7,8 +7,6 @@ A request is (CPU time left, source, Inputs), where Inputs is None for a syntax 
 response, see Exit.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from enum import IntEnum, auto

@@ -5,8 +5,6 @@ C stack. A separate process (workers.py) can be killed when it exceeds a limit. 
 commands also run in that process, because a round trip would cost as much as ten commands.
 """
 
-from __future__ import annotations
-
 import logging
 import signal
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Runs the Redis commands that a script calls, on a copy of its key in the script's process."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from dynamo_ray.add_ons.redis.commands import refusals

@@ -3,8 +3,6 @@
 A script's return value is converted to the reply format described in messages.py.
 """
 
-from __future__ import annotations
-
 import json
 from decimal import Decimal
 from typing import Any

@@ -6,8 +6,6 @@ The fork server (fork_server.py) imports the code once, so replacing a killed wo
 milliseconds. It also keeps workers on the coordinator's release if the package is upgraded on disk.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import signal

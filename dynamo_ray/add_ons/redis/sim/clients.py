@@ -1,7 +1,5 @@
 """Simulated Redis clients, which use the same linearizable keys as the simulated Python clients."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from itertools import count

@@ -5,8 +5,6 @@ For example, a GETSET that returned `a` becomes a compare-and-set from `a`, and 
 0 becomes a read of an absent key. Any error except UNKNOWN is recorded as having had no effect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from random import Random

@@ -1,7 +1,5 @@
 """Tests that removing any safeguard of shared values makes a checker of the simulator fail."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that shared sets, dicts and flags keep their rules in simulations with random faults."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that `first_seen` grants each key once in simulations with random faults."""
 
-from __future__ import annotations
-
 import pytest
 
 from dynamo_ray.add_ons.first_seen.logic import log

@@ -1,7 +1,5 @@
 """Tests that removing any safeguard of Redis commands makes a checker of the simulator fail."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from types import SimpleNamespace
 
