@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from typing import Any
 
-from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member, partition_of
 from dynamo_ray.core.membership.slots import placed
@@ -18,11 +17,11 @@ from dynamo_ray.sim.black_box.limits import Span
 from dynamo_ray.sim.checkers.history import Write
 from dynamo_ray.sim.checkers.instruments import install
 from dynamo_ray.sim.checkers.state_machines import check_state_machines
-from dynamo_ray.sim.checkers.witness import CHECKED_AT_SENDER, DURABLE_KINDS, Witness, witness_of
+from dynamo_ray.sim.checkers.witness import DURABLE_KINDS, Witness, witness_of
 from dynamo_ray.sim.faults.operator import Operator
 from dynamo_ray.sim.faults.periods import FaultPeriods
+from dynamo_ray.sim.faults.rolling_restart import RollingRestart
 from dynamo_ray.sim.faults.schedule import SURVIVOR
-from dynamo_ray.sim.faults.upgrading import RollingUpgrade
 from dynamo_ray.sim.hosts import Hosts, NodeHost
 from dynamo_ray.sim.network import NAMES, WatchedNetwork, WatchedStream, WireFrame
 from dynamo_ray.sim.plan import Plan
@@ -47,7 +46,7 @@ class SimCluster(Hosts):
         """The time in µs at which each client sent its latest prefix query."""
         self.embedded_channels: list[EmbeddedChannel] = []
         self.resends = Counter[str]()
-        self.upgrade = RollingUpgrade(self)
+        self.rolling_restart = RollingRestart(self)
         self.operator = Operator(self)
         self.periods = FaultPeriods(self, self.operator, lambda: self.embedded)
         for host in self.directory.values():
@@ -126,8 +125,6 @@ class SimCluster(Hosts):
                 if host.up and host.is_damaged:
                     host.stop()  # restart the node, because damage is detected only at startup
             host.start_again()
-        if not self.upgrade.is_latest:
-            self.upgrade.begin()
 
     def node(self, name: str) -> NodeHost:
         return next(host for host in self.directory.values() if host.name == name)
@@ -163,7 +160,7 @@ class SimCluster(Hosts):
             return False
         if not all(node.replica.dots.begun for node in remaining):  # read-only after a full disk
             return False
-        return self.operator.is_done and self.upgrade.is_done
+        return self.operator.is_done and self.rolling_restart.is_done
 
     def has_votes(self) -> bool:
         """True if nodes have recovered all lost Paxos state, except where an operator must act."""
@@ -197,9 +194,6 @@ class SimCluster(Hosts):
             if isinstance(request, Merge) and request.durable and frame.kind == Merged.KIND:
                 if isinstance(sender := self.members.get(stream.other.host), NodeHost):
                     witness_of(sender).delivered_to |= dict.fromkeys(request.keys, stream.host)
-        if frame.kind in CHECKED_AT_SENDER and isinstance(self.members.get(stream.host), NodeHost):
-            if isinstance(receiver := self.members.get(stream.other.host), NodeHost):
-                witness_of(self.node(stream.host)).check_sent(receiver, frame.kind, frame.message)
         if frame.kind == PutDone.KIND and self.plan.episodes and frame.message.unfinished:
             self.fire_event(*SURVIVOR)
         if frame.kind == ClientRange.KIND:
@@ -211,11 +205,8 @@ class SimCluster(Hosts):
 
     def on_received(self, stream: WatchedStream, frame: WireFrame) -> None:
         host = self.members.get(stream.host)
-        if isinstance(host, NodeHost):
-            if frame.kind in DURABLE_KINDS:
-                stream.requests[frame.call] = frame.message
-            if host.level < LATEST:
-                witness_of(host).check_request(stream.other.host, frame.kind, frame.fields)
+        if isinstance(host, NodeHost) and frame.kind in DURABLE_KINDS:
+            stream.requests[frame.call] = frame.message
         self.fire_event(stream.host, NAMES.get(frame.kind, ""))
 
     def on_reset(self, stream: Stream) -> None:

@@ -5,7 +5,6 @@ from collections.abc import Callable
 from typing import Any, NoReturn, Protocol
 
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
-from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.membership.membership import View, merge_views
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import Placement
@@ -20,7 +19,7 @@ from dynamo_ray.sim.black_box.limits import Limits, Loss, Span
 from dynamo_ray.sim.checkers.history import History, RunConfig
 from dynamo_ray.sim.checkers.mints import Mints
 from dynamo_ray.sim.network import REDIS_PORT, WatchedNetwork
-from dynamo_ray.sim.plan import CURRENT, Plan
+from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.virtual.computers import Computer
 from dynamo_ray.sim.virtual.times import MILLISECOND, SECOND
 from dynamo_ray.sim.virtual.world import BOOTED_S, EPOCH_S, KilledError, Process, World
@@ -37,8 +36,6 @@ class Host:
     def __init__(self, cluster: Hosts, name: str) -> None:
         self.cluster, self.name = cluster, name
         self.world = cluster.world
-        self.level: int = CURRENT
-        """The feature level of the release that the current process runs."""
         self.clock_s, self.skew_s = cluster.draw_clocks()
         self.clock_error_s = 0.0
         self.process: Process | None = None
@@ -68,7 +65,6 @@ class Host:
 
     def start(self) -> None:
         self.runs += 1
-        self.level = self.cluster.installed
         process = self.world.process(f"{self.name}#{self.runs}", self.name)
         self.process = self.cluster.network.join(process)
         process.monotonic_offset_s = self.clock_s
@@ -196,14 +192,14 @@ class CoordinatorHost(Host):
         view = merge_views(cluster.first_view, cluster.view())
         port = next((one.port for one in view.coordinators() if one.name == self.name), 0)
         founders, place = cluster.config.members, ("", "")
-        if cluster.plan.spread and self.level >= Level.DIGESTS:  # earlier ones name no machine
+        if cluster.plan.spread:
             place = founders[cluster.coordinators.index(self) % len(founders)].place
         return await open_coordinator(
             cluster.config, [cluster.secret], self.name, self.name, view, port, *place
         )
 
     def on_start(self) -> None:
-        if self.cluster.plan.redis_clients and self.level >= Level.REDIS and self.server:
+        if self.cluster.plan.redis_clients and self.server:
             self.server.add_ons.redis.serve(REDIS_PORT)
 
     async def close(self, server: CoordinatorServer) -> None:
@@ -256,7 +252,7 @@ class NodeHost(Host):
         self.shortage = ""
         """The resource that this node is short of because of a `crowded` fault, or "" if none."""
         self.is_zombie = False
-        self.was_damaged = self.joined_early = False
+        self.was_damaged = False
         self.is_damaged = self.lost_power = self.has_bad_sync = False
         """Flags for the disk faults that have occurred since the node last started."""
         self.was_full = False
@@ -280,8 +276,6 @@ class NodeHost(Host):
 
     def join(self, view: View) -> None:
         self.seed_view = view
-        others = [node for node in self.cluster.nodes if node.is_member]
-        self.joined_early = any(node.level < Level.EXACT for node in others)
         self.start()
 
     def on_start(self) -> None:
@@ -444,7 +438,7 @@ class NodeHost(Host):
     def has_lost_votes(self) -> bool:
         """True if this node may have lost Paxos state, such as by disk damage or replacement."""
         had_slots = self.weight > 0 or (self.has_started and bool(self.replica.owned))
-        return self.was_damaged or self.is_zombie or self.joined_early or (self.ended and had_slots)
+        return self.was_damaged or self.is_zombie or (self.ended and had_slots)
 
     @property
     def is_busy(self) -> bool:
@@ -484,7 +478,6 @@ class Hosts:
             plan.w,
             plan.timeout_ms * MILLISECOND,
             has_stand_ins=plan.nodes > plan.n or plan.changes,
-            overwrites=plan.release >= Level.SURVIVORS,
             tolerance_us=(2 * plan.skew_ms + 2) * MILLISECOND,
             machines=plan.machines,
             can_lose_machine=plan.can_lose_machine,
@@ -496,8 +489,6 @@ class Hosts:
         self.first_view = View()
         self.powered_off: set[str] = set()
         """The members that cannot restart, because their machines are off."""
-        self.installed: int = plan.release
-        """The feature level of the release with which members start."""
         rng = world.stream("ids")
         self._clocks, self._points = world.stream("clocks"), world.stream("points")
         self.secret = rng.randbytes(32)
@@ -552,13 +543,6 @@ class Hosts:
         process = self.world.current
         assert process is not None, "this method must be called from a simulated process"
         return self.members[process.host]
-
-    def current_level(self) -> int:
-        """Return the release that the current process runs, as in `Plan.release`."""
-        name = "" if self.world.current is None else self.world.current.host
-        if name in self.members:
-            return self.members[name].level
-        return self.plan.release if name in self.plan.old_clients else CURRENT
 
     def lost_votes(self) -> set[int]:
         return {partition for partition, n in self._recovering().items() if n > self.plan.n // 2}

@@ -23,36 +23,24 @@ Plans also combine faults on purpose:
 Half of the seeds that can damage files read them in parts of 1 KiB, and most of those recover in
 several passes. There, the fault `unreadable` hits one place in a file.
 
-Half of the upgrades begin at the last release, and a quarter at the one before. In `mixed`, clients
-work throughout those, and some stay on the earlier release. Some upgrades restart even a small
-cluster in groups. A release is named by its feature level, or by the next number if it has added
-none.
+Some plans have a rolling restart of all members. In `mixed`, clients work throughout it, and even a
+small cluster may restart in groups.
 
 In a quarter of the plans, members run every tick, even when they are idle (checkers/ticks.py).
 """
 
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from random import Random
 
 from dynamo_ray.core.client.locality import BUSY_RATE
 from dynamo_ray.core.exact.content import ID_RETENTION_MS
 from dynamo_ray.core.exact.gc import BUSY_OPERATIONS
-from dynamo_ray.core.membership.levels import LATEST, Level
 from dynamo_ray.core.settings import Limits, Settings, Times
 from dynamo_ray.core.versions.digests import DIGEST_ABOVE
 from dynamo_ray.sim.virtual.network import DEFAULT_LINKS, LinkQuality
 from dynamo_ray.sim.virtual.times import MILLISECOND
 from dynamo_ray.sim.virtual.world import World
 
-RELEASE_0_10 = Level.DRAINED + 1
-CURRENT = max(LATEST, RELEASE_0_10) + 1
-"""This release's number. A release that adds no feature level still takes the next number."""
-LAST_RELEASE, RELEASE_BEFORE_LAST = RELEASE_0_10, Level.DRAINED
-OLDER_RELEASES = (
-    *(Level.FIRST, Level.DELTAS, Level.EXACT),
-    *(Level.BULK_ROUNDS, Level.BLOCKS, Level.DIGESTS),
-)
 # "crowded", "stall" and "sides" are not listed, because `draw_plan` enables them separately.
 FAULTS = (
     *("crash", "coordinator", "stop", "pause", "busy"),
@@ -67,8 +55,8 @@ EXACT_SHARE = 0.4
 REDIS_SHARE = 0.5  # of the seeds with exact keys
 PREFIX_SHARE = 0.35
 EMBEDDED_SHARE = 0.25
-MIXED_SHARE = 0.15
-GROUP_SHARE = 0.6  # of the upgrades without episodes
+ROLLING_SHARE = 0.15
+GROUP_SHARE = 0.6  # of the rolling restarts without episodes
 SPREAD_SHARE = 0.25
 OLD_DISK_SHARE = 0.2
 SESSION_SHARE = 0.5
@@ -83,7 +71,7 @@ STALL_SHARE = SIDES_SHARE = 0.2
 EPISODE_SHARE = 0.7  # of the seeds with the shipped settings
 EPISODES = "machine", "machine", "stall", "sides", "missed writes"
 SNAPSHOT_S = 0.7
-RESTART_US = 600 * MILLISECOND  # about what an upgrade takes for each member
+RESTART_US = 600 * MILLISECOND  # about what a rolling restart takes for each member
 STYLES = ("mixed", "set", "cart", "blind", "concurrent")
 
 
@@ -143,10 +131,8 @@ class Plan:
     tombstone_ms: int = ID_RETENTION_MS
     """The retention of a linearizable key's tombstone. The default outlasts most runs."""
     prefix_clients: int = 0
-    release: int = CURRENT
-    """The release with which the members begin. An earlier one is named by its feature level."""
-    old_clients: tuple[str, ...] = ()
-    """The clients that stay on `release`, which must be one of the last two."""
+    rolling_restart: bool = False
+    """If True, all members restart in turn during the run (faults/rolling_restart.py)."""
     redis_clients: int = 0
     """The number of simulated Redis clients. They use the run's linearizable keys."""
     shared_clients: int = 0
@@ -193,7 +179,7 @@ class Plan:
     readers: int = 0
     """The number of callers in one client that read the same keys at once."""
     group_restarts: bool = False
-    """If True, an upgrade restarts up to half of the members together, however few they are."""
+    """If True, up to half of the members restart together, however few they are."""
     undelivered_hints: bool = False
     """If True, stand-ins keep old values while backups and removals run (faults/hints.py)."""
     keys_per_pass: int | None = None
@@ -220,21 +206,11 @@ class Plan:
         has_time = (
             self.timeout_ms >= 1000 * Times().timeout_s and self.suspect_s <= Times().suspect_s
         )
-        return has_members and has_time and self.release >= Level.DRAINED
+        return has_members and has_time
 
     @property
     def changes(self) -> bool:
         return self.follows or self.newcomers > 0 or bool(self.faults.intersection(CHANGES))
-
-    @property
-    def is_mixed(self) -> bool:
-        """True if the members start on an earlier release and are upgraded during the run."""
-        return self.release < CURRENT
-
-    @property
-    def is_recent(self) -> bool:
-        """True if the members start on this release or one of the last two."""
-        return self.release >= RELEASE_BEFORE_LAST
 
     @property
     def work_us(self) -> int:
@@ -300,33 +276,22 @@ def draw_plan(world: World) -> Plan:
 def draw_mixed_plan(world: World) -> Plan:
     """Return the plan of the workload `mixed`. The other workloads adapt that of `draw_plan`."""
     plan = draw_plan(world)
-    is_suited = plan.n > 2 and plan.is_recent and not (plan.episodes or plan.reaps)
+    is_suited = plan.n > 2 and not (plan.episodes or plan.reaps)
     if is_suited and world.stream("stale rings").random() < STALE_RING_SHARE:
         plan = _with_stale_rings(plan)
-    elif not has_shipped_settings(world.seed) and not plan.is_mixed:
+    elif not has_shipped_settings(world.seed) and not plan.rolling_restart:
         if (hints := world.stream("hints")).random() < HINT_SHARE:
             plan = _with_undelivered_hints(plan, hints)
-    if plan.is_mixed and not plan.episodes and world.stream("groups").random() < GROUP_SHARE:
-        plan = _with_group_restarts(plan)
+    if plan.rolling_restart and not plan.episodes:
+        if world.stream("groups").random() < GROUP_SHARE:
+            plan = _with_group_restarts(plan)
     readers, routes_by_key = world.stream("readers"), plan.spread and plan.busy_rate < BUSY_RATE
     if (readers.random() < READER_SHARE or routes_by_key) and not plan.episodes:
         plan = replace(plan, readers=readers.randint(4, 8))
-    if plan.is_mixed and plan.is_recent:
-        plan = _with_busy_upgrade(plan, world.stream("old clients"))
+    if plan.rolling_restart:  # the clients must outlast it
+        think_us = RESTART_US * (plan.nodes + plan.coordinators) // plan.operations
+        plan = replace(plan, think_us=max(plan.think_us, think_us))
     return plan
-
-
-def draw_release(rng: Random, older: Sequence[int] = OLDER_RELEASES) -> int:
-    """Return the release from which a run upgrades: mostly one of the last two, as users do."""
-    (releases,) = rng.choices(([RELEASE_BEFORE_LAST], older, [LAST_RELEASE]), (1, 1, 2))
-    return rng.choice(releases)
-
-
-def _with_busy_upgrade(plan: Plan, rng: Random) -> Plan:
-    """Return a plan whose clients outlast the upgrade. Users upgrade their programs last."""
-    think_us = RESTART_US * (plan.nodes + plan.coordinators) // plan.operations
-    old_clients = rng.choice(((), ("client1", "app1", "sessions"), ("client2", "app2")))
-    return replace(plan, think_us=max(plan.think_us, think_us), old_clients=old_clients)
 
 
 def _with_group_restarts(plan: Plan) -> Plan:
@@ -438,7 +403,6 @@ def _with_episodes(plan: Plan, rng: Random) -> Plan:
         skew_ms=min(plan.skew_ms, 50),
         append_us=50,
         sync_us=500,
-        release=plan.release if plan.is_recent else CURRENT,
         faults=frozenset(),
         newcomers=0,
         old_disks=0,
@@ -470,9 +434,7 @@ def _with_any_settings(world: World) -> Plan:
     embedded = world.stream("embedded")
     if embedded.random() < EMBEDDED_SHARE:
         plan = replace(plan, embedded=embedded.randint(1, plan.clients))
-    release = world.stream("release")
-    if release.random() < MIXED_SHARE:
-        plan = replace(plan, release=draw_release(release))
+    plan = replace(plan, rolling_restart=world.stream("rolling restart").random() < ROLLING_SHARE)
     spread = world.stream("spread")
     if spread.random() < SPREAD_SHARE:
         busy_rate = spread.choice((0, 0, 2, BUSY_RATE))
@@ -503,7 +465,7 @@ def _with_rare_faults(plan: Plan, rng: Random) -> Plan:
         plan = replace(plan, late_links=rng.randint(2, 8))
     if rng.random() < CUT_OFF_SHARE and plan.reaps and plan.n > 1:
         plan = replace(plan, cut_off_oust=True, newcomers=max(1, plan.newcomers))
-    if rng.random() < CLOCK_SHARE and plan.nodes > 2 and plan.is_recent:
+    if rng.random() < CLOCK_SHARE and plan.nodes > 2:
         # Lifetimes are promised only while most clocks are within half a second of each other.
         plan = replace(plan, wrong_clocks=rng.randint(1, 2), skew_ms=min(plan.skew_ms, 200))
         plan = replace(plan, ttl_share=max(plan.ttl_share, 0.3), exact_ttl_share=0.3)

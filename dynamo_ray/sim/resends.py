@@ -23,7 +23,7 @@ from dynamo_ray.core.messages.messages import Code
 from dynamo_ray.sim.virtual.patching import Patches
 
 COORDINATOR_WAYS = (
-    *("mint hedge", "next minter", "dropped mint", "refused keys", "overdue node", "older node"),
+    *("mint hedge", "next minter", "dropped mint", "refused keys", "overdue node"),
     *("stand-in", "needed copy", "reassigned stand-in", "deferred copy", "skipped owner"),
     *("marked version", "reported state", "late copies"),
     *("reroute", "split", "restart", "removed owner"),
@@ -53,8 +53,7 @@ def count_resends(patches: Patches, counts: Counter[str]) -> None:
 
 
 def _after_refusal(send: Send[Any], machine: Put | Get, node: bytes, code: int, *_: Any) -> str:
-    ways: dict[int, str] = {Code.EXPIRED: "dropped mint", Code.BAD_REQUEST: "older node"}
-    return ways.get(code, UNLISTED)
+    return "dropped mint" if code == Code.EXPIRED else UNLISTED
 
 
 def _after_tick(send: Send[Any], put: Put) -> str:

@@ -34,11 +34,11 @@ from dynamo_ray.sim.faults.schedule import (
     draw_old_disks,
     draw_outages,
     draw_redis_faults,
+    draw_rolling_restart,
     draw_schedule,
     draw_slow_mints,
     draw_slow_return,
     draw_stale_rings,
-    draw_upgrade,
     draw_wrong_clocks,
 )
 from dynamo_ray.sim.ladder import draw_ladder
@@ -56,7 +56,7 @@ from dynamo_ray.sim.workloads.prefixes import PrefixWorkload
 
 FAULTS_S_MAX = 120.0
 SETTLE_S_MAX = 30.0
-UPGRADE_S_MAX = 120.0
+ROLLING_S_MAX = 120.0
 MIXED = "mixed"  # the workload with ordinary keys, exact keys, prefix queries and Redis clients
 
 
@@ -126,7 +126,7 @@ class Run(ExitStack):
             schedule += draw_exact_points(plan, self.world.stream("exact tape"))
             schedule += draw_clocks_and_backups(plan, self.world.stream("garbage tape"))
             schedule += draw_outages(plan, self.world.stream("outage tape"))
-            schedule += draw_upgrade(plan, self.world.stream("upgrade tape"))
+            schedule += draw_rolling_restart(plan, self.world.stream("restart tape"))
             schedule += draw_redis_faults(plan, self.world.stream("redis tape"))
             schedule += draw_slow_mints(plan, self.world.stream("shared tape"))
             schedule += draw_cut_off_oust(plan, self.world.stream("oust tape"), schedule)
@@ -327,7 +327,7 @@ class Run(ExitStack):
         self.history.violation(rule, self.cluster.now_us, text)
 
     def _until_quiet(self) -> bool:
-        limit_s = UPGRADE_S_MAX if self.plan.is_mixed else SETTLE_S_MAX
+        limit_s = ROLLING_S_MAX if self.plan.rolling_restart else SETTLE_S_MAX
         return self.cluster.run(limit_s, self.cluster.is_quiet)
 
     def _is_converged(self) -> bool:

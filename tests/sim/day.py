@@ -8,12 +8,11 @@ from math import ceil
 from tempfile import TemporaryDirectory
 
 from dynamo_ray.admin import backup
-from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.membership.machines import partitions_for
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.versions.version import decode, values
 from dynamo_ray.sim.black_box.calls import OK, Get, by_key
-from dynamo_ray.sim.faults import upgrading
+from dynamo_ray.sim.faults import rolling_restart
 from dynamo_ray.sim.faults.nemesis import inject
 from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.plan import Plan
@@ -28,7 +27,7 @@ KEYS_PER_MACHINE, SKEW = 20, 0.99
 HOT_S, HOT_SHARE = 4, 0.7
 WAVE_S, RUSH_EVERY = 1.0, 8  # a client routes by key for ten seconds after a rush
 LIMIT_S = 120.0
-EVENTS = "upgrade", "grow", "back_up", "lose_zone", "remove_tombstones"
+EVENTS = "restart", "grow", "back_up", "lose_zone", "remove_tombstones"
 
 
 def day_plan(machines: int) -> Plan:
@@ -39,7 +38,6 @@ def day_plan(machines: int) -> Plan:
         zones=3,
         spread=True,
         partitions=partitions_for(machines, 1),
-        release=Level.DIGESTS,
         keys=0,
         clients=0,
         link_quality=LinkQuality(delay_us=20, tail_us=400),
@@ -90,18 +88,18 @@ class Day(LongRun):
 
     # ---- the events
 
-    def upgrade(self) -> None:
+    def restart(self) -> None:
         patches = self.enter_context(Patches())
-        patches.set(upgrading, POLL_S=0.9)  # each poll asks all members
+        patches.set(rolling_restart, POLL_S=0.9)  # each poll asks all members
 
-        @patches.wrap(upgrading, "restart_group")
+        @patches.wrap(rolling_restart, "restart_group")
         def counted(original, waiting, *rest):
             group = original(waiting, *rest)
             self.counts |= {f"{waiting[0].role}s restarting together": len(group)}
             return group
 
-        self.cluster.upgrade.begin()
-        self._until(lambda: self.cluster.upgrade.is_done, "end")
+        self.cluster.rolling_restart.begin()
+        self._until(lambda: self.cluster.rolling_restart.is_done, "end")
 
     def grow(self) -> None:
         cluster, new = self.cluster, [*self.cluster.newcomers]

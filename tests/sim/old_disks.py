@@ -10,7 +10,6 @@ from typing import Any
 from unittest import mock
 
 from dynamo_ray.core.anti_entropy.schedule import RepairSchedule
-from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.node.disk_check import ALONE_MS
 from dynamo_ray.errors import DynamoError
@@ -18,7 +17,7 @@ from dynamo_ray.server.node.durable_log import DurableLog
 from dynamo_ray.server.node.storage import opening_of
 from dynamo_ray.sim.faults.old_disk import VolumeSnapshot
 from dynamo_ray.sim.hosts import NodeHost
-from dynamo_ray.sim.plan import CURRENT, Plan
+from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run
 from dynamo_ray.sim.workloads.clients import Worker
 from dynamo_ray.storage.frames import scan
@@ -53,7 +52,7 @@ class Story:
 
     def broken_rules(self) -> list[str]:
         # The other checkers need the history of a workload.
-        rules = "false alarm", "level", "error", "start"
+        rules = "false alarm", "error", "start"
         return [one.text for one in self.cluster.history.violations if one.rule in rules]
 
     def holders(self, key: bytes = KEY) -> list[NodeHost]:
@@ -77,6 +76,11 @@ class Story:
             with suppress(DynamoError):
                 self.call(lambda client: client.get(KEY))
             self.wait(0.1)
+
+
+def remove_file(node: NodeHost, name: str) -> None:
+    disk = node.computer.disk
+    del disk.now[name], disk.durable[name]
 
 
 def advice_of(node: NodeHost) -> str:
@@ -443,11 +447,21 @@ def crashes_while_damaged_logs_are_set_aside_lose_nothing() -> None:
     damaged_logs_keep_the_writes_that_the_third_owner_missed(crashes=True)
 
 
-def snapshot_from_before_the_upgrade_is_recognised_after_a_change_of_disks() -> None:
-    with story(release=Level.BULK_ROUNDS) as s:
+def _start_without_bookmarks(s: Story) -> VolumeSnapshot:
+    """Start all nodes on directories from before the file BOOKMARKS. Return a copy of one."""
+    for node in s.nodes:
+        node.stop()
+        remove_file(node, "BOOKMARKS")
+    snapshot = VolumeSnapshot(s.nodes[1])
+    s.start()
+    s.put(b"other")
+    return snapshot
+
+
+def snapshot_without_bookmarks_is_recognised_after_a_change_of_disks() -> None:
+    with story() as s:
         s.put()
-        snapshot = VolumeSnapshot(s.nodes[1])
-        _install(s, CURRENT, s.nodes)
+        snapshot = _start_without_bookmarks(s)
         s.nodes[1].stop()
         s.nodes[1].damage("wipe", "")
         s.start()
@@ -485,21 +499,10 @@ def empty_or_full_disk_and_a_wrong_clock_are_no_alarm() -> None:
             node.stop()
 
 
-def _install(s: Story, level: int, nodes: list[NodeHost]) -> None:
-    s.cluster.installed = level
-    for node in nodes:
-        node.stop()
-        s.start(1)
-    assert not s.broken_rules()
-    s.put(b"other")
-
-
-def rollback_is_no_alarm_but_a_snapshot_from_before_the_upgrade_is() -> None:
-    with story(release=Level.BULK_ROUNDS) as s:
+def snapshot_without_bookmarks_is_recognised() -> None:
+    with story() as s:
         s.put()
-        snapshot = VolumeSnapshot(s.nodes[1])
-        for level in CURRENT, Level.BULK_ROUNDS, CURRENT:
-            _install(s, level, s.nodes)
+        snapshot = _start_without_bookmarks(s)
         s.delete_for_good()
         snapshot.restore()
         s.start()
@@ -551,11 +554,11 @@ STORIES: tuple[Callable[[], None], ...] = (
     damaged_log_that_must_stay_is_reported,
     data_stays_if_all_logs_are_damaged,
     damaged_logs_keep_the_writes_that_the_third_owner_missed,
-    snapshot_from_before_the_upgrade_is_recognised_after_a_change_of_disks,
+    snapshot_without_bookmarks_is_recognised_after_a_change_of_disks,
     crashes_while_damaged_logs_are_set_aside_lose_nothing,
     power_loss_is_no_alarm,
     empty_or_full_disk_and_a_wrong_clock_are_no_alarm,
-    rollback_is_no_alarm_but_a_snapshot_from_before_the_upgrade_is,
+    snapshot_without_bookmarks_is_recognised,
     idle_cluster_saves_nothing,
     restart_does_not_wait_for_a_stopped_node,
 )

@@ -6,11 +6,9 @@ from dataclasses import replace
 import pytest
 
 from dynamo_ray.core.exact.cutoffs import Compactor
-from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.scan import ranging
 from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.run import Run, run_seed
-from dynamo_ray.storage import identity
 from tests.sim.caches import CACHE, RETENTION_S, play
 
 pytestmark = pytest.mark.extended
@@ -23,16 +21,11 @@ def entries(host) -> int:
     return sum(map(len, exact.registers.maps)) + exact.tracked_keys
 
 
-def level(host) -> int:
-    return identity.load(host.last.storage.store._disk).level
-
-
 def test_memory_of_deleted_keys_is_freed_even_while_a_node_is_down() -> None:
     with Run(1, CACHE, ()) as run:
         run.begin()
         *up, down = run.cluster.nodes
         play(run, lambda exact: exact.put_many({b"lasting:%d" % i: b"v" for i in range(20)}))
-        assert [level(host) for host in up] == [0, 0], "a downgrade is still possible"
         down.stop()
         sizes = []
 
@@ -45,7 +38,6 @@ def test_memory_of_deleted_keys_is_freed_even_while_a_node_is_down() -> None:
         play(run, fill_cache)
         # Each key has a register and an entry in the sweeper's index. 1,000 keys were written.
         assert max(sizes) < 2 * (20 + 25 * 4 * RETENTION_S)
-        assert [level(host) for host in up] == [Level.CUTOFFS] * 2
         down.start()
         run.world.run(8 * RETENTION_S)
         assert [entries(host) for host in run.cluster.nodes] == [20 + CACHE.partitions] * 3
@@ -85,24 +77,6 @@ def test_deleted_keys_stay_deleted_when_the_outdated_node_returns(monkeypatch) -
     assert keys_after_a_swap_of_the_node_that_is_down() == ([b"k0"], [b"k0"])
     monkeypatch.setattr(ranging.PrefixListing, "_drop_removed", lambda *_: None)
     assert len(keys_after_a_swap_of_the_node_that_is_down()[1]) == 12
-
-
-def test_tombstones_are_not_compacted_while_a_down_node_has_a_release_without_that_feature() -> (
-    None
-):
-    with Run(1, replace(CACHE, release=Level.MORE_EXACT), ()) as run:
-        run.begin()
-        first, second, third = run.cluster.nodes
-        run.world.run(1)
-        third.stop()
-        run.cluster.installed = Level.CUTOFFS
-        for host in (first, second):
-            host.stop()
-            host.start()
-        run.world.run(2)
-        play(run, lambda exact: exact.delete_many([b"k%d" % i for i in range(12)]))
-        run.world.run(5 * RETENTION_S)
-        assert entries(first) > 12 and level(first) < Level.CUTOFFS
 
 
 def test_histories_are_linearizable_while_nodes_take_turns_to_be_down(seeds, monkeypatch) -> None:

@@ -75,7 +75,7 @@ def test_day_notices_a_backup_without_a_partition(monkeypatch):
     monkeypatch.setattr(
         archive, "_counting", lambda at, *rest: (page for page in counting(at, *rest) if at)
     )
-    wrong = simulate(4, ["upgrade", "back_up"])[1].wrong
+    wrong = simulate(4, ["restart", "back_up"])[1].wrong
     assert any(text.startswith("values_kept: the backup's") for text in wrong)
 
 
@@ -83,4 +83,4 @@ def test_day_notices_a_backup_without_a_partition(monkeypatch):
 def test_day_notices_groups_that_share_a_partition(monkeypatch):
     monkeypatch.setattr(rolling, "group_limit", lambda _: 3)
     monkeypatch.setattr(rolling, "_unrelated_nodes", lambda names, _: names)
-    assert failed_calls(simulate(4, ["upgrade"])[0])
+    assert failed_calls(simulate(4, ["restart"])[0])

@@ -12,7 +12,6 @@ from dynamo_ray.core.exact.bulk import BulkProposer
 from dynamo_ray.core.exact.content import decode_content
 from dynamo_ray.core.exact_repair import missed
 from dynamo_ray.core.exact_repair.repairer import Repairer
-from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.node.status import repair_status
 from dynamo_ray.errors import DynamoError
@@ -219,17 +218,6 @@ def test_only_missed_keys_are_read_and_the_rate_limit_holds(monkeypatch):
         third.node.on_rate_limits(10**8, 10**8)
         heal(run, 1)
         assert held(third) == held(first) and read == set(KEYS[:20])
-
-
-def test_node_of_an_earlier_release_is_not_waited_for_and_heals_after_its_upgrade():
-    with started(release=Level.EARLY_REMOVAL) as (run, first, _, third):
-        run.cluster.installed = Level.BLOCKS
-        for host, value in (first, b"new"), (third, b"newer"):
-            with down(run, host):
-                put(run, value)
-            run.world.run(3)
-            assert not total(run, "unhealed")
-        assert values(third) == {b"newer"}
 
 
 def test_rebuild_of_a_lost_disk_obeys_the_rate_limit():

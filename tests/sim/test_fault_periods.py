@@ -3,7 +3,6 @@
 import pytest
 
 from dynamo_ray.core.membership.detector import FailureDetector
-from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.settings import Times
 from dynamo_ray.sim.black_box.calls import OK, SECOND, Put
 from dynamo_ray.sim.faults.schedule import Fault
@@ -63,9 +62,3 @@ def test_of_stopped_machines_only_a_frozen_one_excuses_a_late_mint(kind):
     fault, is_frozen = Fault(kind, "n1", SECOND // 2, SECOND), kind == "freeze"
     excuses = excuses_for_late_mints(Plan(), fault, 0.3, 0.7, 1.6, 3)
     assert excuses == [False, is_frozen, is_frozen, False]
-
-
-@pytest.mark.extended
-def test_earlier_release_excuses_a_late_mint_until_the_upgrade_is_done():
-    plan, upgrade = Plan(release=Level.BLOCKS), Fault("upgrade", "n1", SECOND)
-    assert excuses_for_late_mints(plan, upgrade, 0.5, 1.1, 15) == [True, True, False]

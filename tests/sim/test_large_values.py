@@ -5,8 +5,6 @@ from collections import Counter
 import pytest
 
 from dynamo_ray.core.anti_entropy.schedule import RepairSchedule
-from dynamo_ray.core.membership.levels import Level
-from dynamo_ray.sim.faults import releases
 from dynamo_ray.sim.virtual import network
 from tests.sim.old_disks import KEY, story
 
@@ -86,13 +84,6 @@ def test_get_sees_and_repairs_what_the_nearest_owner_has_missed(lane, monkeypatc
             assert get(s) == (value,)
             s.wait(0.5)
             assert s.nodes[0].replica.maps[0][KEY].endswith(value)
-
-
-def test_large_values_work_with_nodes_of_the_earlier_release(monkeypatch):
-    monkeypatch.delattr(releases, "UNKNOWN_FIELD")  # so that no node can refuse a new field
-    with story(release=Level.BLOCKS) as s:
-        s.call(lambda client: client.put(KEY, VALUE))
-        assert get(s) == (VALUE,)
 
 
 @lanes

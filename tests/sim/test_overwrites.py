@@ -11,21 +11,18 @@ from types import SimpleNamespace
 
 import pytest
 
-from dynamo_ray.client.transport import failover
 from dynamo_ray.core.anti_entropy.rebuild import Rebuild
 from dynamo_ray.core.anti_entropy.schedule import RepairSchedule
 from dynamo_ray.core.client import call as client_call
 from dynamo_ray.core.coordination.coordinator import Coordinator
 from dynamo_ray.core.coordination.hedging import Hedging
 from dynamo_ray.core.coordination.open_mints import OpenMints
-from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.messages.encoding import to_fields
 from dynamo_ray.core.messages.messages import ClientPut, Mint
 from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.errors import OperationTimeoutError
 from dynamo_ray.sim.faults.nemesis import inject
-from dynamo_ray.sim.faults.releases import RELEASE_0_10
 from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run
@@ -317,30 +314,6 @@ def test_cancelled_put_is_not_made_again():
         assert set(program.values(r=3)) == {b"old", b"cancelled"}
 
 
-def test_writes_succeed_among_nodes_of_the_previous_release():
-    with started(release=Level.BLOCKS) as (run, _):
-        program = Program(run, "program")
-        program.put("k", b"old")
-        program.put("k", b"new")
-        assert program.values(r=3) == (b"new",)
-
-
-@pytest.mark.parametrize("trace", [None, lambda trace: None], ids=["plain", "traced"])
-def test_client_of_the_previous_release_gets_only_the_fields_that_it_knows(trace, monkeypatch):
-    with started(coordinators=1) as (run, owners):
-        program, counts, usual = Program(run, "program"), [], failover.from_fields
-        with down(run, owners[0], program):
-            program.put("k", b"old")
-        for connection in run.cluster.coordinators[0].server.listener.connections:
-            connection.finishes_puts = connection.knows_degraded_puts = False
-        monkeypatch.setattr(
-            failover, "from_fields", lambda kind, got: counts.append(len(got)) or usual(kind, got)
-        )
-        program.client = program.client.with_options(**({"trace": trace} if trace else {}))
-        program.put_many({"k": b"new", "other": b"new"})
-    assert counts == [2]
-
-
 def test_caller_does_not_wait_for_the_second_put_of_another_in_its_batch(monkeypatch):
     with started(coordinators=1) as (run, owners):
         program, usual = Program(run, "program"), client_call.second_put
@@ -409,8 +382,8 @@ def test_resent_delete_replaces_a_value_that_an_owner_has_copied_before_the_call
         assert program.values() == ()
 
 
-def test_coordinator_of_0_10_gets_a_resend_with_its_window():
-    with started(release=RELEASE_0_10) as (run, _):
+def test_only_a_resend_says_when_its_call_began():
+    with started() as (run, _):
         first, second = run.cluster.coordinators
         program, sent = Program(run, "program", first), []
         run.cluster.on_message = lambda _, to, frame: (
@@ -421,7 +394,6 @@ def test_coordinator_of_0_10_gets_a_resend_with_its_window():
     options = [one.options for one in sent if isinstance(one, ClientPut)]
     assert [(one.again, one.mint_by_ms > 0, one.began_ms > 0) for one in options] == [
         (True, True, True),
-        (True, True, False),
         (False, True, False),
     ]
 

@@ -4,7 +4,6 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.messages.messages import Code, Merge, Mint
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
@@ -755,7 +754,7 @@ STORIES = (
             purge_s=0.5,
             grace_s=0.5,
             prefix_clients=2,
-            release=Level.FIRST,
+            rolling_restart=True,
         ),
         (
             Fault("crash", "n1", at_us=10558483, for_us=78981),
@@ -766,9 +765,7 @@ STORIES = (
             Fault("split", "n1", at_us=2369368, for_us=39429),
             Fault("wipe", "n1", at_us=4014289, for_us=17182),
             Fault("wipe", "n1", at_us=9218748, for_us=59867),
-            Fault("upgrade", "n1", at_us=4608441),
-            Fault("take back", "n1", at_us=8806202),
-            Fault("upgrade", "n1", at_us=11125455),
+            Fault("rolling restart", "", at_us=4608441),
         ),
         "An old writer had been pruned from a clock when the disk was wiped. The simulator "
         "reported that writer's versions as lost, although they had been replaced long before.",
@@ -972,7 +969,7 @@ STORIES = (
             newcomers=2,
             exact_clients=4,
             prefix_clients=2,
-            release=Level.DELTAS,
+            rolling_restart=True,
         ),
         (
             Fault(kind="leave", host="n1", at_us=72009, for_us=4900233),
@@ -981,9 +978,7 @@ STORIES = (
             Fault(kind="leave", host="n2", at_us=158147, for_us=3935943),
             Fault(kind="oust", host="n3", at_us=504127, for_us=5340250),
             Fault(kind="leave", host="n2", at_us=219190, for_us=2998809),
-            Fault(kind="upgrade", host="n1", at_us=64532),
-            Fault(kind="take back", host="n1", at_us=213579),
-            Fault(kind="upgrade", host="n1", at_us=417830),
+            Fault(kind="rolling restart", host="", at_us=64532),
         ),
         "With N=1, a stand-in became the only owner and rightly dropped its hints. The checker "
         "expected to find them after a restart.",
@@ -1070,14 +1065,10 @@ def test_retried_put_is_not_acknowledged_by_a_node_that_no_longer_holds_its_vers
     assert list(reply.message.codes) == [Code.UNKNOWN]
 
 
-def test_node_that_joins_during_an_upgrade_does_not_block_it() -> None:
-    """A new node waits for votes on exact keys that old nodes cannot send.
-
-    The upgrade must not wait for that node, or neither would ever finish.
-    """
-    old = Plan(operations=30, exact_clients=2, newcomers=1, release=Level.FIRST)
-    schedule = Fault("upgrade", "n1", at_us=50 * MS), Fault("join", "n1", at_us=400 * MS)
-    assert run_seed(0, old, schedule, ladder=False).ok
+def test_node_that_joins_during_a_rolling_restart_does_not_block_it() -> None:
+    plan = Plan(operations=30, exact_clients=2, newcomers=1, rolling_restart=True)
+    schedule = Fault("rolling restart", "", at_us=50 * MS), Fault("join", "n1", at_us=400 * MS)
+    assert run_seed(0, plan, schedule, ladder=False).ok
 
 
 def _replica(name: bytes, settings: Settings) -> Replica:

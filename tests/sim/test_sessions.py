@@ -10,7 +10,6 @@ from dynamo_ray.admin.restore import ClusterInternals, peer_connections
 from dynamo_ray.admin.scan import open_reader
 from dynamo_ray.admin.verify import verify
 from dynamo_ray.core import lateness
-from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.messages.epochs import ANY_EPOCH
 from dynamo_ray.core.messages.messages import Merge, Merged
 from dynamo_ray.core.versions.duplicate_puts import has_marks
@@ -20,6 +19,7 @@ from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run
 from dynamo_ray.sim.workloads.clients import Worker
 from dynamo_ray.wire.keys import client_credentials, client_token
+from tests.sim.old_disks import remove_file
 
 pytestmark = pytest.mark.extended
 
@@ -257,15 +257,16 @@ def test_deleted_keys_leave_within_three_minutes_unless_a_backup_has_them():
         assert not store.get(b"saved")
 
 
-@pytest.mark.parametrize("event", ["crash", "new disks", "all disks lost", "upgrade"])
+@pytest.mark.parametrize("event", ["crash", "new disks", "all disks lost", "no record"])
 def test_backup_is_not_forgotten_until_its_grace_period_ends(event):
-    release = {"release": Level.BULK_ROUNDS} if event == "upgrade" else {}
-    with simulated(**QUICK, grace_s=100.0, **release) as store:
+    with simulated(**QUICK, grace_s=100.0) as store:
         store.put(b"saved", b"v")
-        backup = store.read_all(is_backup=event != "upgrade")  # an earlier release records none
-        if event == "upgrade":
-            store.cluster.upgrade.begin()
-            assert store.cluster.run(60, store.cluster.is_quiet)
+        backup = store.read_all(is_backup=event != "no record")
+        if event == "no record":  # as in data directories from before the file BACKUPS
+            for node in store.nodes:
+                node.stop()
+                remove_file(node, "BACKUPS")
+            store.restart(*store.nodes)
             store.wait(10)
         elif event == "new disks":
             for node in store.nodes:

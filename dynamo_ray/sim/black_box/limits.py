@@ -10,11 +10,10 @@ The methods of `Limits` explain the excuses that depend on a call. These apply t
 - Until the cluster has settled, a context need not replace a put without one, if it comes from a
   read that could miss that put.
 - A TTL may be off by twice the plan's skew, and by 2 s more in a run with a fault of clocks.
-- One faulty machine may fail calls if R or W equals N, or if the plan has one coordinator, a
-  timeout below the default, or a release before 0.9.
+- One faulty machine may fail calls if R or W equals N, or if the plan has one coordinator or a
+  timeout below the default.
 - A call's own R counts for a change of a shared value only if the change must read: it removes
   items, shares a batch with a removal, or finds too many siblings.
-- `puts_overwrite` is off in runs that begin with a release before 0.8.
 
 A backup counts as a read of every key.
 """
@@ -66,8 +65,6 @@ class Limits:
     timeout_us: int = 2 * SECOND
     has_stand_ins: bool = True
     """False if the cluster never has more than N nodes, so that every quorum is strict."""
-    overwrites: bool = True
-    """False if members run a release in which a put replaces only what one node holds."""
     tolerance_us: int = 1000
     """How far the times of two members may be apart."""
     breaks: list[Span] = field(default_factory=list)
@@ -79,10 +76,6 @@ class Limits:
     """When members or links were faulty in any way, until the cluster had noticed the end."""
     freezes: list[Span] = field(default_factory=list)
     """The `faults` in which a member's machine stopped together with its monotonic clock."""
-    upgraded_at: int = -1
-    """Until this time, a member ran an earlier release."""
-    old_clients: tuple[str, ...] = ()
-    """The clients that keep running an earlier release."""
     changes: list[Span] = field(default_factory=list)
     """When slots were moving, so that stand-ins took writes although nothing was faulty."""
     healthy: list[int] = field(default_factory=list)
@@ -132,8 +125,7 @@ class Limits:
 
         That takes a value with a context, and a fault. Either another write replaces the put while
         it is under way, or the put is resent, and an owner has copied the key's partition since the
-        call began. A client before 0.11 does not say when that was. See
-        docs/internals/rare-limits.md#writes-without-a-context.
+        call began. See docs/internals/rare-limits.md#writes-without-a-context.
         """
         if not isinstance(call, Put) or call.context is not None:
             return False
@@ -141,7 +133,7 @@ class Limits:
         if not any(isinstance(one, Put) and one.context is not None for one in others):
             return False
         since = call.began - self.remember_us
-        copied_since = since if call.client in self.old_clients else call.began - NOTICE_US
+        copied_since = call.began - NOTICE_US
         copying = [*self.changes, *(Span(one.member, one.began, one.healed) for one in self.losses)]
         has_copied = any(one.began <= call.ended and copied_since <= one.ended for one in copying)
         has_failed = any(0 < one.began <= call.ended and since <= one.ended for one in self.faults)
@@ -176,21 +168,10 @@ class Limits:
     def may_be_minted_late(self, put: Put) -> bool:
         """Return whether a write without a context may be minted after its call has returned.
 
-        After a success, that takes a machine that freezes together with its monotonic clock, or a
-        release before 0.11 (docs/internals/rare-limits.md#writes-without-a-context).
+        After a success, that takes a machine that freezes together with its monotonic clock
+        (docs/internals/rare-limits.md#writes-without-a-context).
         """
-        if put.outcome != OK or put.began <= self.upgraded_at or put.client in self.old_clients:
-            return True
-        return any(one.overlaps(put) for one in self.freezes)
-
-    def takes_effect_once(self, put: Put) -> bool:
-        """Return whether no attempt of a write may undo the write that has replaced another.
-
-        The promise `once-only` does not hold while a node or a coordinator runs a release before
-        0.11 (docs/internals/rare-limits.md#resent-puts). A client may have a coordinator of its
-        own.
-        """
-        return put.began > self.upgraded_at and not self.old_clients
+        return put.outcome != OK or any(one.overlaps(put) for one in self.freezes)
 
     def last_effect(self, write: Call) -> int:
         """Return the last time at which a node may apply a write, or a delayed attempt of it."""
@@ -223,7 +204,7 @@ class Limits:
         happen if one of them was degraded, or if their W add up to no more than N
         (docs/internals/rare-limits.md#writes-without-a-context).
         """
-        if not self.overwrites or earlier.outcome != OK or earlier.ended > write.began:
+        if earlier.outcome != OK or earlier.ended > write.began:
             return False
         quorum = write.w - len(self._lost_during(write))
         if write.degraded and self._lost_between(earlier, write):

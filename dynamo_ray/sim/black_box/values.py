@@ -48,7 +48,7 @@ class KeyCalls:
         This follows from the promise `once-only`.
         """
         found = {put}
-        for one in self.puts if self.limits.takes_effect_once(put) else ():
+        for one in self.puts:
             if one.began < self.last_effect[put] and not found.isdisjoint(self.named.get(one, ())):
                 found.add(one)
         return found - {put}
@@ -57,13 +57,13 @@ class KeyCalls:
         """Return the writes that `put`, which has no context, may replace after it has returned.
 
         A put that timed out may still be applied (docs/using/limits.md#limits). One that has
-        succeeded can be applied late only after a freeze or with an earlier release, and then
-        spares the writes that must have seen it.
+        succeeded can be applied late only after a freeze, and then spares the writes that must have
+        seen it.
         """
         if not self.limits.may_be_minted_late(put):
             return []
         later = [one for one in self.puts if put.ended <= one.began < self.last_effect[put]]
-        if put.outcome != OK or not self.limits.overwrites:
+        if put.outcome != OK:
             return later
         hit = [one for one in later if one.context is None and (put.degraded or one.degraded)]
         return hit + [
@@ -117,7 +117,7 @@ class KeyCalls:
             return True
         return put.context is None and any(
             one is not put
-            and (one.context is None or not self.limits.takes_effect_once(put))
+            and one.context is None
             and one.began < put.ended
             and put.began < one.ended
             for one in self.puts
@@ -170,9 +170,7 @@ def contexts_replace(key: KeyCalls) -> Iterator[str]:
         for old in (one for one in shown if not key.may_return(one, get)):
             for put, named in key.named.items():
                 is_due = old in named and (
-                    old.context is not None
-                    or key.follows(put, old)
-                    or (get.is_final and key.limits.takes_effect_once(old))
+                    old.context is not None or key.follows(put, old) or get.is_final
                 )
                 if is_due and (put in shown or key.limits.must_see(get, put)):
                     yield f"{get} shows {old}, although {put} had its context"

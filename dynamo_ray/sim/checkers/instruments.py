@@ -17,7 +17,6 @@ from dynamo_ray.core.exact.registers import Registers
 from dynamo_ray.core.membership import rolling
 from dynamo_ray.core.messages.effects import Persist
 from dynamo_ray.core.messages.messages import Mint
-from dynamo_ray.core.node import features
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.node.space import DiskSpace
 from dynamo_ray.core.replica import replica as replicas
@@ -45,10 +44,8 @@ from dynamo_ray.sim.black_box.calls import OK, Put
 from dynamo_ray.sim.checkers.mints import PutId
 from dynamo_ray.sim.checkers.ticks import check_ticks
 from dynamo_ray.sim.checkers.witness import witness_of
-from dynamo_ray.sim.faults.releases import restrict
 from dynamo_ray.sim.hosts import Hosts, NodeHost
 from dynamo_ray.sim.network import decode_mint
-from dynamo_ray.sim.plan import RELEASE_BEFORE_LAST
 from dynamo_ray.sim.virtual.patching import Patches
 from dynamo_ray.sim.workloads.recorded_calls import outcome_of
 from dynamo_ray.storage import recovery, window
@@ -72,8 +69,6 @@ SLOW_US = 1000  # slower appends run in the log's thread, as large appends alway
 
 def install(patches: Patches, cluster: Hosts) -> None:
     plan = cluster.plan
-    if plan.is_mixed:  # first, because the instruments must wrap the restrictions
-        restrict(patches, cluster.current_level)
     _report_events(patches, cluster)
     _observe_clients(patches, cluster)
     _observe_nodes(patches, cluster)
@@ -83,7 +78,6 @@ def install(patches: Patches, cluster: Hosts) -> None:
     patches.set(disk_check, restart=lambda verdict: _current_node(cluster).restart_for(verdict))
     # Simulated states are small, so lower the size threshold to exercise delta records.
     patches.set(replicas, DELTA_THRESHOLD=0)
-    patches.set(features, DELTA_THRESHOLD=0)
     patches.set(coordinator, DIGEST_ABOVE=plan.digest_above)
     patches.set(gc, ID_RETENTION_MS=plan.tombstone_ms, BUSY_OPERATIONS=plan.busy_operations)
     # Without the files' overhead, snapshots also start on a nearly full disk, and then fail.
@@ -101,8 +95,7 @@ def install(patches: Patches, cluster: Hosts) -> None:
         patches.set(RecoveryMemory, is_short=lambda _, maps, share: sum(map(len, maps)) > most)
 
     def if_native(original: Any, *args: Any) -> Any:
-        is_recent = cluster.current_level() >= RELEASE_BEFORE_LAST
-        return original(*args) if plan.native and is_recent else None
+        return original(*args) if plan.native else None
 
     patches.wrap(nodes, "compiled_node")(if_native)
     patches.wrap(coordinators, "fast_path_for")(if_native)
@@ -176,12 +169,6 @@ def _observe_nodes(patches: Patches, cluster: Hosts) -> None:
         original(self, ring_changed)
         _current_node(cluster).on_view()
 
-    @patches.wrap(NodeServer, "on_tick")
-    def on_tick(original: Any, self: NodeServer) -> None:
-        original(self)
-        if not self._closing:  # a closing node skips its ticks
-            witness_of(_current_node(cluster)).recent_views.append(self.view)
-
     @patches.wrap(Replica, "_mint_one")
     def mint_one(original: Any, self: Replica, mint: Mint, row: int, *more: Any) -> Any:
         states, key = self.maps[mint.partitions[row]], mint.keys[row]
@@ -201,13 +188,6 @@ def _observe_nodes(patches: Patches, cluster: Hosts) -> None:
         if is_ignored := original(self, key, partition, state):
             witness_of(_current_node(cluster)).record_removal(key, state, None)
         return is_ignored
-
-    @patches.wrap(Registers, "apply")
-    def apply(original: Any, *args: Any) -> Any:
-        record = original(*args)
-        if cluster.plan.is_mixed:
-            witness_of(_current_node(cluster)).check_votes(record)
-        return record
 
     @patches.wrap(Housekeeping, "check_usage")
     def check_usage(original: Any, self: Housekeeping, now_s: float) -> None:
@@ -246,11 +226,6 @@ def _observe_logs(patches: Patches, cluster: Hosts) -> None:
             witness_of(host).only_cached = {}
             cluster.fire_event(host.name, "incarnation")
         return incarnation
-
-    @patches.wrap(NodeStorage, "begin_level")
-    def begin_level(original: Any, self: NodeStorage, level: int) -> Any:
-        witness_of(_current_node(cluster)).check_level(level, "begins")
-        return original(self, level)
 
     @patches.wrap(snapshots, "copy_slice")
     def copy_slice(original: Any, source: Any, partition: int, keys: list[bytes]) -> Any:

@@ -1,21 +1,13 @@
 """Records which versions a simulated node creates, what it logs, and which data it loses."""
 
-from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
-from dynamo_ray.core.exact.metadata import META_KEY
-from dynamo_ray.core.membership.levels import Level, published_level
-from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import partition_of
-from dynamo_ray.core.messages.effects import Persist, PersistVotes
-from dynamo_ray.core.messages.exact import Operate
-from dynamo_ray.core.messages.kinds import HOLDINGS, KNOWN, MISSED, NEWS
+from dynamo_ray.core.messages.effects import Persist
 from dynamo_ray.core.messages.messages import Fetch, Fetched, Merge, Merged, Mint, Minted
-from dynamo_ray.core.messages.paxos import Accept
 from dynamo_ray.core.messages.ranges import Range, Ranged
 from dynamo_ray.core.messages.repair import (
-    Confirm,
     Copied,
     Copy,
     FetchBlock,
@@ -31,16 +23,13 @@ from dynamo_ray.core.versions.duplicate_puts import is_mark
 from dynamo_ray.core.versions.pruning import entries_of
 from dynamo_ray.core.versions.self_contained import is_droppable
 from dynamo_ray.core.versions.version import State, Version, encode
-from dynamo_ray.server.node.requests import BLOCK_KINDS
 from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.sim.checkers.history import UNRECORDED, ReapEvent, decode
 from dynamo_ray.sim.checkers.mints import SeenMint
 from dynamo_ray.sim.checkers.ordinary_keys import ms
-from dynamo_ray.sim.faults.releases import MIN_LEVELS, is_old_format, refusal
 from dynamo_ray.sim.hosts import NodeHost
 from dynamo_ray.sim.network import mints_in
 
-CHECKED_AT_SENDER = frozenset({Accept.KIND, Confirm.KIND, *BLOCK_KINDS})
 DURABLE_KINDS = frozenset(
     one.KIND
     for one in (Mint, Merge, MergeBlock, RestoreMerge, Fetch, FetchBlock, RestoreFetch, Copy, Range)
@@ -76,11 +65,6 @@ class Witness:
         """For each key, the node that last acknowledged the delivery of this node's hinted copy."""
         self.inline_input = b""
         """The network input that the C fast path is handling now."""
-        self.recent_views: deque[View] = deque(maxlen=2)
-        """The node's views at its last two ticks.
-
-        A node turns features off in a tick, and messages queued before that tick leave after it.
-        """
         self._as_stand_in: dict[bytes, bytes] = {}  # the last state logged for another owner
         self._deleted: dict[bytes, bytes] = {}  # the last copy of a key that the node does not own
         self._hinted: dict[bytes, bytes] = {}
@@ -93,7 +77,6 @@ class Witness:
 
         Incremental log records from later on are applied to them, as a recovery would.
         """
-        self._has_deltas = False
         self._outdated: set[int] = set()  # the partitions in which an old disk lacks writes
         self._notes: list[str] = []  # the last recovery's warnings about the log
         self._submitted: set[tuple[bytes, bytes | None]] = set()
@@ -125,7 +108,6 @@ class Witness:
         doubted = frozenset() if is_first else host.replica.in_doubt
         host.last = server
         host.is_damaged |= host.has_old_disk or server.storage.verdict is not None
-        self.recent_views.clear()
         replica = host.replica
         found = _in_memory(host)
         hints = {key: hint for key in found if (hint := bytes(replica.hints.of(key)))}
@@ -234,9 +216,6 @@ class Witness:
             )
 
     def _check_recovered(self) -> None:
-        if self._has_deltas and self._host.level < Level.DELTAS:
-            text = f"{self._host.name} has deltas in its log, but its release cannot read them"
-            self._host.violation("level", text)
         for key, state in sorted(self.logged.items() - self._submitted):
             if not self._versions.get(key, set()).issuperset(_versions(state)):
                 text = f"{self._host.name} recovered a state of {key!r} that it never logged"
@@ -281,7 +260,6 @@ class Witness:
         rows = [row for persist in batch for row in _rows(persist)]
         for row in rows:
             self._submitted.add((row.key, row.state))
-            self._has_deltas = self._has_deltas or is_delta(row.state)
             if is_delta(row.state) and row.key not in self._versions:
                 of_key = [state for key, state in self._submitted if key == row.key and state]
                 self._versions[row.key] = {v for state in of_key for v in _versions(state)}
@@ -424,50 +402,6 @@ class Witness:
             if not any(self._has_accounted_for(key, one, state) for one in logged if one):
                 text = f"{host.name} answered {type(request).__name__} of {key!r} before logging it"
                 host.violation("persist", text)
-
-    def check_request(self, sender: str, kind: int, fields: Sequence[Any]) -> None:
-        """Record a violation if this node's release is too old to understand a received message."""
-        # Prefix queries, operations on exact keys, options of puts and gets, and reports of missed
-        # copies are exempt, because coordinators expect that an old node may refuse them.
-        host = self._host
-        to = f"{host.name} (level {host.level})"
-        if kind in (NEWS, KNOWN):
-            if not is_old_format(fields[-1]):
-                host.violation("level", f"{sender} sent {to} a view that it cannot read")
-        elif refusal(host.level, kind, fields) is not None:
-            expected = Range.KIND, Operate.KIND, Mint.KIND, Merge.KIND, Fetch.KIND, MISSED
-            # A client sends HOLDINGS, and may not know of a downgrade yet.
-            if kind not in (*expected, HOLDINGS, *CHECKED_AT_SENDER):
-                host.violation("level", f"{sender} sent {to} the unsupported message kind {kind}")
-
-    def check_sent(self, receiver: NodeHost, kind: int, message: object) -> None:
-        """Record a violation if this node sends a message to a release that does not support it.
-
-        That is allowed only after a downgrade that the sender's recent views do not show yet.
-        """
-        is_new = isinstance(message, Confirm) and (message.unlisted or message.records)
-        level = Level.DRAINED if is_new else MIN_LEVELS.get(kind, Level.FIRST)
-        if receiver.level >= level:
-            return
-        records = [view.nodes().get(receiver.id) for view in self.recent_views]
-        if not any(one and published_level(one) >= level for one in records):
-            to = f"{receiver.name} (level {receiver.level})"
-            self._host.violation(
-                "level", f"{self._host.name} sent {to} the unsupported kind {kind}"
-            )
-
-    def check_level(self, level: int, what: str) -> None:
-        host = self._host
-        members = [host.cluster.directory[one.node] for one in host.placement.ring.members]
-        behind = sorted(one.name for one in members if one.is_member and one.level < level)
-        if behind:
-            host.violation(
-                "level", f"{host.name} {what} with level {level}, which {behind} do not support"
-            )
-
-    def check_votes(self, record: PersistVotes) -> None:
-        if any(key != META_KEY for key in record.keys):
-            self.check_level(Level.EXACT, "votes on exact keys")
 
 
 def _rows(persist: Persist) -> list[LogRow]:

@@ -1,1 +1,1 @@
-"""The faults, membership changes and upgrades of a simulated run."""
+"""The faults, membership changes and rolling restarts of a simulated run."""

@@ -5,7 +5,7 @@ from functools import partial
 
 from dynamo_ray.sim.cluster import SimCluster
 from dynamo_ray.sim.faults.old_disk import VolumeSnapshot
-from dynamo_ray.sim.faults.schedule import OLD_DISK, Fault
+from dynamo_ray.sim.faults.schedule import OLD_DISK, ROLLING_RESTART, Fault
 from dynamo_ray.sim.hosts import Host, NodeHost
 from dynamo_ray.sim.plan import DISK_FAULTS
 from dynamo_ray.sim.virtual.times import MILLISECOND, SECOND
@@ -88,14 +88,12 @@ def inject(cluster: SimCluster, fault: Fault) -> Undo | None:
 def _inject(cluster: SimCluster, fault: Fault) -> Undo | None:
     if fault.kind == "join":
         return _join(cluster)
-    if fault.kind == "upgrade":
-        cluster.upgrade.begin()
+    if fault.kind == ROLLING_RESTART:
+        cluster.rolling_restart.begin()
         return _no_undo
     if fault.kind == "backup":
         start_backup(cluster)
         return _no_undo
-    if fault.kind == "take back":
-        return _no_undo if cluster.upgrade.roll_back() else None
     host = cluster.members.get(fault.host)
     if host is None or host.ended:
         return None

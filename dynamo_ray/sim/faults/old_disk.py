@@ -6,7 +6,6 @@ excuse no more than for a lost disk.
 
 from copy import deepcopy
 
-from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.sim.checkers.history import decode
 from dynamo_ray.sim.hosts import NodeHost
 from dynamo_ray.storage.old_copies.bookmarks import load_bookmarks
@@ -45,8 +44,6 @@ class VolumeSnapshot:
         host = self._host
         nodes = [one for one in host.cluster.nodes if one.is_active]
         if host not in nodes or len(nodes) == 1 or host.has_old_disk:
-            return False
-        if min(host.cluster.installed, *(one.level for one in nodes)) < Level.EARLY_REMOVAL:
             return False
         if not self._holds_removed() and not all(self._knows(n) for n in nodes if n is not host):
             return False

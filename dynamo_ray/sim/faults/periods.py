@@ -11,11 +11,9 @@ beyond its fault.
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from dynamo_ray.sim.black_box.calls import FOREVER
 from dynamo_ray.sim.black_box.limits import EVERY_MEMBER, HEDGE_US, Span
 from dynamo_ray.sim.faults.operator import Operator
 from dynamo_ray.sim.hosts import Host, Hosts, NodeHost
-from dynamo_ray.sim.plan import CURRENT
 from dynamo_ray.sim.virtual.network import no_delay
 from dynamo_ray.sim.virtual.times import MILLISECOND, SECOND
 
@@ -57,7 +55,7 @@ class FaultPeriods:
         self._faulty = list(self._faulty_places())
         for place in (*before, *self._faulty):
             self._note(place, self._looked_at)
-        self._note_late_mints()
+        self._note_freezes()
         self._looked_at, self._breaks = now, len(self._limits.breaks)
         is_overdue = now > max(self._faulty_at.values(), default=0) + RECOVERY_US
         for place, at in list(self._faulty_at.items()):
@@ -74,18 +72,13 @@ class FaultPeriods:
             self._open[place] = span = Span(place[0], since, peer=place[1])
             (self._limits.changes if place == RING else self._limits.faults).append(span)
 
-    def _note_late_mints(self) -> None:
-        """Note what may let a node mint a put after its call: a freeze, or an earlier release."""
+    def _note_freezes(self) -> None:
+        """Note the freezes, which may let a node mint a put after its call."""
         cluster, limits = self._cluster, self._limits
         hosts = [host for host in cluster.members.values() if not host.ended]
         # The whole period counts, because the others must read the member's clock anew.
         frozen = (self._open[one.name, ""] for one in hosts if one.is_frozen)
         limits.freezes += (span for span in frozen if span not in limits.freezes)
-        limits.old_clients = cluster.plan.old_clients if cluster.plan.is_mixed else ()
-        if any(host.level < CURRENT for host in hosts):
-            limits.upgraded_at = FOREVER
-        else:
-            limits.upgraded_at = min(limits.upgraded_at, cluster.now_us)
 
     def _faulty_places(self) -> Iterator[Place]:
         cluster, network = self._cluster, self._cluster.network

@@ -3,7 +3,7 @@
 A fault starts either at a fixed time or at a *crash point*, which is the n-th event of some kind at
 a host, such as the second put at n1. Crash points find bugs much faster than random times do. Each
 fault is undone after its duration, or at the latest in the run's recovery phase. Membership changes
-and upgrades are not undone. The kinds of faults are:
+and rolling restarts are not undone. The kinds of faults are:
 
     crash, power    a node's process is killed, or its machine loses power; it restarts later
     coordinator     a coordinator's process is killed, and restarts later
@@ -29,8 +29,7 @@ and upgrades are not undone. The kinds of faults are:
     join, leave     a new node joins, or a node transfers all its data and leaves
     replace         a node is lost permanently, and a new node takes over its partitions
     oust            a running node is replaced by mistake, and serves requests until it finds out
-    upgrade         members of an earlier release restart with the current one, one at a time
-    take back       an unfinished upgrade is rolled back
+    rolling restart all members shut down gracefully and start again, in turn
 """
 
 from collections.abc import Sequence
@@ -54,6 +53,7 @@ EXACT_POINTS = (
 EXACT_POINTS_MAX = 4
 SLOW_MINTS = 12
 OLD_DISK = "old disk"
+ROLLING_RESTART = "rolling restart"
 # The crash point at which any coordinator tells a client that a put has left a survivor.
 SURVIVOR = "any coordinator", "survivor"
 STALLS = "fsyncs", "all"
@@ -105,8 +105,8 @@ def draw_clocks_and_backups(plan: Plan, rng: Random) -> tuple[Fault, ...]:
     span_us = plan.operations * plan.think_us * 2
     backups = rng.randint(0, 2) if plan.reaps else 0
     found = [Fault("backup", "", rng.randint(0, span_us)) for _ in range(backups)]
-    # Older releases go by their own clocks. `draw_wrong_clocks` covers the other runs.
-    is_covered = plan.nodes > 2 and plan.is_recent and not (plan.exact_clients or plan.changes)
+    # `draw_wrong_clocks` covers the other runs.
+    is_covered = plan.nodes > 2 and not (plan.exact_clients or plan.changes)
     if plan.ttl_share and is_covered:
         host = rng.choice((f"n{rng.randint(1, plan.nodes)}",) * 3 + ("c1",))
         error_s = rng.choice((-7200, -5, 5, 7200))
@@ -253,14 +253,10 @@ def draw_old_disks(plan: Plan, rng: Random, others: Sequence[Fault]) -> tuple[Fa
     )
 
 
-def draw_upgrade(plan: Plan, rng: Random) -> tuple[Fault, ...]:
-    if not plan.is_mixed:
+def draw_rolling_restart(plan: Plan, rng: Random) -> tuple[Fault, ...]:
+    if not plan.rolling_restart:
         return ()
-    work_us = plan.operations * plan.think_us
-    span_us = work_us // 3 if plan.is_recent else work_us * 2
-    at_us = sorted(rng.randint(0, span_us) for _ in range(3))
-    kinds = ("upgrade", "take back", "upgrade")[: rng.choice((1, 3))]
-    return tuple(Fault(kind, "n1", at) for kind, at in zip(kinds, at_us, strict=False))
+    return (Fault(ROLLING_RESTART, "", rng.randint(0, plan.operations * plan.think_us // 3)),)
 
 
 def draw_sides(plan: Plan, rng: Random, at_us: int, for_us: int) -> Fault:

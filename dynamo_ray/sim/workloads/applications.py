@@ -8,7 +8,6 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
-from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.sim.black_box.calls import Calls
 from dynamo_ray.sim.checkers.history import UNRECORDED
 from dynamo_ray.sim.cluster import SimCluster
@@ -87,8 +86,5 @@ class Applications:
         await read(self._programs.keys, is_final=True)
 
     def add_calls_to(self, calls: Calls) -> None:
-        puts = self._recorded.calls.puts
-        if self._plan.release < Level.DRAINED:  # its coordinators do not say what was degraded
-            puts = [replace(put, degraded=put.degraded or None) for put in puts]
-        calls.puts += puts
+        calls.puts += self._recorded.calls.puts
         calls.gets += self._recorded.calls.gets

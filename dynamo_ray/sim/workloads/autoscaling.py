@@ -12,7 +12,7 @@ from dynamo_ray.core.membership.plan import rebalance_moves
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.sim.checkers.history import OK
 from dynamo_ray.sim.faults.schedule import Fault
-from dynamo_ray.sim.plan import CURRENT, FAULTS, Plan, draw_plan
+from dynamo_ray.sim.plan import FAULTS, Plan, draw_plan
 from dynamo_ray.sim.ray import GIVE_UP_S, REPLACE_AFTER_S, SimRay
 from dynamo_ray.sim.run import Result, Run
 from dynamo_ray.sim.virtual.times import MILLISECOND, SECOND
@@ -164,7 +164,7 @@ def autoscaling_plan(seed: int) -> Plan:
         slow_return=False,
         cut_off_oust=False,
         real_storage=False,
-        release=CURRENT,
+        rolling_restart=False,
         clients=2,
         exact_clients=2,
         redis_clients=0,

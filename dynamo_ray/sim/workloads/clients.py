@@ -15,7 +15,6 @@ from dynamo_ray.client.results import Written
 from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.client.timeouts import DefaultTimeout
-from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.errors import (
     ClusterNotFoundError,
@@ -138,8 +137,7 @@ class Worker:
         write.error = repr(result) if isinstance(result, DynamoError) else ""
         if not isinstance(result, DynamoError):
             write.outcome, write.token = OK, result.context
-            # A coordinator before release 0.9 does not say that.
-            write.degraded = result.degraded if self.cluster.plan.release >= Level.DRAINED else None
+            write.degraded = result.degraded
             self.cluster.on_acknowledged(write)
         elif isinstance(result, OperationTimeoutError) and result.maybe_applied:
             write.outcome = UNKNOWN

@@ -3,26 +3,16 @@
 from dataclasses import replace
 from random import Random
 
-from dynamo_ray.core.membership.levels import Level
-from dynamo_ray.sim.faults.schedule import Fault, draw_exact_points, draw_schedule
-from dynamo_ray.sim.plan import CHANGES, DISK_FAULTS, FAULTS, Plan, draw_release
+from dynamo_ray.sim.faults.schedule import ROLLING_RESTART, Fault, draw_exact_points, draw_schedule
+from dynamo_ray.sim.plan import CHANGES, DISK_FAULTS, FAULTS, Plan
 from dynamo_ray.sim.virtual.network import LinkQuality
 from dynamo_ray.sim.virtual.times import MILLISECOND
 from dynamo_ray.storage.markers import FOLDER
 
 # The fault "point" waits for messages about ordinary keys. `draw_exact_points` replaces it.
 COMMON_FAULTS = (*(kind for kind in FAULTS if kind != "point"), "power", "crowded")
-OLDER_RELEASES = (
-    Level.BULK_ROUNDS,
-    Level.EARLY_REMOVAL,
-    Level.CUTOFFS,
-    Level.BLOCKS,
-    Level.SURVIVORS,
-    Level.MORE_EXACT,
-    Level.EXACT,
-)
 # The fraction of seeds with each of the faults that make a run more expensive.
-DAMAGE_SHARE, CHANGE_SHARE, UPGRADE_SHARE = 0.2, 0.1, 0.06
+DAMAGE_SHARE, CHANGE_SHARE, ROLLING_SHARE = 0.2, 0.1, 0.06
 
 
 def draw_exact_plan(rng: Random) -> Plan:
@@ -74,9 +64,8 @@ def draw_exact_plan(rng: Random) -> Plan:
         change = rng.choice(CHANGES if n > 1 else ("join", "leave"))
         plan = replace(plan, faults=plan.faults | {change}, think_us=130 * MILLISECOND)
         plan = replace(plan, nodes=n + 1) if change == "leave" else replace(plan, newcomers=1)
-    if rng.random() < UPGRADE_SHARE:  # the clients must outlast the upgrade
-        release = draw_release(rng, OLDER_RELEASES)
-        plan = replace(plan, release=release, operations=18, think_us=200 * MILLISECOND)
+    if rng.random() < ROLLING_SHARE:  # the clients must outlast the restarts
+        plan = replace(plan, rolling_restart=True, operations=18, think_us=200 * MILLISECOND)
     return plan
 
 
@@ -99,9 +88,6 @@ def draw_exact_faults(plan: Plan, rng: Random) -> tuple[Fault, ...]:
     if "power" in plan.faults:  # a vote that was not fsynced is lost only if several nodes fail
         after = "c1", "ExactDone", rng.randint(1, plan.operations)
         faults += [Fault("power", node, for_us=20 * MILLISECOND, after=after) for node in nodes]
-    if plan.is_mixed:
-        faults.append(Fault("upgrade", "n1"))
-        if rng.random() < 0.25:
-            at_us = rng.randint(0, span_us // 3)
-            faults += [Fault("take back", "n1", at_us), Fault("upgrade", "n1", at_us * 3 // 2)]
+    if plan.rolling_restart:
+        faults.append(Fault(ROLLING_RESTART, ""))
     return tuple(faults)

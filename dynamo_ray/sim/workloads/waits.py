@@ -9,7 +9,6 @@ import asyncio
 from dataclasses import dataclass, replace
 from traceback import format_exception
 
-from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.messages.exact import LATER_KINDS, OPERATIONS, Kind, Outcome
 from dynamo_ray.errors import DynamoError
 from dynamo_ray.sim.checkers.ordinary_keys import Verdict
@@ -178,7 +177,6 @@ def waiting_plan(seed: int) -> Plan:
         exact_keys=rng.choice((1, 3, 6)),
         exact_ttl_share=rng.choice((0.0, 0.3)),
         embedded=min(1, plan.embedded),
-        release=Level.REDIS if rng.random() < 0.15 else plan.release,
     )
 
 

@@ -105,7 +105,7 @@ WANTS_ALL = dict(r=3, strict=False, outcome=FAILED)
 
 READ_EARLY = get(1.002, "a", returned=b"a")
 MADE_TWICE = put(1, "a", took=0.009), READ_EARLY, delete(1.004, b"a")
-UNDONE = SLOW_A, READ_EARLY, put(1.004, "b", b"a", returned=b"b"), last_get("a")
+UNDONE = SLOW_A, READ_EARLY, put(1.004, "b", b"a", returned=b"b")
 DEGRADED_A = put(1, "a", took=0.02, strict=False, degraded=True)
 OVERTAKEN = DEGRADED_A, READ_EARLY, put(1.004, "b", b"a"), put(1.005, "c", b"a")
 NODES = dict(nodes=frozenset({"n1"}))
@@ -113,7 +113,6 @@ NODES = dict(nodes=frozenset({"n1"}))
 RIGHT = {
     "a delete hits a degraded put after a freeze": (*HIT_DEGRADED, FROZEN),
     "a delete hits a sibling after a freeze": (*HIT_SIBLING, FROZEN),
-    "a delete hits a sibling in an upgrade": (*HIT_SIBLING, faulty("c1", upgraded_at=us(1.5))),
     "a removal asks all owners": (discard(1, "a", **WANTS_ALL), faulty("n1")),
     "a fault overlaps only the put": (SLOPPY_A, SLOPPY_DELETE, get(4, "a"), faulty("n1", until=2)),
     "a fault overlaps only the delete": (SLOPPY_A, SLOPPY_DELETE, get(4, "a"), faulty("n1", at=2)),
@@ -144,7 +143,6 @@ RIGHT = {
         get(2, "a"),
         last_get(),
     ),
-    "a resend undoes an update in an upgrade": (*UNDONE, faulty("c1", upgraded_at=us(1.5))),
     "a resend replaces an overlapping put": (
         SLOW_A,
         get(1.002, "a"),
@@ -156,7 +154,6 @@ RIGHT = {
     "sloppy quorums miss each other": (put(1, "a", strict=False), delete(2), last_get("a")),
     "a sloppy delete misses a value": (A, delete(2, strict=False), last_get("a")),
     "small quorums miss each other": (put(1, "a", w=1), delete(2), last_get("a")),
-    "an earlier release keeps a value": (A, delete(2), get(3, "a"), Limits(overwrites=False)),
     "a partial backup misses a sloppy put": (put(1, "a", strict=False), backup(2, missing=2)),
     "a backup misses a put whose other copy was lost": (
         *(put(1, "a", strict=False), backup(3, missing=1)),
@@ -193,7 +190,6 @@ WRONG = {
         "a resent delete hits a degraded put": HIT_DEGRADED,
         "a delete is resent after a crash": (delete(1), put(2, "b", CONCURRENT), get(3), CRASHED),
         "a freeze was over": (*HIT_SIBLING, faulty("n1", freezes=[Span("n1", 0, us(0.9))])),
-        "an upgrade was over": (*HIT_SIBLING, faulty("c1", upgraded_at=us(0.9))),
         "a freeze lets a delete hit a later put": (delete(0.5, took=0.1), A, get(2), FROZEN),
         "a whole backup misses a sloppy put": (put(1, "a", strict=False), backup(2, missing=1)),
         "a partial backup misses a strict put": (A, backup(2, missing=2)),
@@ -222,8 +218,8 @@ WRONG = {
         "a quick delete hits a sibling": (delete(0.9), put(1, "a", CONCURRENT), get(2)),
         "a resent delete hits a later put": (delete(0.5, took=0.1), A, get(2)),
         "a resent put hits its successor": (SLOW_A, READ_A, put(2.5, "b", b"saw a"), get(3, "a")),
-        "a resend undoes the update of its value": (*UNDONE[:-1], get(3, "a")),
-        "a resend undoes a chain of updates": (*UNDONE[:-1], put(1.006, "c", b"b"), get(3, "a")),
+        "a resend undoes the update of its value": (*UNDONE, get(3, "a")),
+        "a resend undoes a chain of updates": (*UNDONE, put(1.006, "c", b"b"), get(3, "a")),
         "a resent delete undoes the put that saw it": (
             *(put(0, "a"), delete(1, took=0.02), get(1.002, returned=b"none")),
             *(put(1.004, "b", b"none"), last_get()),
@@ -242,7 +238,7 @@ WRONG = {
         "a value that was read stays": (A, READ_A, delete(3, b"saw a"), get(4, "a")),
         "a value is beside its successor": (A, READ_A, put(3, "b", b"saw a"), get(4, "ab", r=1)),
         "a put is made twice around a delete": (*MADE_TWICE, last_get("a")),
-        "a resent put returns": (*UNDONE[:-1], last_get("ab")),
+        "a resent put returns": (*UNDONE, last_get("ab")),
         "a put's own value stays": (put(1, "a", returned=b"a"), put(2, "b", b"a"), get(3, "ab")),
     },
     "puts_overwrite": {

@@ -53,12 +53,10 @@ def test_context_excuses_a_late_mint_but_not_that_of_a_failed_put() -> None:
     [
         (Limits(freezes=[Span("n1", 0, 12)]), []),
         (Limits(freezes=[Span("n1", 0, 9), Span("n1", 21, 30)]), LATE),
-        (Limits(upgraded_at=12), []),
-        (Limits(upgraded_at=9), LATE),
         (Limits(faults=[Span("n1", 0)], breaks=[Span("c1", 0)]), LATE),
     ],
 )
-def test_only_a_freeze_or_earlier_release_during_the_call_is_an_excuse(limits, expected) -> None:
+def test_only_a_freeze_during_the_call_is_an_excuse(limits, expected) -> None:
     assert complaints(history([OK], 21), limits) == expected
 
 

@@ -8,7 +8,6 @@ from unittest import mock
 import pytest
 
 from dynamo_ray.core.handoff.contact import Contact
-from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.membership.plan import rebalance_moves
 from dynamo_ray.core.node.disk_check import DiskCheck
 from dynamo_ray.core.node.node import Node
@@ -16,9 +15,8 @@ from dynamo_ray.server.node.disk_check import DiskCheckDriver
 from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.sim.faults.old_disk import VolumeSnapshot
 from dynamo_ray.sim.hosts import NodeHost
-from dynamo_ray.sim.plan import CURRENT
 from dynamo_ray.sim.workloads.backups import start_backup
-from tests.sim.old_disks import KEY, Story, _install, story
+from tests.sim.old_disks import KEY, Story, story
 from tests.support.guards import Patch
 
 pytestmark = pytest.mark.extended
@@ -100,18 +98,6 @@ def test_drained_node_is_no_stand_in_and_no_backup_misses_it(caplog: Any) -> Non
         start_backup(s.cluster)
         s.wait(5)
         assert s.cluster.history.backups and "may lack" not in caplog.text
-
-
-def test_drained_node_is_waited_for_while_an_earlier_release_runs() -> None:
-    with story(nodes=4, release=Level.DIGESTS) as s:
-        old, drained = s.nodes[2:]
-        _install(s, CURRENT, s.nodes)
-        weigh(s, drained, 0)
-        assert old.placement.empty
-        _install(s, Level.DIGESTS, [old])
-        s.put()
-        drained.stop()
-        assert not delete(s)
 
 
 def hints_ignored(patch: Patch) -> None:

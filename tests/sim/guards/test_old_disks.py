@@ -125,10 +125,6 @@ MUTATIONS: dict[str, tuple[Mutation, Callable[[], None]]] = {
         skipped(DiskHistory, "_has_replaced", False),
         stories.empty_or_full_disk_and_a_wrong_clock_are_no_alarm,
     ),
-    "earlier releases get no report": (
-        skipped(driver, "published_level", 99),
-        stories.rollback_is_no_alarm_but_a_snapshot_from_before_the_upgrade_is,
-    ),
 }
 GUARDS = (
     Guard(

@@ -11,7 +11,6 @@ import pytest
 from dynamo_ray.core.autoscaling import checks
 from dynamo_ray.core.autoscaling.autoscaler import Publish, SetWeight, _Round
 from dynamo_ray.core.membership.crowding import crowding
-from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.sim.checkers.history import OK, Write
@@ -317,7 +316,6 @@ GUARDS: dict[str, tuple[Any, dict[str, Any], Callable[[AutoscalingRun], None], s
     "only_copy": (checks, {"n": 1, "r": 1, "w": 1}, off("m4"), "only copy"),
     "owners_lack_data": (checks, {"nodes": 8, "w": 3}, owners_off(0, 1), "other owners are not up"),
     "no_place": (checks, {"nodes": 3}, off("m3"), "start another machine"),
-    "mixed_releases": (checks, {"release": LATEST - 1}, off("m4"), "different releases"),
 }
 
 

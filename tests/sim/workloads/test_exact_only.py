@@ -8,14 +8,7 @@ import pytest
 from dynamo_ray import native
 from dynamo_ray.native import node_path
 from dynamo_ray.native.bulk_rules import CompiledBulkRules
-from dynamo_ray.sim.plan import (
-    CHANGES,
-    DISK_FAULTS,
-    FAULTS,
-    LAST_RELEASE,
-    RELEASE_BEFORE_LAST,
-    Plan,
-)
+from dynamo_ray.sim.plan import CHANGES, DISK_FAULTS, FAULTS, Plan
 from dynamo_ray.sim.soak import soak
 from dynamo_ray.sim.virtual.world import World
 from dynamo_ray.sim.workloads.exact_only import run_exact
@@ -39,13 +32,12 @@ def test_paxos_in_the_c_extension_stays_linearizable_under_random_faults(seeds: 
     assert counts.undecided <= len(seeds) // 1000
 
 
-def test_random_simulations_cover_each_expected_fault_and_the_previous_protocol_version() -> None:
+def test_random_simulations_cover_each_expected_fault() -> None:
     rng = Random(0)
     plans = [draw_exact_plan(rng) for _ in range(1000)]
     kinds = {fault.kind for plan in plans for fault in draw_exact_faults(plan, rng)}
-    others = "power", "crowded", "upgrade", "take back"
+    others = "power", "crowded", "rolling restart"
     assert kinds == {*FAULTS, *DISK_FAULTS, *CHANGES, *others} - {"point"}
-    assert {LAST_RELEASE, RELEASE_BEFORE_LAST} <= {plan.release for plan in plans}
 
 
 @pytest.mark.parametrize("threshold", [0, Plan().busy_operations], ids=["busy", "idle"])

@@ -202,9 +202,9 @@ def test_simulator_detects_each_disabled_safeguard_of_redis_commands(guard, firs
     assert not result.exact.undecided
 
 
-def test_redis_clients_are_served_once_an_upgrade_has_finished():
-    plan = replace(HOT, release=1, think_us=300 * MS, operations=45, redis_clients=2)
-    result = run_seed(1, plan, [Fault("upgrade", "n1", at_us=100 * MS)])
+def test_redis_clients_are_served_through_a_rolling_restart():
+    plan = replace(HOT, rolling_restart=True, think_us=300 * MS, operations=45, redis_clients=2)
+    result = run_seed(1, plan, [Fault("rolling restart", "", at_us=100 * MS)])
     assert result.ok, result.report()
     assert result.exact.by_redis > 10
 

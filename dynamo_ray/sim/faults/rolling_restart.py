@@ -1,8 +1,9 @@
-"""Rolling upgrades of a simulated cluster."""
+"""Restarts the members of a simulated cluster in turn, by the rules of a real rolling restart."""
 
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from dynamo_ray import __version__
 from dynamo_ray.core.membership.membership import COORDINATOR_ROLE, NODE_ROLE
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.membership.rolling import (
@@ -13,43 +14,32 @@ from dynamo_ray.core.membership.rolling import (
 )
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.sim.hosts import Host, Hosts, NodeHost
-from dynamo_ray.sim.plan import CURRENT
 
 POLL_S = 0.2
 
 
-class RollingUpgrade:
+class RollingRestart:
     def __init__(self, cluster: Hosts) -> None:
-        self._earlier = cluster.installed
         self._cluster = cluster
-        self._rng = cluster.world.stream("upgrade")
+        self._rng = cluster.world.stream("restart times")
+        self._runs: dict[str, int] = {}  # how often each member had started at the beginning
         self._is_polling = False
         self._proven: set[str] = set()
 
     @property
     def is_done(self) -> bool:
-        return all(host.level == self._cluster.installed for host in self._members())
-
-    @property
-    def is_latest(self) -> bool:
-        return self._cluster.installed == CURRENT
+        return not self._due()
 
     def begin(self) -> None:
-        self._install(CURRENT)
-
-    def roll_back(self) -> bool:
-        """Start rolling back an unfinished upgrade. Return False if no upgrade is in progress."""
-        nodes = [host for host in self._members() if isinstance(host, NodeHost)]
-        if not self.is_latest or all(node.level == CURRENT for node in nodes):
-            return False
-        self._install(self._earlier)
-        return True
-
-    def _install(self, release: int) -> None:
-        self._cluster.installed = release
+        """Restart every member, except those that a fault restarts before their turn."""
+        self._runs = {host.name: host.runs for host in self._members()}
+        self._proven = set()
         if not self._is_polling:
             self._is_polling = True
             self._cluster.world.after(POLL_S, None, self._poll)
+
+    def _due(self) -> set[str]:
+        return {host.name for host in self._members() if host.runs == self._runs.get(host.name)}
 
     def _members(self) -> Iterator[Host]:
         for host in self._cluster.members.values():
@@ -58,9 +48,8 @@ class RollingUpgrade:
 
     def _poll(self) -> None:
         members = {host.name: host for host in self._members()}
-        wanted = str(self._cluster.installed)
-        found = {name: _found(host, wanted) for name, host in members.items()}
-        due = [found[name] for name in restart_order(found.values(), wanted)]
+        found = {name: _found(host) for name, host in members.items()}
+        due = [found[name] for name in restart_order(found.values(), __version__, self._due())]
         if due and self._may_restart(members):
             view = self._cluster.view()
             ring = placed(self._cluster.config, view).ring
@@ -69,7 +58,9 @@ class RollingUpgrade:
             for name in group:
                 members[name].restart(0.05 + 0.45 * self._rng.random())
             self._proven.add(due[0].role)
-        self._cluster.world.after(POLL_S, None, self._poll)
+        self._is_polling = bool(due)
+        if self._is_polling:
+            self._cluster.world.after(POLL_S, None, self._poll)
 
     def _check_group(self, group: Sequence[str], ring: Ring) -> None:
         """Record a violation if two members of a group own the same partition."""
@@ -88,9 +79,9 @@ class RollingUpgrade:
         return not any(restart_blockers(statuses, moving))
 
 
-def _found(host: Host, installed: str) -> MemberState:
+def _found(host: Host) -> MemberState:
     role = NODE_ROLE if isinstance(host, NodeHost) else COORDINATOR_ROLE
-    return MemberState(host.name, role, "up", str(host.level), installed)
+    return MemberState(host.name, role, "up", __version__, __version__)
 
 
 def _status(host: Host, lost: set[int]) -> dict[str, Any]:
