@@ -141,7 +141,7 @@ def _cloudpickle_encode(value: Any) -> bytes:
 
 
 def _cloudpickle_decode(data: bytes) -> Any:
-    return _module("cloudpickle").cloudpickle.loads(data)
+    return _module("cloudpickle").decode(data)
 
 
 def _dicts(value: Any) -> Iterator[dict[Any, Any]]:

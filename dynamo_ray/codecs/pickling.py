@@ -8,24 +8,31 @@ import io
 from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache
+from types import CodeType
 from typing import Any
 
 import cloudpickle
 
-from dynamo_ray.codecs import references
+from dynamo_ray.codecs import bytecode, references
+from dynamo_ray.codecs.unpickling import decode as decode
 from dynamo_ray.errors import WrongTypeError
 
 
 def encode(value: Any) -> bytes:
     """Return the pickle of `value`. Raises WrongTypeError if it holds an ObjectRef."""
     with io.BytesIO() as file:
-        _Pickler(file).dump(value)
-        return file.getvalue()
+        pickler = _Pickler(file)
+        pickler.dump(value)
+        return bytecode.marked(file.getvalue()) if pickler.has_bytecode else file.getvalue()
 
 
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+    has_bytecode = False
+
     def reducer_override(self, value: Any) -> Any:
         kind: type = type(value)
+        if kind is CodeType:
+            self.has_bytecode = True
         if (compact := _compactor(kind)) and (copy := compact(value)) is not value:
             return copy.__reduce_ex__(self.proto)
         return super().reducer_override(value)

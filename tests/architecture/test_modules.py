@@ -71,7 +71,9 @@ RUN_IN_CLIENTS = tuple(
 )
 
 UNPICKLING = {"pickle", "cloudpickle", "marshal", "shelve", "dill"}
-CLOUDPICKLE_CODEC = {"dynamo_ray/codecs/__init__.py", "dynamo_ray/codecs/pickling.py"}
+CLOUDPICKLE_CODEC = {
+    f"dynamo_ray/codecs/{name}.py" for name in ("pickling", "unpickling", "bytecode")
+}
 UNPICKLING_CALLS = {"eval", "exec", "yaml.load", "yaml.unsafe_load", "yaml.full_load"}
 EMPTY_WORDS = {"util", "helper", "manager"}
 EMPTY_FILE_NAMES = {"data", "info", "process", "misc", "common", *EMPTY_WORDS}
@@ -387,7 +389,7 @@ KEEPS = [
     (third_parties, "dynamo_ray/actors/node.py", "import ray\nimport asyncio"),
     (logic_is_pure, CORE, "from collections.abc import Sequence\nx.open(1)"),
     (repeatable, "dynamo_ray/client/blocking/client.py", "import time"),
-    (nothing_is_unpickled, "dynamo_ray/codecs/__init__.py", "import cloudpickle"),
+    (nothing_is_unpickled, "dynamo_ray/codecs/pickling.py", "import cloudpickle"),
     (nothing_is_unpickled, "dynamo_ray/profiles/files.py", "import yaml\nyaml.safe_load('1')"),
     (errors_are_not_swallowed, CLI, "try:\n    f()\nexcept OSError:\n    pass"),
     (errors_are_not_swallowed, CLI, "try:\n    f()\nexcept Exception as e:\n    report(e)"),
