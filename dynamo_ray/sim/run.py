@@ -384,7 +384,7 @@ def run_seed(
         changes["faults"] = frozenset(changes["faults"])
         # These fields cause faults too, which the caller has not named.
         flags = "slow_return", "cut_off_oust", "stale_rings", "undelivered_hints"
-        off = dict.fromkeys(flags, False)
+        off = dict.fromkeys((*flags, "rolling_restart"), False)
         changes = {**off, "wrong_clocks": 0, "late_links": 0, "episodes": (), **changes}
     if changes:
         plan = replace(plan or draw_mixed_plan(World(seed)), **changes)

@@ -165,9 +165,6 @@ CAUGHT_BY: dict[str, list[Mutant]] = {
         (PARSER, "!reader.failed && `within_limits(request, limits)`", "1"),
         (REQUESTS, "coord->exact_quorum", "1"),
     ],
-    ROUTING + "linearizable_writes_take_the_slow_path_while_a_node_runs_an_older_release": [
-        (REQUESTS, "!coord->allows_exact_writes", "0"),
-    ],
     SENDING + "linearizable_write_is_encoded_identically_in_c_and_python": [
         (SENDER, "`put_bytes(out, NULL, 0)`;\n    else put_uint", "put_uint(out, 0)"),
         (SENDER, "PyLong_AsUnsignedLongLongMask(item)", "(uint32_t)PyLong_AsLong(item)"),

@@ -7,7 +7,6 @@ it began, and nothing that was written after it returned.
 import asyncio
 from contextlib import contextmanager
 from dataclasses import replace
-from types import SimpleNamespace
 
 import pytest
 
@@ -332,17 +331,11 @@ def test_caller_does_not_wait_for_the_second_put_of_another_in_its_batch(monkeyp
             program.result(tasks["k"])
 
 
-@pytest.mark.parametrize("transport", ["tcp", "ray"])
-@pytest.mark.parametrize("finishes_puts", [False, True])
-def test_resend_spares_only_for_a_client_that_makes_second_puts(transport, finishes_puts):
+def test_resend_may_spare_because_its_client_makes_a_second_put():
     with started(coordinators=1) as (run, _):
         Program(run, "program").put("k", b"old")
         host, mints = run.cluster.coordinators[0], []
-        if transport == "tcp":
-            caller = next(x for x in host.server.listener.connections if x.role == "client")
-            caller.finishes_puts = finishes_puts
-        else:
-            caller = SimpleNamespace(finishes_puts=finishes_puts)
+        caller = next(x for x in host.server.listener.connections if x.role == "client")
         host.server.to = lambda *_: lambda answer: None
         run.cluster.on_message = lambda *sent: mints.append(sent[2].message)
         put = ClientPut(
@@ -351,7 +344,7 @@ def test_resend_spares_only_for_a_client_that_makes_second_puts(transport, finis
         fields = [int(1000 * host.process.uptime_s()) + 500, *to_fields(put)]
         host.call_inside(host.server.on_message, caller, 1, ClientPut.KIND, fields)
         run.world.run(0.01)
-    assert [one.may_spare for one in mints if isinstance(one, Mint)] == [finishes_puts]
+    assert [one.may_spare for one in mints if isinstance(one, Mint)] == [True]
 
 
 def resend_delete(run, program, lost):

@@ -15,8 +15,6 @@ def check_healing(cluster: SimCluster, acknowledged: Acknowledged, limit_s: floa
     Acknowledged writes must spread by themselves. Other writes may wait for a repair.
     """
     hosts = [host for host in cluster.nodes if host.is_serving and not host.ended]
-    if any(host.replica.without_blocks for host in hosts):
-        return []
     keys = list(acknowledged)
     if not cluster.run(limit_s, lambda: not _problems(cluster, keys, acknowledged)):
         return _problems(cluster, keys, acknowledged)

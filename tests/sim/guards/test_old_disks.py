@@ -48,8 +48,9 @@ def ignore_unheard_owners(patch: Patch) -> None:
     conclude = DiskCheck._conclude
 
     def hasty(self: DiskCheck, *args: Any) -> None:
-        self._earlier_releases |= self.unheard
-        conclude(self, *args)
+        with Patch.context() as meanwhile:
+            meanwhile.setattr(DiskCheck, "unheard", frozenset())
+            conclude(self, *args)
 
     patch.setattr(DiskCheck, "_conclude", hasty)
 

@@ -303,6 +303,13 @@ def owners_off(*slots: int) -> Callable[[AutoscalingRun], None]:
     return act
 
 
+def off_during_an_upgrade(run: AutoscalingRun) -> None:
+    server = run.cluster.node("n1").last
+    summary = server.summary
+    server.summary = lambda: summary() | {"version": "the next one"}
+    off("m4")(run)
+
+
 def is_down(seen: checks.Observation, node: Any) -> bool:
     return seen.state(node) == "down"
 
@@ -316,6 +323,7 @@ GUARDS: dict[str, tuple[Any, dict[str, Any], Callable[[AutoscalingRun], None], s
     "only_copy": (checks, {"n": 1, "r": 1, "w": 1}, off("m4"), "only copy"),
     "owners_lack_data": (checks, {"nodes": 8, "w": 3}, owners_off(0, 1), "other owners are not up"),
     "no_place": (checks, {"nodes": 3}, off("m3"), "start another machine"),
+    "mixed_releases": (checks, {}, off_during_an_upgrade, "different releases"),
 }
 
 
