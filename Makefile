@@ -1,4 +1,4 @@
-# `make demo` and `make test` need only Python 3.11 to 3.14. They install what they need in .venv,
+# `make demo` and `make test` need only Python 3.14. They install what they need in .venv,
 # at the versions in constraints.txt, with uv if it is present. PYTHON=... chooses the interpreter.
 
 export RAY_USAGE_STATS_ENABLED := 0
@@ -22,11 +22,8 @@ c_files := dynamo_ray/native/*.[ch] dynamo_ray/native/*/*.[ch]
 seeds ?= 20000
 cut ?= 12
 only ?= slow
-# The oldest Ray that has a build for Python 3.14.
-ray ?= 2.55.0
-python ?= python3.11
 
-.PHONY: help docs demo test release-check test-all test-extended test-simulations test-ray fault-test slow-test check format ray-test sanitize lint bench chaos cluster-test redis-test soak clean setup python-test wheel packages
+.PHONY: help docs demo test release-check test-all test-extended test-simulations test-ray fault-test slow-test check format ray-test sanitize lint bench chaos cluster-test redis-test soak clean setup wheel packages
 
 help:
 	@echo 'make demo          start a small cluster, break it, and show that no data is lost'
@@ -37,8 +34,7 @@ help:
 	@echo 'make slow-test     run the slow tests, or those whose markers match only="..."'
 	@echo 'make check         run the linters and the quick tests of the core'
 	@echo 'make format        format the Python and C code'
-	@echo 'make ray-test      run the tests with Ray actors on another Ray release, ray=$(ray)'
-	@echo 'make python-test   run the tests without Ray actors on another Python, python=$(python)'
+	@echo 'make ray-test      run the tests with Ray actors on a later Ray release, ray=RELEASE'
 	@echo 'make sanitize      run the tests of the C code with assertions, ASan and UBSan'
 	@echo 'make bench         compare performance with other stores'
 	@echo 'make chaos         inject faults into the store and into Ray under load'
@@ -83,9 +79,6 @@ check: lint
 
 ray-test: setup
 	@.ci/with-ray $(ray)
-
-python-test: setup
-	@.ci/with-python $(python) $(spread_wider)
 
 sanitize: setup
 	@.ci/sanitize

@@ -2,7 +2,7 @@
 #
 #   docker build -f deploy/Dockerfile -t REGISTRY/dynamo-ray:TAG .
 #
-# BASE must have apt, and Python 3.11 to 3.14 with its headers. Encryption needs 3.13 or later.
+# BASE must have apt, and Python 3.14 with its headers.
 ARG BASE=python:3.14-slim
 
 FROM $BASE AS build

@@ -1,4 +1,4 @@
-# Runs `make test` on the systems and Pythons that .ci/run does not use.
+# Runs `make test` on the systems that .ci/run does not use.
 name: Platforms
 
 on:
@@ -16,22 +16,19 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        include:
-          - { runner: ubuntu-24.04-arm, python: "3.14" }
-          - { runner: macos-15, python: "3.14" }
-          - { runner: ubuntu-24.04, python: "3.11" }
+        runner: [ubuntu-24.04-arm, macos-15]
     steps:
       - uses: actions/checkout@v7
         with:
           fetch-depth: 0
       - uses: actions/setup-python@v7
         with:
-          python-version: ${{ matrix.python }}
-      - run: make test PYTHON=python${{ matrix.python }}
+          python-version-file: .python-version
+      - run: make test
         env:
           DYNAMO_RAY_NATIVE: "1" # fail if the C extension does not compile
       # These include the tests of real sockets and threads, and need Linux.
       - if: runner.os == 'Linux'
-        run: sudo apt-get update && sudo apt-get install --yes spin && make test-extended PYTHON=python${{ matrix.python }}
+        run: sudo apt-get update && sudo apt-get install --yes spin && make test-extended
         env:
           DYNAMO_RAY_NATIVE: "1"

@@ -19,11 +19,7 @@ jobs:
           fetch-depth: 0 # the upgrade tests run earlier commits
       - uses: actions/setup-python@v7
         with:
-          python-version: |
-            3.11
-            3.12
-            3.13
-            3.14
+          python-version-file: .python-version
       - uses: actions/setup-node@v6
         with:
           node-version: 26

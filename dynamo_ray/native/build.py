@@ -18,6 +18,7 @@ from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
+PYTHON = (3, 14)  # as `requires-python` in pyproject.toml
 ENVIRONMENT = "DYNAMO_RAY_NATIVE"
 MODULE = "dynamo_ray.native._compiled"
 FILE = f"dynamo_ray/native/_compiled{sysconfig.get_config_var('EXT_SUFFIX') or '.so'}"
@@ -42,8 +43,20 @@ REQUIRED_BUILDS = {
 class CompiledModule(BuildHookInterface):  # type: ignore[misc]
     """A build hook that compiles the C extension and adds it to the wheel."""
 
+    def dependencies(self) -> list[str]:
+        """Refuse a Python that is too new. An installer calls this before any other step."""
+        if sys.version_info[:2] > PYTHON:
+            found, wanted = ("{}.{}".format(*one) for one in (sys.version_info, PYTHON))
+            sys.exit(
+                f"dynamo-ray needs Ray, which has no build for Python {found} yet; use Python"
+                f" {wanted}, as with `python{wanted} -m venv .venv` or `uv venv --python {wanted}`"
+            )
+        return []
+
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         """Compile the C extension, and add it to the wheel or to an editable install's sources."""
+        if sys.version_info < PYTHON:
+            return  # pip builds the wheel for its metadata, and then refuses it
         is_editable, wanted = version == "editable", os.environ.get(ENVIRONMENT, "")
         for old in (FILE, NOTE) if is_editable else ():
             Path(self.root, old).unlink(missing_ok=True)  # it may be older than the sources
@@ -149,6 +162,6 @@ def _works(compiler: Any, folder: str) -> bool:
     source.write_text("#include <stdlib.h>\n")
     try:
         compiler.compile([str(source)], output_dir=folder)
-    except CCompilerError, OSError:
+    except (CCompilerError, OSError):
         return False
     return True

@@ -74,9 +74,7 @@ def test_missing_private_ray_api_leads_to_a_fallback_or_a_clear_error(name, monk
     assert len(caplog.records) == warns
 
 
-def test_checks_run_the_oldest_and_newest_supported_ray():
-    (oldest,) = {*re.findall(r'"ray(?:\[\w+\])?([<>=].*?)"', (ROOT / "pyproject.toml").read_text())}
-    assert f"with-ray {oldest.removeprefix('>=')}.0 " in (ROOT / ".ci/release-check").read_text()
+def test_ray_that_errors_advise_is_the_tested_one():
     assert f"\nray=={ray_internals.NEWEST_TESTED}." in (ROOT / "constraints.txt").read_text()
 
 

@@ -176,9 +176,9 @@ EXTERNAL: dict[str, set[str]] = {
     "lupa": {"redis"},
     "uvloop": {"wire", "client", "cluster", "testing"},
     "pytest": {"testing"},  # only in the plugin, which pytest loads
-    "yaml": {"profiles"},
     "typer": {"cli"},
     "rich": {"cli"},
+    "aiohttp": {"monitor"},
 }
 
 

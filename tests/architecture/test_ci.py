@@ -24,7 +24,7 @@ pytestmark = [
 
 REAL = ("Makefile", ".ci/run", ".ci/release-check", ".ci/stages", ".ci/when-idle")
 FAKE = (
-    ".ci/setup .ci/sanitize .ci/install-plain .ci/test-with-python .ci/conda-tool .ci/debian-tool"
+    ".ci/setup .ci/sanitize .ci/install-plain .ci/conda-tool .ci/debian-tool"
     " .venv/bin/python .venv/bin/dynamo-ray .venv/bin/clang-format bin/spin bin/apt-get"
 ).split()
 PROGRAM = """#!/usr/bin/env bash
@@ -164,14 +164,6 @@ def test_stage_of_slow_tests_does_not_pass_with_a_skip(checkout):
     assert not has_passed and re.search(r"FAILED.*\n    2 skipped .* needs root", table["pods"])
 
 
-def test_release_check_runs_make_test_with_each_supported_python(checkout):
-    supported = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
-    has_passed, table = checkout.run("make", "release-check", FAILS="test-with-python '3.14'")
-    assert re.findall(r"test-with-python '(\S*)'\n", checkout.calls) == supported
-    assert not has_passed and failed(table) == ["python-3.14"]
-    assert checkout.run("make", "release-check", "stages=python-3.14")[0]
-
-
 def test_stage_of_tensors_says_so_if_torch_cannot_be_installed(checkout):
     faults = {"FAILS": "torch==", "SKIPS": "test_tensors"}
     has_passed, table = checkout.run("make", "release-check", "stages=torch", **faults)
@@ -213,8 +205,7 @@ def test_interrupted_release_check_ends_its_stage_and_resumes_there(checkout, nu
     assert call in checkout.calls and ("mypy" in checkout.calls) == (call != "redis_clients")
 
 
-def test_wheels_are_built_for_each_supported_python() -> None:
+def test_wheels_are_built_for_the_python_of_the_project() -> None:
     settings = tomllib.loads((ROOT / ".ci/cibuildwheel.toml").read_text())["tool"]["cibuildwheel"]
-    [built] = re.findall(r"^cp3\{(.*?)\}", settings["build"])
-    supported = re.findall(r"Python :: 3\.(\d+)", (ROOT / "pyproject.toml").read_text())
-    assert supported and {*supported} <= {*built.split(",")}
+    python = (ROOT / ".python-version").read_text().strip()
+    assert settings["build"].startswith(f"cp{python.replace('.', '')}-")

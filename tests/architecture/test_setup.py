@@ -10,7 +10,7 @@ from tests.architecture.modules import ROOT
 
 PYTHON = """#!/bin/sh
 case "$*" in
-    *python_version*) echo "{version} on {system}" ;;
+    *python_version*) echo "{version} on Linux x86_64" ;;
     "-m venv "*) mkdir -p .venv/bin && cp "$0" .venv/bin/python ;;
     *"pip install"*) echo "{version} $*" >installed; {pip} ;;
 esac
@@ -26,9 +26,9 @@ def _checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         Path("my tools", tool).symlink_to(shutil.which(tool))
 
 
-def python(version: str, name: str = "", system: str = "Linux x86_64", pip: str = "true") -> str:
+def python(version: str, name: str = "", pip: str = "true") -> str:
     path = Path("my tools", name or version).absolute()
-    path.write_text(PYTHON.format(version=version, system=system, pip=pip))
+    path.write_text(PYTHON.format(version=version, pip=pip))
     path.chmod(0o755)
     return str(path)
 
@@ -45,12 +45,12 @@ def set_up(chosen: str = "", code: int = 0) -> str:
 @pytest.mark.parametrize("chosen", ["", "python3"])
 @pytest.mark.parametrize(
     ("version", "cause"),
-    [("3.9.6", "too old"), ("3.10.1", "too old"), ("3.15.0", "Ray has no wheels")],
+    [("3.9.6", "too old"), ("3.13.1", "too old"), ("3.15.0", "Ray has no build")],
 )
 def test_unsupported_python_is_refused_with_the_cause(chosen, version, cause) -> None:
     python(version, "python3")
     said = set_up(chosen, code=1)
-    assert version in said and cause in said and "3.11 to 3.14" in said
+    assert version in said and cause in said and "Python 3.14" in said
     assert not Path(".venv").exists()
 
 
@@ -61,22 +61,17 @@ def test_python_of_the_project_is_chosen_among_newer_and_older_ones() -> None:
     set_up()
     wanted = (ROOT / ".python-version").read_text().strip()
     assert Path("installed").read_text().startswith(f"{wanted}.2")
+    assert "--constraint constraints.txt" in Path("installed").read_text()
 
 
-def test_advised_retry_after_a_failed_installation_uses_the_other_python() -> None:
+def test_retry_after_a_failed_installation_uses_the_other_python() -> None:
     said = set_up(python("3.14.2", pip="echo ERROR: ResolutionImpossible; false"), code=1)
-    assert "for Python 3.14.2 on Linux" in said and "make PYTHON=" in said
-    set_up(python("3.11.7"))
-    assert Path("installed").read_text().startswith("3.11.7")
+    assert "for Python 3.14.2 on Linux" in said
+    set_up(python("3.14.7"))
+    assert Path("installed").read_text().startswith("3.14.7")
 
 
 def test_working_environment_is_neither_used_nor_deleted_for_another_python() -> None:
-    set_up(first := python("3.11.7"))
-    assert "delete .venv" in set_up(python("3.13.0"), code=1)
+    set_up(first := python("3.14.7"))
+    assert "delete .venv" in set_up(python("3.14.0"), code=1)
     assert "installing" not in set_up(first) + set_up()
-
-
-@pytest.mark.parametrize(("cpu", "is_pinned"), [("arm64", True), ("x86_64", False)])
-def test_only_an_intel_mac_goes_without_the_pinned_versions(cpu, is_pinned) -> None:
-    set_up(python("3.12.1", system=f"Darwin {cpu}"))
-    assert ("constraints.txt" in Path("installed").read_text()) == is_pinned

@@ -32,7 +32,7 @@ def run(tmp_path):
 
 
 def test_snippets_print_only_that_ray_has_started(run):
-    assert run("python", "-c", "import aiohttp").returncode, "Ray has its extras"
+    assert run("python", "-c", "import aiohttp_cors").returncode, "Ray has its extras"
     wait = f"import time; time.sleep({QUIET_S}); client.close()"
     source = program("README.md").replace("client.close()", wait)
     assert wait in source

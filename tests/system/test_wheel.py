@@ -1,7 +1,9 @@
 """Tests of the packaging: the build hook, the metadata, and the documented install commands."""
 
+import ast
 import re
 import runpy
+import subprocess
 import sys
 import tomllib
 from pathlib import Path
@@ -9,8 +11,10 @@ from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import pytest
+from packaging.specifiers import SpecifierSet
 
 ROOT = Path(__file__).resolve().parents[2]
+NO_RAY = "Ray, which has no build for Python 3.15 yet; use Python 3.14"
 
 
 class Hook:
@@ -73,6 +77,42 @@ def test_build_fails_without_a_compiler_if_the_c_extension_is_required(
     monkeypatch.setenv("DYNAMO_RAY_NATIVE", wanted)
     with pytest.raises(FileNotFoundError, match="no compiler"):
         build(hook)
+
+
+def test_hook_and_metadata_accept_the_same_pythons(hook: Any, monkeypatch) -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
+    accepted = SpecifierSet(project["requires-python"]).filter(["3.13.9", "3.14.0", "3.15.0"])
+    assert [*accepted] == ["3.14.0"] and hook.dependencies() == []
+
+    def use_python(*version: int) -> None:
+        fake = SimpleNamespace(version_info=version, exit=sys.exit)
+        monkeypatch.setitem(hook.initialize.__globals__, "sys", fake)
+
+    use_python(3, 15, 0)
+    with pytest.raises(SystemExit, match=NO_RAY):
+        hook.dependencies()
+    use_python(3, 13, 9)
+    ast.parse((ROOT / "dynamo_ray/native/build.py").read_text(), feature_version=(3, 10))
+    assert hook.dependencies() == [] and not build(hook)["force_include"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("version", "installer", "reason"),
+    [("3.15", "pip", NO_RAY), ("3.15", "uv", NO_RAY), ("3.13", "pip", "a different Python")],
+)
+def test_installing_with_another_python_fails_and_says_why(version, installer, reason, tmp_path):
+    found = subprocess.check_output([ROOT / ".ci/find-python", f"python{version}"], text=True)
+    subprocess.run([found.strip(), "-m", "venv", tmp_path], check=True)
+    python = tmp_path / "bin/python"
+    command = {
+        "pip": [python, "-m", "pip", "install", ROOT],
+        "uv": [sys.executable, "-m", "uv", "pip", "install", "--python", python, ROOT],
+    }[installer]
+    done = subprocess.run(command, capture_output=True, text=True)
+    said = " ".join(done.stderr.split())  # uv wraps lines
+    assert done.returncode and reason in said and "Traceback" not in said
+    assert reason != NO_RAY or "Collecting" not in done.stdout
 
 
 def test_package_is_described_by_the_readme() -> None:
