@@ -252,7 +252,6 @@ class Coordinator:
     needs_timer: int
     exact_margin_s: float
     overdue_after_s: float
-    allows_degraded_puts: bool
     degraded_puts: int
     degraded_deletes: int
     allows_exact_writes: bool

@@ -17,7 +17,7 @@ Callbacks = tuple[OnReply, OnFailure]
 
 # A call through Ray has no handshake, so a client shows its release by ids above one of these.
 FIRST_RAY_CALL_0_8, FIRST_RAY_CALL = 1 << 32, 1 << 48
-# The bits of such an id that count a client's calls. Since 0.11, the others tell clients apart.
+# The bits of a Ray call's id that count a client's calls. The others tell clients apart.
 RAY_CALL_BITS = 24
 _STALE_MIN = 64
 

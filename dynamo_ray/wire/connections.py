@@ -71,13 +71,6 @@ class Connection(LendableConnection):
         self.role = role
         self.login = remote.login
         self.welcome = remote if isinstance(remote, Welcome) else None  # None on the server's side
-        self.knows_tls = isinstance(remote, Welcome) or remote.knows_tls
-        # Whether the other side accepts get replies that say, for each key separately, whether
-        # fewer than R owners answered.
-        self.supports_rows = isinstance(remote, Welcome) or remote.supports_rows
-        # Whether the other side makes second puts (core/client/second_puts.py).
-        self.finishes_puts = isinstance(remote, Welcome) or remote.finishes_puts
-        self.knows_degraded_puts = isinstance(remote, Welcome) or remote.knows_degraded_puts
         self.client_name: ClientName | None = None  # as the other side has named itself
         self.round_trip_s: float | None = None
         self.fault: FrameError | None = None  # set if it was closed because of invalid input

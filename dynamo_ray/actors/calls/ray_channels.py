@@ -23,7 +23,7 @@ from dynamo_ray.core.messages.kinds import NAME
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.errors import ClusterNotFoundError
 from dynamo_ray.process.worker_thread import in_daemon_thread
-from dynamo_ray.wire.calls import FIRST_RAY_CALL, RAY_CALL_BITS, Channel, OnFailure, OnReply
+from dynamo_ray.wire.calls import RAY_CALL_BITS, Channel, OnFailure, OnReply
 from dynamo_ray.wire.errors import Failure
 from dynamo_ray.wire.options import ignore
 
@@ -45,8 +45,7 @@ class RayChannel(Channel):
         self._handle = handle
         self._find = find
         self._own_name, self._renames_at = own_name, 0.0
-        # Above the ids of earlier releases, and within 63 bits.
-        self._first = 2 * FIRST_RAY_CALL + (secrets.randbits(62 - RAY_CALL_BITS) << RAY_CALL_BITS)
+        self._first = secrets.randbits(63 - RAY_CALL_BITS) << RAY_CALL_BITS
         self._calls = 0
         self._reading_ms, self._reading_at, self._rereads_at = 0, 0.0, 0.0
         self._waiting: set[asyncio.Task[None]] = set()
@@ -72,7 +71,7 @@ class RayChannel(Channel):
             self._spawn(self._reread_clock(self._handle))
         if self._own_name is not None and time.monotonic() >= self._renames_at:
             self._renames_at = time.monotonic() + RENAME_S
-            self.call(NAME, self._own_name(), ignore, ignore)  # earlier releases refuse it
+            self.call(NAME, self._own_name(), ignore, ignore)
         self._calls += 1
         call = self._first + self._calls % (1 << RAY_CALL_BITS)
         request = msgpack.packb((call, kind, *fields))

@@ -84,8 +84,6 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
     skipped          for each owner, the partitions in which it has missed a copy of a put. An entry
                      stays until the owner has been told
     delayed_repairs  the keys that will be read again shortly, in order to repair them
-    finishes_puts    returns whether a client replaces surviving older values with a second put, as
-                     all clients do since release 0.8
     _fast_path_puts  the number of puts that the C code has served, as last reported
     _removed         the nodes that have left the ring, whose replies no longer count
     _awaited         the clients' requests that run in Python and have no answer yet
@@ -94,14 +92,11 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
     _fast_path_load  returns the number of unanswered requests in the C code
     """
 
-    def __init__(
-        self, routing: RoutingContext, finishes_puts: Callable[[Hashable], bool] = lambda _: True
-    ) -> None:
+    def __init__(self, routing: RoutingContext) -> None:
         super().__init__(routing)
         self.repaired = 0
         self.missed = StaleReads()
         self.skipped = MissedCopies(may_relay=True)
-        self.finishes_puts = finishes_puts
         self._fast_path_puts = 0
         self.delayed_repairs = DelayedRepairs(self._limits.batch_bytes)
         self._removed: frozenset[bytes] = frozenset()
@@ -352,8 +347,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         if isinstance(message, ClientGet):
             results: GetRequest | PutRequest = GetRequest(message, routing, self._slow)
         else:
-            has_second_put = self.finishes_puts(request.client)
-            results = PutRequest(message, routing, self._slow, has_second_put, self._now)
+            results = PutRequest(message, routing, self._slow, self._now)
         if request.client is not REPAIRER:
             self._awaited.add(results)
         return results, [Operation(request, results, group, routing) for group in results.groups]

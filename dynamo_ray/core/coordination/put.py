@@ -132,8 +132,7 @@ class Put:
     stored one state of the keys and is being sent a second.
 
     The owners in `slow` are asked to mint only after the other healthy owners. `maybe_applied`
-    means that an earlier attempt may already have applied the puts. `has_second_put` says that the
-    client replaces survivors with a second put; clients before release 0.8 do not.
+    means that an earlier attempt may already have applied the puts.
     """
 
     # These fields have class-level defaults, which saves time because most puts change few of them.
@@ -173,9 +172,7 @@ class Put:
         strict: bool = False,
         slow: frozenset[bytes] = frozenset(),
         maybe_applied: bool = False,
-        has_second_put: bool = True,
     ) -> None:
-        self._has_second_put = has_second_put
         self._maybe_applied = maybe_applied
         self._mint = mint
         self._route = route  # The preference list, and the nodes that were suspected at the start.
@@ -450,7 +447,7 @@ class Put:
     def _as_resend(self) -> Mint:
         """Return the mint with flags that tell a node that another node may have minted it."""
         mint = self._mint
-        may_spare = self._has_second_put and mint.overwrites and None in mint.contexts
+        may_spare = mint.overwrites and None in mint.contexts
         return replace(mint, again=True, may_spare=may_spare)
 
     @property

@@ -85,14 +85,12 @@ class PutRequest(RowResults):
         message: ClientPut,
         routing: RoutingContext,
         slow: frozenset[bytes] = frozenset(),
-        has_second_put: bool = True,
         now: float = -inf,
     ) -> None:
         super().__init__(message, routing.settings.limits)
         options = message.options
         self.began = (options.began_ms / 1000 or -inf) if options.again else now
         """A monotonic time before which no version of these puts can lack a marker."""
-        self._has_second_put = has_second_put
         self._message = message
         self._routing = routing
         self._contexts: list[bytes | None] = [None] * len(message.keys)
@@ -194,7 +192,7 @@ class PutRequest(RowResults):
         groups = []
         for some_rows, partitions, route in _split_by_route(self._message.keys, rows, routing):
             mint = self._mint(some_rows, partitions)
-            put = Put(mint, route, w, strict, slow, maybe_applied, self._has_second_put)
+            put = Put(mint, route, w, strict, slow, maybe_applied)
             weight = KEY_COST * len(some_rows) + sum(map(len, filter(None, mint.values)))
             epoch = routing.ring.epoch_of(partitions[0])
             groups.append(Group(some_rows, put, route.owners, epoch, weight))

@@ -302,9 +302,9 @@ class PutDone:
     KIND: ClassVar[int] = 50
     contexts: Sequence[bytes | None]
     failures: Sequence[Failure] = ()
-    unfinished: Sequence[int] = ()  # only for clients since release 0.8
-    ages_ms: Sequence[int] = ()  # likewise
-    degraded: Sequence[int] = ()  # only for clients since release 0.9
+    unfinished: Sequence[int] = ()
+    ages_ms: Sequence[int] = ()
+    degraded: Sequence[int] = ()
 
     @property
     def ages(self) -> Sequence[int]:

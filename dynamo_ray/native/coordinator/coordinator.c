@@ -290,8 +290,6 @@ static PyMemberDef coord_members[] = {
      "The age up to which a get with fewer replies marks a put."},
     {"allows_absolute_ttl", T_BOOL, offsetof(Coordinator, allows_absolute_ttl), 0,
      "Whether all members understand a put with an absolute expiry time."},
-    {"allows_degraded_puts", T_BOOL, offsetof(Coordinator, allows_degraded_puts), 0,
-     "Whether all connected clients can be told that a put is degraded."},
     {"degraded_puts", T_ULONGLONG, offsetof(Coordinator, degraded_puts), READONLY,
      "The number of keys that were put with fewer than W owners."},
     {"degraded_deletes", T_ULONGLONG, offsetof(Coordinator, degraded_deletes), READONLY,

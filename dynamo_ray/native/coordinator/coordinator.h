@@ -238,7 +238,6 @@ typedef struct {
     long long remember_ms;         /* `times.remember_s` */
     long long recent_ms;           /* see RECENT_MS in delayed_repair.py */
     char allows_absolute_ttl;      /* all members understand an absolute expiry time */
-    char allows_degraded_puts;     /* all connected clients understand PutDone.degraded */
     char has_reports;              /* as in RoutingContext */
     unsigned int digest_above;     /* likewise */
     int repairs_left;              /* see IMMEDIATE_REPAIRS in delayed_repair.py */

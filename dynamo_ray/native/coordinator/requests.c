@@ -76,7 +76,7 @@ Pending *prepare(Coordinator *coord) {
     uint32_t by_default = writes ? coord->default_w : coord->default_r;
     uint32_t quorum = request->quorum ? request->quorum : by_default;
     if (request->kind == CLIENT_EXACT || request->kind == OPERATE) quorum = coord->exact_quorum;
-    bool may_degrade = puts && !request->is_strict && coord->allows_degraded_puts;
+    bool may_degrade = puts && !request->is_strict;
     size_t groups = coord->partitions && quorum ? route_rows(coord) : 0;
     for (size_t g = 0; g < groups; g++) {
         const Route *route = &coord->routes[coord->used_routes[g]];

@@ -30,7 +30,6 @@ class LocalConnection:
 
     role = CLIENT
     max_frame_bytes = MAX_FRAME_BYTES
-    supports_rows = finishes_puts = knows_degraded_puts = True
 
     def __init__(self, server: CoordinatorServer) -> None:
         self.connected = True  # set to False when the client has switched to another coordinator

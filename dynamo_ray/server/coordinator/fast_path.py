@@ -144,8 +144,6 @@ class CoordinatorFastPath:
         self._connections: list[Connection | None] = []
         self._routing = server.coordinator.routing
         self.was_used = False
-        # The connections of clients whose releases cannot decode `PutDone.degraded`.
-        self._old_clients: list[Connection] = []
         self._has_routes = False
         self._is_draining = False
         # Each tick interrupts inline serving, after which every client needs a new allowance, and a
@@ -161,7 +159,6 @@ class CoordinatorFastPath:
         compiled.set_callbacks(runtime.monotonic, server.time.wall_ms, self._finish)
         compiled.recent_ms, compiled.exact_margin_s = RECENT_MS, MARGIN_S
         compiled.repairs_left = IMMEDIATE_REPAIRS
-        compiled.allows_degraded_puts = True
         compiled.max_lingering = MAX_LINGERING
 
     @property
@@ -512,8 +509,6 @@ class CoordinatorFastPath:
             linger_s = self._server.settings.times.linger_s
             self._server.coordinator.on_lost_copies(self._late_copies(now - linger_s))
         self._compiled.repairs_left = IMMEDIATE_REPAIRS
-        self._old_clients = [client for client in self._old_clients if client.connected]
-        self._compiled.allows_degraded_puts = not self._old_clients
         while self._admit_waiting(now - MAX_BACKLOG_S):
             pass
         self._server.coordinator.on_stale_reads(*self._compiled.stale_reads())
@@ -527,9 +522,6 @@ class CoordinatorFastPath:
 
     def interceptor_for(self, connection: Connection) -> ClientFrames:
         """Return the hook through which the C code takes requests from a client's connection."""
-        if not connection.knows_degraded_puts:
-            self._old_clients.append(connection)
-            self._compiled.allows_degraded_puts = False
         return ClientFrames(self, self._compiled, self._server, connection)
 
     def _update_routes(self) -> None:

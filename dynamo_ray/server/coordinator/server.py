@@ -45,10 +45,7 @@ from dynamo_ray.core.messages.messages import (
     ClientPut,
     ClientTraced,
     Code,
-    GetDone,
-    PutDone,
     Refused,
-    Traced,
 )
 from dynamo_ray.core.messages.ranges import ClientRange
 from dynamo_ray.core.messages.watches import ClientPoll
@@ -105,7 +102,7 @@ class CoordinatorServer(SlowPath):
         super().__init__(config, secrets, me, view)
         settings, contexts = config.settings, ContextKeys(config.cluster_id, secrets)
         routing = RoutingContext(self.ring, settings, contexts)
-        self.coordinator = Coordinator(routing, _finishes_puts)
+        self.coordinator = Coordinator(routing)
         self.exact_requests = ExactRequests(routing)
         self._hedgings = self.coordinator.hedging, self.exact_requests.hedging
         self._conditions = NodeConditions(settings)
@@ -153,8 +150,6 @@ class CoordinatorServer(SlowPath):
             client.client_name = client_name_from(fields)
             if not is_direct:  # Unlike a TCP message, a Ray call must always get a result.
                 reply_to(connection, call, NOTED, ())
-        elif client is None and kind == ClientPut.KIND and not _finishes_puts(connection):
-            self.submit(kind, fields, self.to(connection, call), _OldRayClient)
         else:
             self.submit(kind, fields, self.to(connection, call), client)
 
@@ -536,35 +531,7 @@ class CoordinatorServer(SlowPath):
 
 
 def _answer(connection: Any, call: int, message: Any) -> Refused | None:
-    """Send `message` as the reply to a client's call, in a form that its release can decode."""
-    is_partial = isinstance(message, GetDone) and not isinstance(message.degraded, bool)
-    # Clients of release 0.5 or earlier expect one `degraded` flag for all keys, not one for each.
-    if is_partial and not connection.supports_rows:
-        message = replace(message, degraded=True)
-    if isinstance(message, Traced) and message.kind == PutDone.KIND:
-        message = replace(message, fields=_known_put_fields(connection, message.fields))
-    fields: Sequence[Any] = to_fields(message)
-    if isinstance(message, PutDone):
-        fields = _known_put_fields(connection, fields)
-    return reply_to(connection, call, message.KIND, fields)
-
-
-class _OldRayClient:
-    """The shared identity of all clients before release 0.8 whose puts arrive as Ray calls."""
-
-    finishes_puts = False
-
-
-def _finishes_puts(client: Hashable) -> bool:
-    """Return whether `client` replaces the older values that survive a put with a second put."""
-    return getattr(client, "finishes_puts", True)
-
-
-def _known_put_fields(connection: Any, fields: Sequence[Any]) -> Sequence[Any]:
-    """Return those fields of a PutDone that the client's release can decode."""
-    if len(fields) == 2 or connection.knows_degraded_puts:
-        return fields
-    return fields[: 4 if connection.finishes_puts and any(fields[2:4]) else 2]
+    return reply_to(connection, call, message.KIND, to_fields(message))
 
 
 async def open_coordinator(

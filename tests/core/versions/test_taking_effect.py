@@ -396,12 +396,6 @@ def test_hedge_that_has_spared_waits_for_the_report_of_its_minter(is_first_refus
     assert done.outcome.unfinished == (0,)
 
 
-def test_resend_of_a_client_that_makes_no_second_put_replaces_all():
-    owners = with_old(CONCURRENT)
-    assert not owners.attempt(b"new", (B, C), again=True, has_second_put=False).unfinished
-    assert owners.settled() == [b"new"]
-
-
 def cut_reports(owners, *nodes):
     for node in nodes:
         owners.nodes[node]._limits = replace(SETTINGS.limits)

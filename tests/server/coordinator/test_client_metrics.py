@@ -1,7 +1,6 @@
 """Tests of a coordinator's metrics on client requests."""
 
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -19,7 +18,6 @@ from dynamo_ray.core.messages.messages import (
 from dynamo_ray.core.messages.ranges import ClientRange, RangeDone
 from dynamo_ray.core.metrics.families import FAMILIES
 from dynamo_ray.core.metrics.histogram import histogram_from
-from dynamo_ray.server.coordinator import server
 from dynamo_ray.server.coordinator.client_metrics import ClientMetrics, outcomes_of
 from dynamo_ray.server.coordinator.server import SHUTTING_DOWN
 from tests.native.coordinator_paths import puts
@@ -101,15 +99,3 @@ def test_client_operations_are_counted_by_key_and_timed_by_request(tmp_path: Pat
     assert counts == {"put": 4, "get": 1, "keys": 1, "exact_put": 3, "exact_get": 1}
     assert all(0 < one.total_s < 60 for one in took.values())
     assert metrics.keys() <= FAMILIES.keys()
-
-
-def test_client_of_an_old_release_gets_one_degraded_read_flag_for_a_whole_batch() -> None:
-    """Older clients read `degraded` as a bool, so it is true if any key is degraded."""
-    sent: list[Any] = []
-    partial = GetDone([b"a", b"b"], [b"", b""], [1])
-    for supports_rows, done in ((True, partial), (False, partial), (False, GetDone([], []))):
-        connection = SimpleNamespace(
-            supports_rows=supports_rows, reply=lambda call, kind, fields: sent.append(fields[2])
-        )
-        server._answer(connection, 1, done)
-    assert sent == [[1], True, False]
