@@ -69,11 +69,7 @@ def _dictionaries(array: pa.Array) -> list[pa.Array]:
 
 def _joined(chunks: list[pa.Array]) -> list[pa.Array]:
     """Return the chunks as a single one, if Arrow can join them."""
-    # Some releases of Arrow damage unions and run ends when they join them.
-    is_safe = not any(
-        type(one) in (pa.UnionArray, pa.RunEndEncodedArray) for one in _tree(chunks[0])
-    )
-    if len(chunks) > 1 and is_safe:
+    if len(chunks) > 1:
         with suppress(pa.ArrowException):  # such as offsets that outgrow their type
             return [pa.concat_arrays(chunks)]
     return chunks
@@ -101,13 +97,8 @@ def _views(array: pa.Array, rows: pa.Array) -> pa.Array:
     # Rows that share their text go on sharing it.
     coded = slots(array).take(rows).dictionary_encode()
     distinct = coded.dictionary
-    try:
-        buffers = [*distinct.buffers(), *array.buffers()[2:]]
-        texts = pa.Array.from_buffers(pa.binary_view(), len(distinct), buffers)
-        texts = texts.cast(pa.large_binary())
-    except ValueError, NotImplementedError:  # older releases of pyarrow can do neither
-        values = [at if at is None else array[at].as_py() for at in rows.to_pylist()]
-        return pa.array(values, array.type)
+    buffers = [*distinct.buffers(), *array.buffers()[2:]]
+    texts = pa.Array.from_buffers(pa.binary_view(), len(distinct), buffers).cast(pa.large_binary())
     is_long = pc.greater(pc.binary_length(texts), INLINE_BYTES)
     copies = texts.filter(is_long).cast(pa.binary_view())
     picked = pc.replace_with_mask(distinct, is_long, slots(copies)).take(coded.indices)

@@ -257,7 +257,7 @@ class PydanticField(Converter):
                 self._refuse_dropped_fields(value, valid)
             return valid
         valid = construct(self.adapter.validate_python, value)
-        # Earlier releases read these types only in their JSON form.
+        # The stored form of these types is pydantic's JSON form.
         if not isinstance(value, PurePath | deque | OrderedDict | defaultdict | Counter):
             with suppress(TypeError):
                 objects.encode(value)

@@ -185,7 +185,7 @@ class _Builder:
         if kind is typing.Literal:
             self.classes += [type(arg) for arg in args if isinstance(arg, Enum)]
             return converters.Choice(args)
-        if kind is typing.Union or kind is UnionType:
+        if kind is UnionType:
             members = [self.build(arg, scope) for arg in args if arg is not NoneType]
             scalars = converters.Leaf, converters.Choice, converters.EnumMember
             has_records = not all(isinstance(one, scalars) for one in members)
@@ -310,9 +310,6 @@ def _check_annotated(kind: Any, names: abc.Iterable[str], hints: dict[str, Any])
 
 
 def _model(kind: Any) -> tuple[records.Record, dict[str, Any]]:
-    # With 2.11.0, a model that was sent to a Ray task returns instances without any fields.
-    if tuple(map(int, sys.modules["pydantic"].VERSION.split(".")[:2])) < (2, 12):
-        raise BadRequestError("a model as a codec needs pydantic 2.12 or later; upgrade pydantic")
     kind.model_rebuild()
     return records.Model(kind), {name: one.annotation for name, one in kind.model_fields.items()}
 

@@ -287,12 +287,6 @@ cloudpickle.dump((dynamo_ray.codec(Site), Site([Page(url="http://a")])), sys.std
     assert sent.decode(sent.encode(site)) == site
 
 
-def test_old_pydantic_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pydantic, "VERSION", "2.11.0")
-    with pytest.raises(BadRequestError, match="upgrade pydantic"):
-        codec(create_model("Empty"))
-
-
 def test_custom_codec_is_validated() -> None:
     own = codec(Codec("hex", bytes.fromhex, bytes.hex))
     assert own.name == "hex" and own.decode(own.encode("ff")) == "ff"
