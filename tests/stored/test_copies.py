@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from dynamo_ray.cluster.directory import from_copy
-from dynamo_ray.core.secret_shares import combine, masked, share_of
+from dynamo_ray.cluster.directory import from_copy, read_stored, saved_in
+from dynamo_ray.core.secret_shares import combine, masked, secret_id, share_of
 from dynamo_ray.profiles.copies import read_copy
 
 FOLDER, SECRET = Path(__file__).parent / "copies", bytes(range(32))
@@ -21,3 +21,11 @@ def test_stored_copies_give_the_settings_and_the_secret() -> None:
 
 def test_encryption_of_shares_stays_the_same() -> None:
     assert masked(0, b"token", "id", "a") % 2**64 == 11919048109617271209
+
+
+def test_stored_copy_knows_that_the_file_beside_it_has_a_revoked_secret() -> None:
+    """In `retired/`, the secret was replaced, and then CLUSTER.json came back from a backup."""
+    folder = FOLDER.with_name("retired")
+    assert read_stored(folder).secrets == [SECRET]
+    saved = saved_in(folder)
+    assert not saved.is_file and saved.content["secret_ids"] == [secret_id(bytes(range(32, 64)))]
