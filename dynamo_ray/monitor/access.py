@@ -10,7 +10,9 @@ from http import HTTPStatus
 from ipaddress import ip_address
 from urllib.parse import quote, urlencode
 
-from dynamo_ray.monitor.http_server import HttpReply, Request, text_reply
+from aiohttp.web import BaseRequest, Response
+
+from dynamo_ray.monitor.http_server import text_reply
 
 COOKIE = "dynamo_ray_"  # followed by a hash of the token, as browsers share cookies across ports
 PURPOSE = b"dynamo_ray: look at the cluster"
@@ -35,7 +37,7 @@ class Access:
         self.token = token
         self.is_open = is_local  # True if no token is required
 
-    def refusal(self, request: Request) -> HttpReply | None:
+    def refusal(self, request: BaseRequest) -> Response | None:
         """Return the error response or sign-in redirect for a request, or None if it is allowed."""
         if self._is_token(request.query.get("token", "")):
             return self._sign_in(request)
@@ -53,7 +55,7 @@ class Access:
             return text_reply(HTTPStatus.MISDIRECTED_REQUEST, text)
         return None
 
-    def _sign_in(self, request: Request) -> HttpReply:
+    def _sign_in(self, request: BaseRequest) -> Response:
         """Store the token in a cookie, and redirect so that it disappears from the address bar."""
         rest = urlencode({name: value for name, value in request.query.items() if name != "token"})
         # Strip leading slashes, because a browser would treat "//..." as another host.
@@ -62,7 +64,7 @@ class Access:
         cookie = f"{name}={self.token}; Path=/; Max-Age=2592000; HttpOnly; SameSite=Lax"
         return text_reply(HTTPStatus.SEE_OTHER, "signed in", Location=location, Set_Cookie=cookie)
 
-    def _has_token(self, request: Request) -> bool:
+    def _has_token(self, request: BaseRequest) -> bool:
         scheme, _, candidate = request.headers.get("authorization", "").partition(" ")
         if scheme.lower() == "bearer" and self._is_token(candidate.strip()):
             return True
@@ -71,7 +73,8 @@ class Access:
         return any(name.startswith(COOKIE) and self._is_token(value) for name, _, value in pairs)
 
     def _is_token(self, candidate: str) -> bool:
-        return bool(self.token) and hmac.compare_digest(candidate.encode(), self.token.encode())
+        given = candidate.encode(errors="replace")  # a header need not be UTF-8
+        return bool(self.token) and hmac.compare_digest(given, self.token.encode())
 
 
 def _is_localhost_or_ip(host: str) -> bool:

@@ -12,9 +12,11 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from pathlib import Path
 
+from aiohttp.web import BaseRequest, Response
+
 from dynamo_ray.monitor.access import Access, is_loopback, token_for
 from dynamo_ray.monitor.exposition import CONTENT_TYPE, render_metrics
-from dynamo_ray.monitor.http_server import HttpReply, Request, Server, text_reply
+from dynamo_ray.monitor.http_server import Server, reply, text_reply
 from dynamo_ray.monitor.polling import Connector, Poller
 from dynamo_ray.monitor.samples import Sample
 from dynamo_ray.monitor.summary import summary_json
@@ -44,7 +46,7 @@ class Site:
         self._poller = poller
         self._access = access
         self._metrics_cache: tuple[Sample, bytes] | None = None
-        self._pages: dict[str, Callable[[Request], HttpReply]] = {
+        self._pages: dict[str, Callable[[BaseRequest], Response]] = {
             "/": self._front,
             "/metrics": self._metrics,
             "/status.json": self._status,
@@ -52,38 +54,39 @@ class Site:
         }
         self._files = _files()
 
-    def __call__(self, request: Request) -> HttpReply:
+    def __call__(self, request: BaseRequest) -> Response:
         if request.path == "/healthz":
             return text_reply(HTTPStatus.OK, "ok")
         refusal = self._access.refusal(request)
         if refusal is not None:
             return refusal
         if request.path in self._files:
-            return self._files[request.path]
+            return reply(*self._files[request.path])
         page = self._pages.get(request.path)
         return (
             page(request) if page else text_reply(HTTPStatus.NOT_FOUND, "not here; " + _contents())
         )
 
-    def _front(self, request: Request) -> HttpReply:
-        return self._files.get("/page/index.html") or text_reply(HTTPStatus.OK, _contents())
+    def _front(self, request: BaseRequest) -> Response:
+        page = self._files.get("/page/index.html")
+        return reply(*page) if page else text_reply(HTTPStatus.OK, _contents())
 
-    def _metrics(self, request: Request) -> HttpReply:
+    def _metrics(self, request: BaseRequest) -> Response:
         sample = self._sample()
         if sample is None:
             return self._unavailable()
         if self._metrics_cache is None or self._metrics_cache[0] is not sample:
             self._metrics_cache = sample, render_metrics(sample).encode()
-        return HttpReply(self._metrics_cache[1], CONTENT_TYPE)
+        return reply(self._metrics_cache[1], CONTENT_TYPE)
 
-    def _status(self, request: Request) -> HttpReply:
+    def _status(self, request: BaseRequest) -> Response:
         sample = self._sample()
         if sample is None:
             return self._unavailable()
         status = {**sample.status.to_dict(), "partitions_by_copies_up": sample.copies_up}
-        return HttpReply(json.dumps(status).encode(), "application/json")
+        return reply(json.dumps(status).encode(), "application/json")
 
-    def _summary(self, request: Request) -> HttpReply:
+    def _summary(self, request: BaseRequest) -> Response:
         try:
             since = float(request.query.get("since") or 0)
         except ValueError:
@@ -91,20 +94,20 @@ class Site:
         poller = self._poller
         found = summary_json(poller.history, since, request.query.get("ring", ""), poller.notes)
         found |= {"problem": poller.problem, "is_blind": poller.is_blind, "ended": poller.ended}
-        return HttpReply(json.dumps(found).encode(), "application/json")
+        return reply(json.dumps(found).encode(), "application/json")
 
     def _sample(self) -> Sample | None:
         latest = self._poller.history.latest
         return latest if latest and time.time() - latest.at < STALE_S else None
 
-    def _unavailable(self) -> HttpReply:
+    def _unavailable(self) -> Response:
         return text_reply(HTTPStatus.SERVICE_UNAVAILABLE, self._poller.status_text)
 
 
-def _files() -> dict[str, HttpReply]:
-    """Load the live page's static files, by URL path. No other files are ever served."""
+def _files() -> dict[str, tuple[bytes, str]]:
+    """Load the live page's static files and their types, by URL path. No others are ever served."""
     return {
-        f"/page/{file.name}": HttpReply(file.read_bytes(), CONTENT_TYPES[file.suffix])
+        f"/page/{file.name}": (file.read_bytes(), CONTENT_TYPES[file.suffix])
         for file in (PAGE.iterdir() if PAGE.is_dir() else ())
         if file.suffix in CONTENT_TYPES and not is_leftover(file.name)
     }

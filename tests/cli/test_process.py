@@ -21,7 +21,7 @@ from cli.main import run
 try:
     run()
 finally:
-    slow = ("ray", "pyarrow", "rich", "numpy", "multiprocessing")
+    slow = ("ray", "pyarrow", "rich", "aiohttp", "numpy", "multiprocessing")
     print("loaded:", *(name for name in slow if name in sys.modules), file=sys.stderr)
 """
 

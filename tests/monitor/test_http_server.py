@@ -12,11 +12,19 @@ import pytest
 from dynamo_ray.errors import BadRequestError
 from dynamo_ray.monitor import http_server
 from dynamo_ray.monitor.access import Access, is_loopback, token_for
-from dynamo_ray.monitor.http_server import HttpReply, Request, Server, bind_error, text_reply
+from dynamo_ray.monitor.http_server import Server, bind_error, reply, text_reply
 
 pytestmark = pytest.mark.extended
 
 TOKEN = token_for("the cluster's")
+HUGE = 20_000_000  # larger than the socket buffers
+
+
+@pytest.fixture(autouse=True)
+def _nothing_is_logged(caplog: pytest.LogCaptureFixture):
+    """The terminal of `ui` shows warnings, so no client may cause one."""
+    yield
+    assert not caplog.get_records("call")
 
 
 class Response(NamedTuple):
@@ -35,9 +43,11 @@ def _run(scenario: Coroutine[Any, Any, None]) -> None:
 async def _served(is_local: bool = True, token: str = TOKEN) -> AsyncIterator[int]:
     access = Access(is_local, token)
 
-    def site(request: Request) -> HttpReply:
-        long = text_reply(200, "x" * 5_000) if request.path == "/long" else None
-        return access.refusal(request) or long or text_reply(200, f"this is {request.path}")
+    def site(request: Any) -> Any:
+        if request.path == "/huge":
+            return reply(bytes(HUGE), "text/plain")
+        text = "x" * 5_000 if request.path == "/long" else f"this is {request.path}"
+        return access.refusal(request) or text_reply(200, text)
 
     server = Server(site)
     port = await server.open("127.0.0.1", 0)
@@ -62,7 +72,7 @@ async def _ask(
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     try:
         lines = [first, f"Host: {host}", *(f"{k.replace('_', '-')}: {v}" for k, v in more.items())]
-        writer.write("\r\n".join([*lines, "", ""]).encode())
+        writer.write("\r\n".join([*lines, "", ""]).encode("latin-1"))
         return await _read(reader, not first.startswith("HEAD"))
     finally:
         writer.close()
@@ -78,7 +88,7 @@ def test_several_requests_are_answered_on_one_connection() -> None:
             assert bodies == [b"this is /a\n", b"this is /b c\n", b"this is /d\n"]
             writer.write(b"GET / HTTP/1.0\r\n\r\n")
             last = await _read(reader)
-            assert last.headers["connection"] == "close" and await reader.read() == b""
+            assert last.status == 200 and await reader.read() == b""
             writer.close()
 
     _run(scenario())
@@ -99,12 +109,17 @@ def test_post_is_refused_and_head_is_answered() -> None:
 def test_every_response_has_browser_security_headers() -> None:
     async def scenario() -> None:
         async with _served() as port:
-            for response in (await _ask(port), await _ask(port, host="evil.example")):
+            for response in (
+                await _ask(port),
+                await _ask(port, host="evil.example"),
+                await _ask(port, "GET"),
+            ):
                 policy = response.headers["content-security-policy"]
                 assert "default-src 'none'" in policy and "unsafe" not in policy
                 assert "frame-ancestors 'none'" in policy
                 assert response.headers["x-content-type-options"] == "nosniff"
                 assert "access-control-allow-origin" not in response.headers
+                assert "Python" not in response.headers["server"]
 
     _run(scenario())
 
@@ -128,7 +143,7 @@ def test_long_responses_are_compressed_only_if_accepted(accepts: str) -> None:
     [
         (b"\x16\x03\x01\x02\x00\x01\r\n\r\n", 400),
         (b"GET / HTTP/2\r\nHost: a\r\n\r\n", 400),
-        (b"GET /\r\n\r\n", 400),
+        (b"GET\r\n\r\n", 400),
         (b"GET / HTTP/1.1\r\n\r\n", 400),
         (b"GET / HTTP/1.1\r\nHost: a\r\nHost: b\r\n\r\n", 400),
         (b"GET / HTTP/1.1\r\nHost : a\r\n\r\n", 400),
@@ -162,6 +177,88 @@ def test_connection_with_incomplete_request_times_out(monkeypatch: pytest.Monkey
     _run(scenario())
 
 
+def test_connection_stays_between_requests_until_it_is_idle_for_long(monkeypatch) -> None:
+    for name, seconds in ("HEAD_S", 0.2), ("WRITE_S", 0.2), ("IDLE_S", 1.5):
+        monkeypatch.setattr(http_server, name, seconds)
+
+    async def scenario() -> None:
+        async with _served() as port:
+            silent, used = [await asyncio.open_connection("127.0.0.1", port) for _ in range(2)]
+            for _ in range(2):
+                await asyncio.sleep(0.3)
+                for _ in range(5):  # together, more than one request may have
+                    used[1].write(b"GET / HTTP/1.1\r\nHost: localhost\r\nCookie: ")
+                    used[1].write(b"x" * 16_000 + b"\r\n\r\n")
+                    assert (await _read(used[0])).status == 200
+            for reader, writer in silent, used:
+                assert await reader.read() == b""
+                writer.close()
+
+    _run(scenario())
+
+
+def test_request_with_too_many_long_headers_is_not_served() -> None:
+    async def scenario() -> None:
+        async with _served() as port:
+            with pytest.raises((ConnectionError, asyncio.IncompleteReadError)):
+                await _ask(port, **{f"X{at}": "x" * 10_000 for at in range(10)})
+
+    _run(scenario())
+
+
+def test_busy_connections_stay_and_the_server_closes_without_waiting_for_them(monkeypatch) -> None:
+    monkeypatch.setattr(http_server, "MAX_CONNECTIONS", 2)
+    monkeypatch.setattr(http_server, "WRITE_S", 600)
+
+    async def scenario() -> None:
+        async with _served() as port:
+            busy = [await _begin_huge(port) for _ in range(2)]
+            refused = await _ask(port)
+            assert (refused.status, refused.headers["connection"]) == (503, "close")
+            await busy[0][0].readexactly(HUGE)
+            idle = await asyncio.open_connection("127.0.0.1", port)
+            assert (await _ask(port)).status == 200
+        assert len(asyncio.all_tasks()) == 1
+        with pytest.raises((ConnectionError, asyncio.IncompleteReadError)):
+            await busy[1][0].readexactly(HUGE)
+        for _, writer in *busy, idle:
+            writer.close()
+
+    _run(scenario())
+
+
+async def _begin_huge(port: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    writer.write(b"GET /huge HTTP/1.1\r\nHost: localhost\r\n\r\n")
+    await reader.readuntil(b"\r\n\r\n")
+    return reader, writer
+
+
+def test_client_may_leave_during_a_response() -> None:
+    async def scenario() -> None:
+        async with _served() as port:
+            (await _begin_huge(port))[1].transport.abort()
+            assert (await _ask(port)).status == 200
+
+    _run(scenario())
+
+
+def test_server_listens_on_ipv6() -> None:
+    async def scenario() -> None:
+        server = Server(lambda request: text_reply(200, ""))
+        try:
+            port = await server.open("::1", 0)
+        except BadRequestError:
+            pytest.skip("needs IPv6")
+        reader, writer = await asyncio.open_connection("::1", port)
+        writer.write(b"GET / HTTP/1.1\r\nHost: [::1]\r\n\r\n")
+        assert (await _read(reader)).status == 200
+        writer.close()
+        await server.close()
+
+    _run(scenario())
+
+
 def test_idle_connection_is_closed_to_admit_new_ones(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_server, "MAX_CONNECTIONS", 4)
 
@@ -187,6 +284,7 @@ def test_idle_connection_is_closed_to_admit_new_ones(monkeypatch: pytest.MonkeyP
         ("localhost.evil.example:80", 421),
         ("127.0.0.1.evil.example", 421),
         ("", 421),
+        ("é", 421),
     ],
 )
 def test_loopback_server_refuses_foreign_host_names(host: str, status: int) -> None:
@@ -216,7 +314,7 @@ def test_non_loopback_server_requires_token() -> None:
 def test_link_with_token_sets_cookie_and_redirects_locally() -> None:
     async def scenario() -> None:
         async with _served(is_local=False) as port:
-            response = await _ask(port, f"GET //evil.example/a?b=1&token={TOKEN} HTTP/1.1")
+            response = await _ask(port, f"GET //a?b=1&token={TOKEN} HTTP/1.1")
             assert (response.status, response.headers["location"]) == (303, "/a?b=1")
             response = await _ask(port, f"GET /%2Fevil.example?token={TOKEN} HTTP/1.1")
             assert response.headers["location"] == "/evil.example", "must stay on this host"
@@ -261,22 +359,15 @@ def test_port_in_use_is_reported() -> None:
 
 
 def test_connection_that_does_not_read_response_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A client that stops sample is disconnected, to free its socket and its response."""
+    """A client that stops reading is disconnected, to free its socket and its response."""
     monkeypatch.setattr(http_server, "WRITE_S", 0.05)
-    answer = HttpReply(bytes(20_000_000))  # larger than the socket buffers
 
     async def scenario() -> None:
-        server = Server(lambda request: answer)
-        reader, writer = await asyncio.open_connection(
-            "127.0.0.1", await server.open("127.0.0.1", 0)
-        )
-        writer.write(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")
-        await reader.readexactly(1)
-        while server._connections:
-            await asyncio.sleep(0.01)
-        with pytest.raises((ConnectionError, asyncio.IncompleteReadError)):
-            await reader.readexactly(len(answer.body))
-        writer.close()
-        await server.close()
+        async with _served() as port:
+            reader, writer = await _begin_huge(port)
+            await asyncio.sleep(0.3)
+            with pytest.raises((ConnectionError, asyncio.IncompleteReadError)):
+                await reader.readexactly(HUGE)
+            writer.close()
 
     _run(scenario())

@@ -15,7 +15,7 @@ import pytest
 
 from dynamo_ray.admin.status import NodeStatus
 from dynamo_ray.monitor.access import Access
-from dynamo_ray.monitor.http_server import Request, Server
+from dynamo_ray.monitor.http_server import Server
 from dynamo_ray.monitor.polling import Poller
 from dynamo_ray.monitor.site import Site
 from tests.monitor.samples import coordinator, counts, node, sample
@@ -36,14 +36,17 @@ class Served:
 
     def __init__(self) -> None:
         self.poller = Poller(self._nobody)
-        self.asked: list[Request] = []
+        self.asked: list[Any] = []
         self.hangs_up = False
         self._site = Site(self.poller, Access(True))
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         self._thread.start()
+        self.port = self._do(self._open())
+
+    async def _open(self) -> int:
         self._server = Server(self._heard)
-        self.port = self._do(self._server.open("127.0.0.1", 0))
+        return await self._server.open("127.0.0.1", 0)
 
     def end(self) -> None:
         self._do(self._server.close())
@@ -82,10 +85,10 @@ class Served:
     async def _nobody(self) -> Any:
         raise LookupError("nobody is asked")
 
-    def _heard(self, request: Request) -> Any:
+    def _heard(self, request: Any) -> Any:
         self.asked.append(request)
         if self.hangs_up:
-            raise ConnectionResetError
+            request.transport.abort()
         return self._site(request)
 
     def _do(self, work: Any) -> Any:

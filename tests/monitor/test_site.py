@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import cast
 
 import pytest
+from aiohttp.test_utils import make_mocked_request
 
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.settings import Settings
@@ -16,7 +17,6 @@ from dynamo_ray.monitor import polling
 from dynamo_ray.monitor import site as sites
 from dynamo_ray.monitor.access import token_for
 from dynamo_ray.monitor.collecting import Collector
-from dynamo_ray.monitor.http_server import Request
 from dynamo_ray.monitor.polling import Poller
 from dynamo_ray.monitor.samples import Sample
 from dynamo_ray.monitor.site import Service, Site
@@ -134,7 +134,7 @@ def test_outdated_metrics_are_not_served() -> None:
     poller = Poller(opens)
     site = Site(poller, sites.Access(is_local=True))
     poller.history.add(sample(1000.0))
-    assert site(Request("GET", "/metrics")).status == 503
+    assert site(make_mocked_request("GET", "/metrics")).status == 503
 
 
 def test_unknown_path_returns_404_with_list_of_paths() -> None:
@@ -143,7 +143,7 @@ def test_unknown_path_returns_404_with_list_of_paths() -> None:
 
     site = Site(Poller(opens), sites.Access(is_local=True))
     for path in ("/nothing", "/page/../site.py", "/page/", "/metrics/"):
-        answer = site(Request("GET", path))
+        answer = site(make_mocked_request("GET", path))
         assert answer.status == 404 and b"/metrics" in answer.body
 
 
