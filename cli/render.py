@@ -20,6 +20,7 @@ from .keys.object_text import object_text
 
 STYLES = {"bold": "1", "dim": "2", "red": "31", "green": "32", "yellow": "33", "cyan": "36"}
 CLEAR_SCREEN = "\x1b[H\x1b[2J"
+ERASE_LINE = "\r\x1b[K"
 BAR_EVERY_S = 0.1
 LINE_EVERY_S = 5.0
 TICK_S = 0.5
@@ -130,18 +131,30 @@ def table(
     """
     every = [[escaped(str(cell)) for cell in row] for row in (heads, *rows)]
     widths = {
-        at: max(len(row[at]) for row in every if row is every[0] or len(row[at]) <= MAX_PADDED)
+        at: max(
+            _width(row[at]) for row in every if row is every[0] or _width(row[at]) <= MAX_PADDED
+        )
         for at in range(len(heads))
     }
 
     def aligned(row: list[str]) -> str:
-        cells = (row[at].rjust(n) if at in right else row[at].ljust(n) for at, n in widths.items())
+        gaps = {at: " " * (width - _width(row[at])) for at, width in widths.items()}
+        cells = (gap + row[at] if at in right else row[at] + gap for at, gap in gaps.items())
         return "  ".join(cells).rstrip()
 
     for column in spare if sys.stdout.isatty() else ():
-        if max(len(aligned(row)) for row in every) > shutil.get_terminal_size().columns:
+        if max(_width(aligned(row)) for row in every) > shutil.get_terminal_size().columns:
             del widths[column]
     return [aligned(row) for row in every]
+
+
+def _width(text: str) -> int:
+    """Return how many cells of a terminal `text` takes."""
+    if text.isascii():  # most tables then do without importing rich
+        return len(text)
+    from rich.cells import cell_len
+
+    return cell_len(text)
 
 
 def show_table(
@@ -196,6 +209,7 @@ def seconds_left(
     """Estimate a task's remaining seconds from its recent speed, or return None if unknown.
 
     `samples` holds earlier (time, amount done) pairs. This call appends (`now_s`, `done`).
+    Unlike the estimate of `rich.progress`, this one grows while a task stands still.
     """
     if done < samples[-1][1]:  # the task began again, or has more to do than expected
         samples.clear()
@@ -216,7 +230,7 @@ class Progress:
     def __init__(self, label: str, total: float) -> None:
         self._label = label
         self._total = total
-        self._is_tty = sys.stderr.isatty()
+        self._is_tty = sys.stderr.isatty() and os.environ.get("TERM") not in ("dumb", "unknown")
         self._started = time.monotonic()
         self._next = self._started + (0 if self._is_tty else LINE_EVERY_S)
         self._seen = deque([(self._started, 0.0)])
@@ -238,17 +252,24 @@ class Progress:
             log(f"{self._label}: {'' if share is None else f'{share:4.0%} '}{text}")
 
     def _draw(self, share: float | None, text: str) -> None:
-        width = shutil.get_terminal_size().columns - 1 - len(self._label) - 1
-        line = f"{self._label} "
+        # rich's live display would hide the cursor, which a signal then leaves hidden.
+        from rich.console import Console
+        from rich.progress_bar import ProgressBar
+        from rich.table import Column, Table
+        from rich.text import Text
+
+        console, parts = Console(stderr=True), list[Text | ProgressBar]([Text(self._label)])
         if share is not None:
-            text = f" {share:4.0%} {text}"
+            text = f"{share:4.0%} {text}"
             # The bar only shrinks: a bar that changes its length with each digit is hard to read.
-            self._cells = max(MIN_CELLS, min(self._cells, width - len(text)))
-            filled = round(share * self._cells)
-            line += styled("━" * filled, "green", sys.stderr) + "─" * (self._cells - filled)
-            width -= self._cells
-        sys.stderr.write(f"\r\x1b[K{line}{escaped(text)[: max(0, width)]}")
-        sys.stderr.flush()
+            room = console.width - len(f"{self._label}  {text} ")
+            self._cells = max(MIN_CELLS, min(self._cells, room))
+            parts.append(ProgressBar(1, share, self._cells, complete_style="green"))
+        line = Table.grid(*(Column(no_wrap=True) for _ in parts), padding=(0, 1))
+        line.add_row(*parts, Text(escaped(text), no_wrap=True, overflow="crop"))
+        with console.capture() as drawn:
+            console.print(line, width=console.width - 1)
+        print(ERASE_LINE + drawn.get().rstrip(), end="", file=sys.stderr, flush=True)
         Progress._drawn = True
 
     def __enter__(self) -> Self:
@@ -260,8 +281,7 @@ class Progress:
     @classmethod
     def clear(cls) -> None:
         if cls._drawn:
-            sys.stderr.write("\r\x1b[K")
-            sys.stderr.flush()
+            print(ERASE_LINE, end="", file=sys.stderr, flush=True)
             cls._drawn = False
 
     @property

@@ -5,6 +5,7 @@ import sys
 from collections import deque
 
 import pytest
+from rich.cells import cell_len
 
 from cli import render
 from cli.render import seconds_left
@@ -61,6 +62,17 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     return fake
 
 
+def use_terminal(monkeypatch: pytest.MonkeyPatch, columns: int = 80, kind: str = "xterm") -> None:
+    monkeypatch.setenv("COLUMNS", str(columns))
+    monkeypatch.setenv("TERM", kind)
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+
+
+def drawn(output: str) -> list[str]:
+    """Return the successive contents of the bar's line."""
+    return [line for line in re.sub(r"\x1b\[[\d;?]*\w", "", output).split("\r") if line]
+
+
 @pytest.mark.parametrize("columns", [40, 80, 200])
 def test_progress_bar_fits_line_and_shows_remaining_time(
     columns: int,
@@ -68,24 +80,70 @@ def test_progress_bar_fits_line_and_shows_remaining_time(
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setenv("COLUMNS", str(columns))
-    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    use_terminal(monkeypatch, columns)
     bar = render.Progress("loading", 400_000)
     for _ in range(5):
         clock.now_s += 20
         done = (clock.now_s - 50) * 1000
         bar.at(done, f"{done:,.0f} objects, 12.3 MB, 1,000/s, 123.4 kB/s")
+    lines = drawn(capsys.readouterr().err)
     bar.clear()
-    lines = re.sub(r"\x1b\[\d*[mK]", "", capsys.readouterr().err).split("\r")[1:-1]
     assert len(lines) == 5
-    assert all(len(line) < columns for line in lines)
+    assert all(len(line) < columns and line.startswith("loading ") for line in lines)
     assert "25% 5 min left" in lines[-1]
     assert columns < 80 or "100,000 objects, 12.3 MB" in lines[-1]
 
 
-def test_progress_in_pipe_prints_occasional_lines(
-    clock: Clock, capsys: pytest.CaptureFixture[str]
+@pytest.mark.parametrize("total", [0, 10])
+@pytest.mark.parametrize("columns", [2, 12, 20, 41])
+def test_bar_never_takes_a_second_line(columns, total, capsys, monkeypatch) -> None:
+    use_terminal(monkeypatch, columns)
+    with render.Progress("would load", total) as bar:
+        bar.at(5, "東京 " * 30)
+        output = capsys.readouterr().err
+    assert "\n" not in output and all(cell_len(line) < columns for line in drawn(output))
+
+
+def test_bar_shows_text_as_it_is_without_its_control_characters(capsys, monkeypatch) -> None:
+    use_terminal(monkeypatch)
+    with render.Progress("[bold]a", 0) as bar:
+        bar.at(1, "[/b] :smile: {c} \x1b[2J")
+        assert drawn(capsys.readouterr().err) == ["[bold]a [/b] :smile: {c} \\x1b[2J"]
+
+
+def test_bar_leaves_the_cursor_visible_and_the_streams_alone(capsys, monkeypatch) -> None:
+    use_terminal(monkeypatch)
+    monkeypatch.setenv("NO_COLOR", "1")
+    streams = sys.stdout, sys.stderr
+    with render.Progress("loading", 2) as bar:
+        bar.at(1, "half")
+        output = capsys.readouterr()
+        assert (sys.stdout, sys.stderr) == streams and not output.out
+    assert "\x1b[?25l" not in output.err
+    assert "━" in output.err and not re.search(r"\x1b\[[\d;]+m", output.err)
+
+
+def test_bar_is_erased_for_a_message_and_by_ctrl_c(clock, capsys, monkeypatch) -> None:
+    use_terminal(monkeypatch)
+    erase = "\r\x1b[K"
+    with pytest.raises(KeyboardInterrupt), render.Progress("loading", 3) as bar:
+        bar.at(1, "first")
+        render.log("a message")
+        assert capsys.readouterr().err.endswith(f"{erase}a message\n")
+        clock.now_s += 1
+        bar.at(2, "second")
+        assert "second" in capsys.readouterr().err
+        raise KeyboardInterrupt
+    assert capsys.readouterr().err.endswith(erase)
+
+
+@pytest.mark.parametrize("is_terminal", [False, True])
+def test_progress_in_pipe_or_dumb_terminal_prints_occasional_lines(
+    is_terminal, clock, capsys, monkeypatch
 ) -> None:
+    monkeypatch.setenv("FORCE_COLOR", "1")
+    if is_terminal:
+        use_terminal(monkeypatch, kind="dumb")
     bar = render.Progress("loading", 100)
     for done in range(1, 11):
         clock.now_s += 1
@@ -104,6 +162,15 @@ def test_progress_without_total_shows_no_percentage_or_time(
     clock.now_s += 10
     bar.at(12, "12 objects")
     assert capsys.readouterr().err == "loading: 12 objects\n"
+
+
+def test_table_aligns_wide_and_combining_characters() -> None:
+    rows = [("東京都", "1"), ("e\u0301", "円")]
+    assert render.table(("KEY", "SIZE"), rows, {1}) == [
+        "KEY     SIZE",
+        "東京都     1",
+        "e\u0301         円",
+    ]
 
 
 def test_table_in_narrow_terminal_drops_optional_columns(
