@@ -632,7 +632,6 @@ class Session:
 
 
 async def _wait_for(event: asyncio.Event, timeout_s: float) -> None:
-    # In Python 3.11, asyncio.wait_for loses a cancellation that races with the event.
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
             await event.wait()

@@ -139,19 +139,14 @@ static PyTypeObject FoundBaseType = {
     .tp_getset = found_getset,
 };
 
-/* Create a one-item instance of a tuple subclass. Since Python 3.14 this must go through
- * tuple.__new__, which initializes the cached hash. */
+/* Create a one-item instance of a tuple subclass. This must go through tuple.__new__, which
+ * initializes the cached hash. */
 static PyObject *new_single(PyTypeObject *type, PyObject *item) {
-#if PY_VERSION_HEX >= 0x030E0000
     PyObject *items = PyTuple_Pack(1, item), *result = NULL;
     PyObject *args = items == NULL ? NULL : PyTuple_Pack(1, items);
     if (args != NULL) result = PyTuple_Type.tp_new(type, args, NULL);
     Py_XDECREF(args);
     Py_XDECREF(items);
-#else
-    PyObject *result = type->tp_alloc(type, 1);
-    if (result != NULL) PyTuple_SET_ITEM(result, 0, Py_NewRef(item));
-#endif
     if (result != NULL && PyBytes_CheckExact(item)) PyObject_GC_UnTrack(result); /* no cycle */
     return result;
 }
