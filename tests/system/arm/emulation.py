@@ -1,6 +1,4 @@
-"""Builds a copy of the checkout for Arm, with Debian's Python for Arm under qemu-user."""
-
-from __future__ import annotations
+"""Builds a copy of the checkout for Arm, with conda-forge's Python for Arm under qemu-user."""
 
 import os
 import shlex
@@ -9,12 +7,11 @@ import subprocess
 import sys
 from pathlib import Path
 
-from packaging.requirements import Requirement
-
 ROOT = Path(__file__).parents[3]
 EMULATOR, COMPILER = "qemu-aarch64", "aarch64-linux-gnu-gcc"
-PROGRAMS = EMULATOR, COMPILER, "apt-get", "dpkg-deb"
-DEBS = "python3", "libpython3-dev", "libstdc++6"
+PROGRAMS = EMULATOR, COMPILER, "micromamba"
+LIBRARIES = "/usr/aarch64-linux-gnu"  # Debian installs them with the compiler
+PYTHON = (ROOT / ".python-version").read_text().strip()
 WHEELS = (
     "cloudpickle greenlet hypothesis msgpack numpy pyarrow pytest pytest-timeout PyYAML ray"
     " typer uvloop"
@@ -36,57 +33,29 @@ def run(*command: str | Path, cwd: Path = ROOT) -> str:
 def arm_python(folder: Path) -> Path:
     """Return a program that acts as Python on Arm. `folder` keeps it; nothing is installed."""
     python, system, site = folder / "python", folder / "system", folder / "site"
-    pins = (ROOT / "constraints.txt").read_text() + WHEELS
+    pins = (ROOT / "constraints.txt").read_text() + WHEELS + PYTHON
     if (stamp := folder / "constraints.txt").exists() and stamp.read_text() == pins:
         return python
     shutil.rmtree(folder, ignore_errors=True)
-    _unpack_debs(folder / "apt", system)
-    real = (system / "usr/bin/python3").resolve()
-    version = real.name.removeprefix("python")
-    (constraints := folder / "pins.txt").write_text(_pins_for(version))
+    run(
+        *("micromamba", "create", "--yes", "--no-pyc", "--platform=linux-aarch64", "-p", system),
+        *("--override-channels", "--channel=conda-forge", f"python={PYTHON}", "libstdcxx"),
+    )
+    real = system / f"bin/python{PYTHON}"
     run(
         *(sys.executable, "-m", "pip", "install", "--quiet", "--no-compile", "--only-binary=:all:"),
-        *(f"--target={site}", f"--python-version={version}"),
+        *(f"--target={site}", f"--python-version={PYTHON}"),
         *(f"--platform={one}" for one in PLATFORMS),
-        *(f"--constraint={constraints}", *WHEELS.split()),
+        *("--constraint=constraints.txt", *WHEELS.split()),
     )
     # The script names itself as the executable, so that tests can start further processes.
-    emulated = shlex.join(map(str, (EMULATOR, "-L", system, "-0", python, real)))
-    home, packages = shlex.quote(str(system / "usr")), shlex.quote(str(site))
+    emulated = shlex.join(map(str, (EMULATOR, "-L", LIBRARIES, "-0", python, real)))
+    home, packages = shlex.quote(str(system)), shlex.quote(str(site))
     variables = f'PYTHONHOME={home} PYTHONPATH={packages}:"$PWD/.editable"'
     python.write_text(f'#!/bin/sh\n{variables} exec {emulated} "$@"\n')
     python.chmod(0o755)
     stamp.write_text(pins)
     return python
-
-
-def _pins_for(version: str) -> str:
-    """Return the constraints for another Python, since pip applies their markers to its own."""
-    lines = (ROOT / "constraints.txt").read_text().splitlines()
-    pins = [Requirement(line) for line in lines if not line.startswith("#")]
-    return "".join(
-        f"{pin.name}{pin.specifier}\n"
-        for pin in pins
-        if pin.marker is None or pin.marker.evaluate({"python_version": version})
-    )
-
-
-def _unpack_debs(state: Path, system: Path) -> None:
-    for name in ("lists", "archives"):
-        (state / name / "partial").mkdir(parents=True)
-    (state / "status").touch()  # nothing counts as installed, so all dependencies come too
-    (state / "config").write_text(
-        f'APT::Architecture "arm64"; #clear APT::Architectures; APT::Architectures {{"arm64";}};\n'
-        f'Dir::State "{state}"; Dir::State::status "{state}/status"; Dir::Cache "{state}";\n'
-        # The system's hooks would work on its own lists and cache.
-        "#clear APT::Update::Post-Invoke; #clear APT::Update::Post-Invoke-Success;\n"
-    )
-    apt = "apt-get", "-qq", "-c", state / "config"
-    run(*apt, "update")
-    run(*apt, "install", "--download-only", "--no-install-recommends", *DEBS)
-    for package in (state / "archives").glob("*.deb"):
-        run("dpkg-deb", "--extract", package, system)
-    shutil.rmtree(state)
 
 
 def build(python: Path, copy: Path) -> None:
@@ -97,9 +66,10 @@ def build(python: Path, copy: Path) -> None:
     header = run(python, "-c", "from dynamo_ray.native.sources import *; print_header()", cwd=copy)
     (copy / "formats.h").write_text(header)
     suffix = run(python, "-c", "import _imp; print(_imp.extension_suffixes()[0])").strip()
-    native, headers = copy / "dynamo_ray/native", python.parent / "system/usr/include"
+    native, headers = copy / "dynamo_ray/native", python.parent / "system/include"
     run(
         *(COMPILER, "-shared", "-fPIC", *FLAGS.split(), f"-I{copy}", f"-I{native}"),
         *(f"-isystem{one}" for one in headers.glob("python3*")),
-        *(f"-idirafter{headers}", *sorted(native.rglob("*.c")), f"-o{native}/_compiled{suffix}"),
+        *sorted(native.rglob("*.c")),
+        f"-o{native}/_compiled{suffix}",
     )
