@@ -32,7 +32,7 @@ from dynamo_ray.langgraph.threads.thread import Thread
 from dynamo_ray.langgraph.turn import current_turn
 
 RUNTIME, TASK_ID, DURABILITY = "__pregel_runtime", "__pregel_task_id", "__pregel_durability"
-OLDEST_LANGGRAPH = "1.2.0"  # the first whose Runtime has a control
+OLDEST_LANGGRAPH = "1.3.7"  # as in the extra `langgraph`, which a user may not have installed
 UPDATES = "bulk_update_state", "abulk_update_state"  # which `update_state` calls
 REMEMBERED_READS = 8  # of different threads, in one context
 
@@ -82,11 +82,7 @@ class Runs:
     def invocation(self, thread: Thread, config: RunnableConfig) -> Invocation | None:
         """Return the graph invocation that `config` belongs to, or None outside a graph."""
         runtime: Any = config["configurable"].get(RUNTIME)
-        if runtime is None:
-            return None
-        if not hasattr(runtime, "control"):
-            raise _too_old("the LangGraph that runs this graph")
-        if runtime.control is None:
+        if runtime is None or runtime.control is None:
             return None
         with self._mutex:
             if invocation := self._by_writer.get(runtime.stream_writer, {}).get(thread.id):
@@ -218,7 +214,10 @@ def check_langgraph() -> None:
     except metadata.PackageNotFoundError:  # a program that only reads or prunes needs none
         return
     if _release(installed) < _release(OLDEST_LANGGRAPH):
-        raise _too_old(f"LangGraph {installed}")
+        raise BadRequestError(
+            f"LangGraph {installed} is too old for DynamoRaySaver; run:"
+            f" pip install 'langgraph>={OLDEST_LANGGRAPH}'"
+        )
 
 
 def _is_from_update() -> bool:
@@ -235,12 +234,6 @@ def _is_from_update() -> bool:
 
 def _release(version: str) -> list[int]:
     return [int(number) for number in re.findall(r"\d+", version)[:3]]
-
-
-def _too_old(what: str) -> BadRequestError:
-    return BadRequestError(
-        f"{what} is too old for DynamoRaySaver; run: pip install 'langgraph>={OLDEST_LANGGRAPH}'"
-    )
 
 
 def _read_of(thread: Thread) -> Read | None:

@@ -6,7 +6,6 @@ import random
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from contextvars import Context
-from importlib.metadata import version
 from types import SimpleNamespace
 
 import pytest
@@ -15,7 +14,6 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.errors import InvalidUpdateError
 
 from dynamo_ray.langgraph import DynamoRaySaver, ThreadMovedOnError
-from dynamo_ray.langgraph.runs import OLDEST_LANGGRAPH
 from dynamo_ray.langgraph.threads import paging
 from tests.langgraph.harness import (
     chain,
@@ -236,7 +234,7 @@ def test_update_of_an_old_checkpoint_becomes_the_latest_if_the_clock_is_behind(
     monkeypatch.setattr(saver, "_get_tuple", interrupted_read)
     update = old, {"log": ["update"]}, "n0"
     new = graph.update_state(*update) if is_blocking else asyncio.run(graph.aupdate_state(*update))
-    assert next(reads) == (1 if version("langgraph") == OLDEST_LANGGRAPH else 2)
+    assert next(reads) == 2
     assert saver.get_tuple(on()).config == new
 
 
