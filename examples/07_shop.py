@@ -1,6 +1,6 @@
 """A shop on Ray Serve that keeps selling while a storage node is killed.
 
-    pip install --upgrade 'ray[serve]'  # in Ray 2.49, serve.ingress awaits no constructor
+    pip install 'ray[serve]'
     python examples/07_shop.py
 
 The catalogue, the carts and the sales figures are ordinary keys, which stay available on both sides

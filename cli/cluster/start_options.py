@@ -102,7 +102,7 @@ class StartOptions:
     )
 
     encrypt: str | None = option(
-        "Enable TLS, using the cluster's secret (Python 3.13 or later), Ray's certificates, "
+        "Enable TLS, using the cluster's secret, Ray's certificates, "
         "or the certificates in DIR. You can change it at each start.",
         metavar="secret|ray|DIR|off",
         show_default="off",

@@ -16,7 +16,7 @@ w: 2
 # memory, written or synced.
 durability: written
 
-# TLS with a key from the cluster's secret. The image and all clients need Python 3.13 or later.
+# TLS with a key from the cluster's secret.
 encryption: false
 
 # The port for Redis clients, usually 6379, or 0 for none. It cannot be combined with encryption.

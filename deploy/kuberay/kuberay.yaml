@@ -11,7 +11,7 @@
 #
 # To encrypt all connections of the store (docs/operating/security.md), add `--encrypt ray` where KubeRay gives
 # the pods certificates (RayClusterMTLS, which sets RAY_TLS_SERVER_CERT and the like), or `--encrypt
-# secret` with an image that has Python 3.13 or later.
+# secret`.
 #
 # For Redis clients, add `--redis-port 6379` and a Service (docs/reference/kuberay.md). They connect to the
 # workers' pods: port 6379 of the head's pod is Ray's.
