@@ -66,7 +66,7 @@ class Lease:
 
     def sign(self, lock_fd: int) -> None:
         """Write this process into the lock file, where earlier holders see that it was here."""
-        # Earlier releases read the first 20 bytes as the pid.
+        # An error about a held lock reads the first 20 bytes as the pid.
         content = f"{os.getpid():<19}\n{self._holder.id}\n".encode()
         self._signature = b""
         with suppress(OSError):

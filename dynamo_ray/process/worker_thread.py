@@ -1,7 +1,6 @@
 """Threads that run an event loop's blocking calls."""
 
 import asyncio
-import sys
 import threading
 import weakref
 from collections.abc import Callable
@@ -73,8 +72,6 @@ def _settle(future: asyncio.Future[Any], settle: Callable[[Any], None], outcome:
 
 async def in_daemon_thread[T](work: Callable[[], T]) -> T:
     """Call `work` in a daemon thread, which cannot block program exit, and return its result."""
-    if sys.is_finalizing():  # Python 3.11 would start a thread that can never run
-        return work()
     result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
     try:
         green.RealThread(partial(run_job, (work, result)), "dynamo_ray-read").start()

@@ -20,9 +20,6 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 NEWEST_TESTED = "2.61"
-# The releases of Ray that introduced features.
-TOKENS = FALLBACK_STRATEGY = (2, 52)
-AUTOSCALER_LABELS = (2, 51)
 # The errors with which a call fails if Ray has moved, removed or changed something.
 CHANGED = (ImportError, AttributeError, TypeError, KeyError)
 # Ray sends each line of a worker's log to the job that the last such marker names.
@@ -39,11 +36,6 @@ def _ray(module: str = "") -> Any:
     if name not in sys.modules and "ray" not in sys.modules:
         raise ImportError("Ray is not imported")
     return sys.modules.get(name) or importlib.import_module(name)
-
-
-def has(feature: tuple[int, int]) -> bool:
-    """Return whether the imported Ray's version is at least `feature`, a (major, minor) pair."""
-    return tuple(map(int, re.findall(r"\d+", _ray().__version__)[:2])) >= feature
 
 
 def _cannot(purpose: str) -> str:
@@ -142,7 +134,7 @@ def use_ports(block: ExitStack, ports: Mapping[str, int]) -> None:
     block.enter_context(_replaced(kind, "__init__", init))
 
 
-@_falls_back(None)  # earlier releases do not wait
+@_falls_back(None)
 def skip_wait_for_agent(block: ExitStack) -> None:
     """Write the file with the agent's HTTP port before a raylet starts, until `block` is closed.
 
@@ -167,8 +159,6 @@ def skip_missing_metrics_agent(block: ExitStack) -> None:
 
     Given a port for that agent, Ray's processes try it for 30 s, and then each print an error.
     """
-    if not hasattr(_ray("_raylet"), "persist_port"):
-        return  # earlier releases have no way to say so
     if _ray("_private.utils").get_dashboard_dependency_error() is None:
         return
     kind = _ray("_private.node").Node
@@ -247,8 +237,6 @@ def started_ray() -> bool:
 @_falls_back(None)
 def uses_token() -> bool | None:
     """Return whether this process sends and requires Ray's token, or None if that is unknown."""
-    if not has(TOKENS):
-        return False
     raylet = _ray("_raylet")
     return bool(raylet.get_authentication_mode() == raylet.AuthenticationMode.TOKEN)
 
@@ -257,17 +245,16 @@ def uses_token() -> bool | None:
 def reread_token_settings() -> None:
     """Make Ray reread its authentication variables, after `import ray` but before `ray.init`."""
     raylet = _ray("_raylet")
-    if has(TOKENS):
-        raylet.Config.initialize("")
-        raylet.AuthenticationTokenLoader.instance().reset_cache()
+    raylet.Config.initialize("")
+    raylet.AuthenticationTokenLoader.instance().reset_cache()
 
 
 @_falls_back(None)  # `ray.init` makes the same checks, with less helpful errors
 def other_versions(address: str) -> tuple[str, str] | None:
     """Return a Ray cluster's (Ray, Python) versions if incompatible with ours, or else None."""
-    if has(TOKENS):  # if a token is required and missing, Ray would kill this process
-        setup = _ray("_private.authentication.authentication_token_setup")
-        setup.ensure_token_if_auth_enabled(create_token_if_missing=False)
+    # If a token is required and missing, Ray would kill this process.
+    setup = _ray("_private.authentication.authentication_token_setup")
+    setup.ensure_token_if_auth_enabled(create_token_if_missing=False)
     gcs = _ray("_raylet").GcsClient(address=address)
     known = _ray("_common.usage.usage_lib").get_cluster_metadata(gcs)
     if known is None:
@@ -369,7 +356,7 @@ def nodes() -> list[dict[str, Any]]:
 
 def _is_any_draining(node: str) -> bool:
     """Return whether `node`, or for "" any Ray node, is being drained. In doubt, return True."""
-    with suppress(*CHANGED):  # the oldest releases have no selectors
+    with suppress(*CHANGED):
         only = {}
         if node:
             request = _ray("core.generated.gcs_service_pb2").GetAllNodeInfoRequest
@@ -430,12 +417,7 @@ def _actor_row(actor: str) -> Any:
     state, wanted = _ray("_private.state").state, _ray().ActorID(bytes.fromhex(actor))
     if (rows := _in_worker(lambda: _gcs().async_get_all_actor_info(actor_id=wanted))) is not None:
         return rows.get(wanted)
-    if hasattr(state, "_connect_and_get_accessor"):
-        accessor = state._connect_and_get_accessor()
-    else:  # the oldest releases
-        state._check_connected()
-        accessor = state.global_state_accessor
-    if not (packed := accessor.get_actor_info(wanted)):
+    if not (packed := state._connect_and_get_accessor().get_actor_info(wanted)):
         return None
     return _ray("core.generated.gcs_pb2").ActorTableData.FromString(packed)
 
@@ -522,7 +504,7 @@ def implicit_resource(name: str) -> str:
 
 @_falls_back(True)  # too few machines are then requested, rather than too many
 def autoscaler_reads_labels() -> bool:
-    return has(AUTOSCALER_LABELS) and bool(_ray("autoscaler.v2.utils").is_autoscaler_v2(True))
+    return bool(_ray("autoscaler.v2.utils").is_autoscaler_v2(True))
 
 
 @_falls_back(None, "isolate a test's tasks and actors")
@@ -562,9 +544,7 @@ def is_worker(context: Any) -> bool:
 
 @_needs_task
 def session_name(context: Any) -> str:
-    if hasattr(context, "get_session_name"):  # the oldest releases lack it
-        return str(context.get_session_name())
-    return str(context.worker.node.session_name)
+    return str(context.get_session_name())
 
 
 @_needs_task

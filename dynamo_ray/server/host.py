@@ -92,10 +92,7 @@ class MemoryBudget:
 
 def cores() -> int:
     """Return the number of CPU cores to plan for on this machine or container, at least one."""
-    try:
-        count = len(os.sched_getaffinity(0))
-    except AttributeError:  # macOS has no `sched_getaffinity`.
-        count = os.cpu_count() or 1
+    count = os.process_cpu_count() or 1
     for quota_file in cgroup_files("cpu", "cpu.max", "cpu.cfs_quota_us"):
         # Skip this cgroup if its quota is "max", which means no limit, or if a file is missing.
         with suppress(ValueError, OSError):

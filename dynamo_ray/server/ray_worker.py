@@ -10,16 +10,12 @@ from pathlib import Path
 
 from dynamo_ray.core.membership.sites import disk_warnings
 from dynamo_ray.process.mounts import device_of, mount_of
-from dynamo_ray.ray_adapter.ray_internals import TOKENS, has, session_dir, uses_token
+from dynamo_ray.ray_adapter.ray_internals import session_dir, uses_token
 from dynamo_ray.server.ray_settings import missing
 
 RAYLET = "RAY_RAYLET_PID"
 PROCESSES = Path("/proc")
 OWN_SESSION = re.compile(r".*/dr\w{8}/session_[^/]+/?")  # see actors/ray_cluster/local_ray.py
-NO_TOKENS = (
-    "this release of Ray has no tokens, so anyone who reaches its ports can run code and read all"
-    " data; use Ray 2.52 or later"
-)
 
 
 def lower_oom_score() -> None:
@@ -45,8 +41,6 @@ def advice() -> list[str]:
         scores = _score_of("self"), _score_of(raylet)
     except OSError:  # not Linux, or the raylet has just exited
         scores = 0, 0
-    if uses_token() is False and not has(TOKENS):
-        return [*missing(os.environ, *scores), NO_TOKENS, *_deleted_files()]
     return [*missing(os.environ, *scores, is_open=uses_token() is False), *_deleted_files()]
 
 

@@ -5,17 +5,15 @@ from pathlib import Path
 import pytest
 
 import dynamo_ray
-from dynamo_ray.ray_adapter.ray_internals import TOKENS, has
-from dynamo_ray.server.ray_worker import NO_TOKENS
 
 pytestmark = pytest.mark.ray
 
 
 def test_members_in_a_default_ray_warn_only_of_a_lost_head(cluster: dynamo_ray.Cluster) -> None:
-    """The local Ray cluster requires a token, if its release can."""
+    """The local Ray cluster requires a token."""
     advice = {text for node in cluster.status().nodes for text in node.advice}
     (head,) = (text for text in advice if "60 s after Ray's head node is lost" in text)
-    assert advice - {head} == (set() if has(TOKENS) else {NO_TOKENS})
+    assert advice == {head}
 
 
 def test_status_warns_if_rays_sockets_are_gone(cluster: dynamo_ray.Cluster, ray_here: str) -> None:

@@ -23,9 +23,7 @@ ROOT = Path(__file__).resolve().parents[2]
 USES = {
     name: one
     for name, one in inspect.getmembers(ray_internals, inspect.isfunction)
-    if one.__module__ == ray_internals.__name__
-    and name[0] != "_"
-    and name not in ("has", "packages_of")
+    if one.__module__ == ray_internals.__name__ and name[0] != "_" and name != "packages_of"
 }
 FALLBACKS = {
     "latest_local_address": "auto",
@@ -125,7 +123,7 @@ def test_installed_ray_provides_the_private_apis_that_the_package_uses(ray_here,
     )
     assert strictly("drain_deadlines") == strictly("shutdowns") == {}
     assert strictly("temp_dir") == ray_here and strictly("started_ray")
-    assert strictly("uses_token") is ray_internals.has(ray_internals.TOKENS)
+    assert strictly("uses_token") is True
     assert strictly("other_versions", context.gcs_address) is None
     assert strictly("pids_in_log_names", strictly("connected_worker"))
     with ExitStack() as block:

@@ -43,7 +43,7 @@ def test_preflight_subprocess_reports_an_unusable_tls_configuration(
 
 def test_tls_with_a_pre_shared_key_needs_no_certificate_files() -> None:
     problem = tried(SECRET, HERE, {"east": ""})["problem"]
-    assert problem == "" if HAS_TLS_PSK else "needs Python 3.13" in problem
+    assert problem == "" if HAS_TLS_PSK else "pre-shared keys" in problem
 
 
 @pytest.mark.extended

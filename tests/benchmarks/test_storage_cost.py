@@ -44,7 +44,7 @@ def test_memory_overhead_per_key_is_below_target(
     for _ in storage_cost.minted(replica, 60_000, 1000):
         pass
     found = storage_cost._per_key(replica.maps, 0)
-    if native == "0" and gc.is_tracked({}):  # Python 3.14 tracks every dict, whatever it holds
+    if native == "0":  # Python tracks every dict, whatever it holds
         assert not any(gc.is_tracked(one) for one in gc.get_referents(*replica.maps))
     else:
         assert found["maps_tracked_by_gc"] == 0

@@ -18,7 +18,7 @@ from tests.wire.tls.conftest import _nothing_is_remembered, write  # noqa: F401 
 pytestmark = pytest.mark.extended
 
 PROGRAMS = Path(__file__).with_name("server_programs.py")
-# Since Python 3.13, gevent prints this at a fork if any thread was started before its patch.
+# gevent prints this at a fork if any thread was started before its patch.
 GEVENTS_OWN = re.compile(
     r"Traceback .*\n(  File .*/gevent/threading.py.*\n    .*\n)+TypeError: .*_set_done\(\) takes no"
 )

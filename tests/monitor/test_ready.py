@@ -96,7 +96,6 @@ def test_probe_imports_neither_the_commands_nor_the_store(pod, verdict, code, sa
     imported = {line.split()[-1] for line in done.stderr.splitlines()}
     assert "dynamo_ray.monitor.ready" in imported
     assert not imported & {"typer", "subprocess", "dynamo_ray.core.membership"}
-    assert "dataclasses" not in imported or sys.version_info >= (3, 14)  # where `logging` does
 
 
 @pytest.mark.extended

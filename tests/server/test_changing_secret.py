@@ -123,7 +123,7 @@ def test_a_handshake_under_way_fails_once_its_key_is_revoked(tmp_path, monkeypat
 
 
 @pytest.mark.extended
-@pytest.mark.skipif(not HAS_TLS_PSK, reason="needs Python 3.13")
+@pytest.mark.skipif(not HAS_TLS_PSK, reason="needs pre-shared keys")
 def test_tls_with_the_secret_follows_for_both_tokens(tmp_path, monkeypatch):
     monkeypatch.setenv(ENVIRONMENT, "secret")
 

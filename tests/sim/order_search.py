@@ -143,7 +143,7 @@ class Choices:
             os.waitpid(child, 0)
         else:
             asyncio._set_running_loop(loop)  # which a fork makes asyncio forget
-            if task and not asyncio.current_task(loop):  # Python 3.14 forgets that too
+            if task and not asyncio.current_task(loop):  # and that too
                 asyncio._enter_task(loop, task)
             self.on_fork()
         return not child

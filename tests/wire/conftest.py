@@ -23,6 +23,7 @@ from dynamo_ray.wire.keys import peer_credentials
 from dynamo_ray.wire.listener import Listener, ListenerConfig, serve
 from dynamo_ray.wire.options import Options
 from dynamo_ray.wire.peers import Hooks, Peer
+from tests.support.loopback import run
 from tests.support.real_sockets import run_with_real_sockets
 
 SECRET = bytes(range(32))
@@ -182,9 +183,6 @@ def in_virtual_time(request: pytest.FixtureRequest) -> Callable[[Callable[[Net],
     """
     if request.param == "real sockets":
         return lambda test: run_with_real_sockets(_checked(test))
-    # CI runs some tests of this folder with a newer Python that lacks the simulator's packages.
-    from tests.support.loopback import run
-
     return lambda test: run(_checked(test))
 
 

@@ -201,8 +201,7 @@ def _check_version(address: str) -> None:
 def _connect_error(error: Exception, address: str) -> Exception:
     causes = list(_causes(error))
     messages = "\n".join(map(str, causes))
-    refusal = getattr(ray.exceptions, "AuthenticationError", ())  # the oldest releases lack it
-    is_refused = any(isinstance(one, refusal) for one in causes)
+    is_refused = any(isinstance(one, ray.exceptions.AuthenticationError) for one in causes)
     if is_refused or "InvalidAuthToken" in messages:
         return AuthenticationError(_token_advice(messages, address))
     if "exceeds the maximum size" in messages:

@@ -44,7 +44,7 @@ from dynamo_ray.core.membership.machines import (
 from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.errors import DataDirectoryError, DynamoError, StepFailedError
 from dynamo_ray.ray_adapter import ray_internals
-from dynamo_ray.ray_adapter.ray_internals import FALLBACK_STRATEGY, ActorRecord, has
+from dynamo_ray.ray_adapter.ray_internals import ActorRecord
 from dynamo_ray.server.host import cores
 
 LOOPBACK = "127.0.0.1"
@@ -420,9 +420,6 @@ def preferred(turn: int, machines: Sequence[Machine]) -> Where:
         others = [_on(names)]
     else:  # once all these Ray nodes have restarted, a coordinator must still run somewhere
         others = [_on(random.sample(names, min(len(names), FALLBACKS))), {}]
-    if not has(FALLBACK_STRATEGY):
-        # This prefers a Ray node, not a machine. After Ray restarts there, the keeper moves it.
-        return {"label_selector": others[-1], NEAR: home.ray_nodes[0]}
     return {**where, "fallback_strategy": [{"label_selector": one} for one in others]}
 
 

@@ -42,14 +42,12 @@ class ClusterSource(ray_data.Datasource):
     ) -> list[Any]:
         shares = max(1, min(parallelism, self._partitions))
         unknown = BlockMetadata(num_rows=None, size_bytes=None, input_files=None, exec_stats=None)
-        # The oldest releases of Ray have no such limit.
-        limit = {} if per_task_row_limit is None else {"per_task_row_limit": per_task_row_limit}
         return [
             ray_data.ReadTask(
                 partial(self._read, range(i, self._partitions, shares)),
                 unknown,
                 schema=self._schema,
-                **limit,
+                per_task_row_limit=per_task_row_limit,
             )
             for i in range(shares)
         ]

@@ -20,7 +20,7 @@ def system_at(uri: str) -> tuple[Any, str]:
         raise pa.ArrowInvalid(MALFORMED)
     if uri.startswith(("gs://", "gcs://")):
         uri = _with_default(uri, "retry_limit_seconds", f"{SILENCE_S:g}")  # not 15 minutes
-    elif uri.startswith(("abfs://", "abfss://")) and pa.cpp_version_info.major >= 18:
+    elif uri.startswith(("abfs://", "abfss://")):
         # A process cannot exit while one of pyarrow's own threads waits for a server.
         uri = _with_default(uri, "background_writes", "false")
     try:

@@ -53,9 +53,8 @@ ENVIRONMENT = "DYNAMO_RAY_ENCRYPT"
 AUTHORITY = "DYNAMO_RAY_AUTHORITY"
 # The one that lists the members' names for such a client, if it dials a tunnel or a load balancer.
 TLS_NAME = "DYNAMO_RAY_TLS_NAME"
-# Python 3.15 has a separate flag for TLS 1.3.
-HAS_TLS_PSK = getattr(ssl, "HAS_PSK_TLS13", getattr(ssl, "HAS_PSK", False))
-PSK_NEEDS = "needs Python 3.13 or newer with OpenSSL support for pre-shared keys"
+HAS_TLS_PSK = ssl.HAS_PSK
+PSK_NEEDS = "needs a Python whose OpenSSL supports pre-shared keys"
 # The first byte of every TLS connection, and the reply to it from a server without TLS.
 TLS_BYTE = 0x16
 NO_TLS = bytes((21, 3, 3, 0, 2, 2, 70))  # a fatal TLS alert, "protocol version"
@@ -85,7 +84,7 @@ def check_method(how: str, host: str = "") -> None:
     `how` is "" (no TLS), "secret", "ray", or the path of a folder of certificates.
     """
     if how == SECRET and not HAS_TLS_PSK:
-        raise CertificateError(f"encrypt='secret' {PSK_NEEDS}; upgrade Python or use certificates")
+        raise CertificateError(f"encrypt='secret' {PSK_NEEDS}; install one, or use certificates")
     if how and how != SECRET:
         certificates = load_certificates(how)
         certificates.now()
@@ -98,7 +97,7 @@ def client_context(encryption: EncryptionInfo, credentials: Credentials) -> ssl.
     if encryption.how == SECRET:
         if not HAS_TLS_PSK:
             raise CertificateError(
-                f"the cluster uses encrypt='secret', which {PSK_NEEDS}; upgrade Python here,"
+                f"the cluster uses encrypt='secret', which {PSK_NEEDS}; install one here,"
                 " or start the cluster with certificates"
             )
         return _psk_client_context(credentials.key)

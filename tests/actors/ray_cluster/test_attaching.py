@@ -19,11 +19,9 @@ import ray
 from dynamo_ray.actors.ray_cluster import attaching, local_ray
 from dynamo_ray.errors import AuthenticationError, ClusterNotFoundError
 from dynamo_ray.ray_adapter import ray_options
-from dynamo_ray.ray_adapter.ray_internals import TOKENS, has
 
 # Ray takes half a minute to start on a busy machine, and `launch` may try twice.
 SLOWLY = pytest.mark.timeout(240)
-NEEDS_TOKENS = pytest.mark.skipif(not has(TOKENS), reason="this release of Ray has no tokens")
 
 JOIN = """
 import sys
@@ -180,7 +178,6 @@ def test_program_with_the_auth_token_can_join_ray_at_its_advertised_or_loopback_
 @pytest.mark.slow
 @SLOWLY
 @pytest.mark.ray
-@NEEDS_TOKENS
 def test_failure_to_join_ray_says_why(launched: dict[str, Any], tmp_path: Path) -> None:
     wrong = tmp_path / "wrong"
     wrong.write_text("0" * 64)
@@ -247,7 +244,6 @@ print(ray.get(member.look.remote(), timeout=30)[0] == pid, len(before), after)
 @pytest.mark.slow
 @SLOWLY
 @pytest.mark.ray
-@NEEDS_TOKENS
 def test_members_are_not_the_first_targets_of_out_of_memory_killers(
     launched: dict[str, Any],
 ) -> None:

@@ -136,7 +136,7 @@ class Recorder(asyncio.Protocol):
 def test_transport_exchanges_data_and_close_notify_with_a_strict_peer(
     on_net, folder, is_server, closes_first
 ):
-    """Earlier releases use the event loop's TLS, which waits for the answer to its close_notify."""
+    """A peer may use the event loop's TLS, which waits for the answer to its close_notify."""
     loaded, data = load_certificates(str(folder)).now(), random.Random(1).randbytes(1 << 20)
     accepting, connecting = (loaded.accepting, None), (loaded.connecting, HERE)
     ours, theirs = (accepting, connecting) if is_server else (connecting, accepting)

@@ -379,7 +379,7 @@ def test_tls_redirect_without_a_valid_mac_is_refused() -> None:
     assert hello.outcome.code is RefusalCode.IMPOSTOR
 
 
-@pytest.mark.skipif(not HAS_TLS_PSK, reason="Python 3.13 has it")
+@pytest.mark.skipif(not HAS_TLS_PSK, reason="needs pre-shared keys")
 def test_pre_shared_key_tls_fails_with_a_server_that_uses_certificates(
     on_net: Any, folder: Path
 ) -> None:

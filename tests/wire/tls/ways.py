@@ -14,7 +14,7 @@ from tests.wire.conftest import SECRET as KEY
 
 CLIENT_S = client_credentials(client_token(KEY))
 by_secret = pytest.param(
-    SECRET, marks=pytest.mark.skipif(not HAS_TLS_PSK, reason="Python 3.13 has it")
+    SECRET, marks=pytest.mark.skipif(not HAS_TLS_PSK, reason="needs pre-shared keys")
 )
 
 
