@@ -39,12 +39,11 @@ def logs(
             " that they answer, and have this release of dynamo_ray",
         )
     if not found.processes:
-        others = f"there are logs of {', '.join(found.members)}"
-        earlier = "for members of an earlier release, see worker-*.err in Ray's log directory"
+        others = f"; there are logs of {', '.join(found.members)}"
         raise CommandError(
             Exit.NOT_FOUND,
-            f"no running machine has a log of {member!r} of cluster {name}; "
-            + (others if found.members else earlier),
+            f"no running machine has a log of {member!r} of cluster {name}"
+            + (others if found.members else ""),
         )
 
 

@@ -107,10 +107,10 @@ def _advice(known: Status) -> Iterator[str]:
 def _versions(known: Status) -> list[str]:
     runs: dict[str, list[str]] = {}
     for name, version in _of_answering(known, "version"):
-        runs.setdefault(version or "", []).append(name)
+        runs.setdefault(version, []).append(name)
     if len(runs) < 2:
         return []
-    who = "; ".join(f"{version or 'earlier'}: {', '.join(runs[version])}" for version in runs)
+    who = "; ".join(f"{version}: {', '.join(runs[version])}" for version in runs)
     return [f"members run different versions ({who}); `dynamo-ray upgrade` continues the upgrade"]
 
 
@@ -144,7 +144,7 @@ def _describe_disk(disk: dict[str, Any]) -> str:
     what = (
         f"its disk is full, or fails ({render.size(free)} are left, {render.size(reserve)} needed)"
     )
-    if missing := disk.get("missing", max(0, reserve - free)):
+    if missing := disk["missing"]:
         return f"{what}; free {render.size(missing)} of it, and the node goes on by itself"
     return f"{what}; its log cannot be written, though there is room: check the disk"
 

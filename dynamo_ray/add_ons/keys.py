@@ -32,8 +32,8 @@ from dynamo_ray.add_ons.first_seen.logic.keys import (
 )
 
 SETS_PREFIX = PREFIX
-# Redis' databases from 1 on. Coordinators of release 0.7 neither list, flush nor write keys under
-# SETS_PREFIX. Under a new prefix they would, and their clients may have stored keys there.
+# Redis' databases from 1 on. They lie under SETS_PREFIX, where no Redis client can ever have stored
+# a key of its own.
 DATABASES_PREFIX = SETS_PREFIX + b"db:"
 SCRIPTS_PREFIX = b"dynamo-ray:script:"
 COLUMNS_PREFIX = b"dynamo-ray:columns:"

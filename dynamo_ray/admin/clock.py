@@ -23,7 +23,7 @@ async def clock_of(session: Session, credentials: Credentials) -> Clock:
 async def cluster_clock(nodes: NodeConnections) -> Clock:
     """Return a function that gives the time of most reachable nodes, in ms since 1970.
 
-    It gives this machine's time if no node reports its clock, as before release 0.7.
+    It gives this machine's time if no node answers.
     """
     records, time = nodes.placement.view.nodes(), ClusterTime(b"", math.inf)
     readings: dict[bytes, tuple[Reading, Reading | None]] = {}
@@ -31,7 +31,7 @@ async def cluster_clock(nodes: NodeConnections) -> Clock:
     async def read(node: bytes) -> None:
         sent_s = runtime.monotonic()
         report = json_in(await nodes.ask_all([node], STATUS, (STATUS_CLOCK,)), STATUSED)[node]
-        if report and "clock_s" in report:
+        if report:
             readings[node] = readings_in(report, sent_s, runtime.monotonic())
 
     await nodes.reach(list(records))

@@ -62,7 +62,6 @@ from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.exact.version_floors import floor_of
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
-from dynamo_ray.core.membership.levels import Level, published_level
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.core.membership.slots import placed
@@ -425,9 +424,13 @@ class _Restorer:
         """Send a message to a node, with retries. Return the reply, or None if there is none."""
         loop = asyncio.get_running_loop()
         deadline, backoff = loop.time() + RETRY_FOR_S, Backoff(RETRY_FIRST_S, RETRY_MAX_S)
+        # This form of the message gives way to clients.
+        request = (RestoreFetch if isinstance(message, Fetch) else RestoreMerge)(
+            *to_fields(message)
+        )
         while node not in self._failed:
             await self._nodes.reach([node])
-            answer = await self._nodes.ask_owner(node, epoch, self._for(node, message), REQUEST_S)
+            answer = await self._nodes.ask_owner(node, epoch, request, REQUEST_S)
             if is_epoch_mismatch(answer) or _is_too_long(answer):
                 return answer  # the caller regroups or splits the batch
             is_refused = isinstance(answer, Refused)
@@ -440,13 +443,6 @@ class _Restorer:
                 break
             await asyncio.sleep(wait_s)
         return None
-
-    def _for(self, node: bytes, message: Fetch | Merge) -> Fetch | Merge:
-        """Return the form of `message` that gives way to clients, if the node's release has it."""
-        record = self._nodes.placement.view.nodes().get(node)
-        if record is None or published_level(record) < Level.BLOCKS:
-            return message
-        return (RestoreFetch if isinstance(message, Fetch) else RestoreMerge)(*to_fields(message))
 
 
 def _is_too_long(answer: Any) -> bool:

@@ -195,7 +195,7 @@ class RestoreResult:
             " ended since the backup; if they were renewed, use a later backup",
             self.not_raised
             and f"fencing numbers may repeat, because {', '.join(self.not_raised)} did not raise"
-            " them; if you use locks, restore again once all nodes are healthy and upgraded",
+            " them; if you use locks, restore again once all nodes are healthy",
         ]
         return ". Also, ".join(str(one) for one in sentences if one)
 

@@ -6,7 +6,7 @@ from dynamo_ray.admin.clock import Clock
 from dynamo_ray.admin.node_connections import NodeConnections
 from dynamo_ray.admin.restore_source import Source
 from dynamo_ray.core.exact.version_floors import FLOOR_STEP, VERSIONS_PER_MS, restored_floor
-from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.core.messages.messages import Refused
 from dynamo_ray.core.messages.paxos import FloorRaised, RaiseFloor
 
 PAUSES_S = (0.0, 0.1, 0.4, 1.5)
@@ -30,10 +30,7 @@ async def raise_floors(nodes: NodeConnections, source: Source, clock: Clock) -> 
         replies = await asyncio.gather(*(nodes.ask_owner(x, ring.epoch, request) for x in names))
         answers = dict(zip(names, replies, strict=True))
         missed = [names[node] for node, one in answers.items() if not isinstance(one, FloorRaised)]
-        # An earlier release refuses the request for good.
-        busy = [
-            n for n, x in answers.items() if isinstance(x, Refused) and x.code != Code.BAD_REQUEST
-        ]
+        busy = [node for node, one in answers.items() if isinstance(one, Refused)]
         if not busy:
             break
         await nodes.learn(busy)

@@ -19,7 +19,7 @@ from dynamo_ray.core.messages.read_replies import AgreedValue
 from dynamo_ray.core.messages.repair import Copied, Copy, Scan, Scanned
 from dynamo_ray.core.replica.pages import is_ascending
 from dynamo_ray.core.scan.holdings import Holdings, nodes_to_ask
-from dynamo_ray.core.scan.listing import ExactListing, Listed, TooFewOwners, Unsupported
+from dynamo_ray.core.scan.listing import ExactListing, Listed, TooFewOwners
 from dynamo_ray.core.scan.partition_scan import (
     Coverage,
     EpochMismatch,
@@ -34,8 +34,6 @@ from dynamo_ray.core.scan.partition_scan import (
 from dynamo_ray.errors import UnavailableError
 from dynamo_ray.wire.keys import Credentials
 
-# The error codes with which a node of an older release rejects an unknown kind of request.
-UNSUPPORTED = (Code.FORBIDDEN, Code.BAD_REQUEST)
 ROLLBACK_TRIES, ROLLBACK_PAUSE_S = 50, 0.01
 RESTART_S, RESTART_POLL_S = 30.0, 0.5  # the wait for nodes that may be restarting as a group
 _log = logging.getLogger("dynamo_ray.client")
@@ -70,7 +68,6 @@ class Reader:
         self._warned: set[bytes] = set()
         self._nodes = nodes
         self._members: dict[bytes, Member] = {}
-        self._old: set[bytes] = set()  # nodes that do not support a prefix
         self._exact: dict[bytes, dict[str, Any]] | None = None  # see `_exact_statuses`
         self._first_holders: set[bytes] = set()  # the nodes that may hold some of partition 0
         self._awaits_restarts = True  # until one such wait was in vain
@@ -190,12 +187,7 @@ class Reader:
                 if not asks:
                     return
                 pages = await asyncio.gather(
-                    *(
-                        self._page_within(partition, ask, prefix)
-                        if prefix
-                        else self._page(kind, partition, ask)
-                        for ask in asks
-                    )
+                    *(self._page(kind, partition, ask, prefix) for ask in asks)
                 )
                 by_node: Any = {ask.node: page for ask, page in zip(asks, pages, strict=True)}
                 if isinstance(machine, PartitionScan) and self._has_removed(machine.nodes):
@@ -274,29 +266,14 @@ class Reader:
                 ", ".join(one.name for one in self.members if one.node in new),
             )
 
-    async def _page_within(
-        self, partition: int, ask: RequestPage, prefix: bytes
-    ) -> Page | EpochMismatch | Unsupported | None:
-        if ask.node not in self._old:
-            fields = partition, ask.after, ask.epoch, prefix
-            answer = await self._ask(ask.node, Copy.KIND, fields)
-            if not isinstance(answer, Refused) or answer.code not in UNSUPPORTED:
-                return EpochMismatch() if is_epoch_mismatch(answer) else _page_of(answer, ask.after)
-            self._old.add(ask.node)
-        start = max(ask.after, key_before(prefix, self.config.settings.limits.key_bytes))
-        page = await self._page(Copy.KIND, partition, RequestPage(ask.node, start, ask.epoch))
-        return trim_page(page, prefix) if isinstance(page, Page) else page
-
     async def _page(
-        self, kind: int, partition: int, ask: RequestPage
-    ) -> Page | EpochMismatch | Unsupported | None:
+        self, kind: int, partition: int, ask: RequestPage, prefix: bytes
+    ) -> Page | EpochMismatch | None:
+        more: Sequence[Any] = () if ask.epoch is None else (ask.epoch,)
         # Nodes take a request without a prefix for a backup's, and keep tombstones for it.
-        if kind == Copy.KIND and not self._is_backup and ask.node not in self._old:
-            return await self._page_within(partition, ask, b"")
-        epoch = () if ask.epoch is None else (ask.epoch,)
-        answer = await self._ask(ask.node, kind, (partition, ask.after, *epoch))
-        if kind == LIST and isinstance(answer, Refused) and answer.code in UNSUPPORTED:
-            return Unsupported()
+        if kind == Copy.KIND and (prefix or not self._is_backup):
+            more = ask.epoch, prefix
+        answer = await self._ask(ask.node, kind, (partition, ask.after, *more))
         return EpochMismatch() if is_epoch_mismatch(answer) else _page_of(answer, ask.after)
 
 
@@ -331,12 +308,6 @@ def key_before(prefix: bytes, max_len: int) -> bytes:
     if not prefix or not prefix[-1]:
         return prefix[:-1]
     return (prefix[:-1] + bytes((prefix[-1] - 1,))).ljust(max_len, b"\xff")
-
-
-def trim_page(page: Page, prefix: bytes) -> Page:
-    count = sum(key.startswith(prefix) for key in page.keys)
-    is_last = page.last or count < len(page.keys)
-    return Page(page.keys[:count], page.states[:count], is_last, page.complete)
 
 
 def _page_of(answer: Any, after: bytes) -> Page | None:

@@ -248,7 +248,7 @@ async def relayed_status(
 ) -> dict[str, Any] | None:
     """Return the status of a member that this process cannot reach, or None if it is down."""
     reply = await relay(session, record.name, STATUS, request, REQUEST_S)
-    if reply is not None and reply[0] == Refused.KIND:  # an earlier release can speak for itself
+    if reply is not None and reply[0] == Refused.KIND:  # perhaps it is the only one in reach
         for one in session.connected_members():
             welcome = getattr(getattr(one, "connection", None), "welcome", None)
             if welcome is not None and welcome.identity.server_id == record.member:
@@ -335,10 +335,7 @@ def _node_status(member: Member, own: dict[str, Any] | None, suspecting: int) ->
     if state == "up":
         lacking = SHORTAGE_STATES.get(own.get("lacks", ""), state)
         state = f"suspected by {suspecting}" if suspecting else lacking
-    own = _with_live_keys(own)
-    if "exact" in own:
-        own["exact"] = _with_live_keys(own["exact"])
-    own["memory"] = own.get("memory", {}) | split_of(own)
+    own = own | {"memory": own.get("memory", {}) | split_of(own)}
     fields = NodeStatus.__dataclass_fields__.keys() - {"name", "state", "zone", "machine"}
     reported = {field: own[field] for field in fields if field in own}
     return NodeStatus(name, state, zone, machine=machine, **reported | _fast_path(own))
@@ -347,12 +344,6 @@ def _node_status(member: Member, own: dict[str, Any] | None, suspecting: int) ->
 def _fast_path(answer: dict[str, Any]) -> dict[str, Any]:
     """Return {"fast_path": whether the member uses the C extension}, or {} if it does not say."""
     return {"fast_path": answer["lane"] == "native"} if "lane" in answer else {}
-
-
-def _with_live_keys(counts: dict[str, Any]) -> dict[str, Any]:
-    """Return a node's counts with `live_keys`, which is estimated if an old release omits it."""
-    stored = counts.get("keys", 0)
-    return {"live_keys": stored, "live_keys_estimated": stored > 0} | counts
 
 
 async def _ask(

@@ -5,7 +5,6 @@ from collections.abc import Sequence
 from dynamo_ray.admin.exact import parts_of
 from dynamo_ray.admin.node_connections import NodeConnections
 from dynamo_ray.core.exact.content import decode_content
-from dynamo_ray.core.membership.levels import Level, published_level
 from dynamo_ray.core.messages.exact import ExactDone, Kind, Operate
 
 
@@ -15,14 +14,13 @@ async def versions_of(
     """Return {key: version number} for deleted linearizable keys; 0 if the tombstone is gone.
 
     The connections `nodes` must be authenticated as a cluster member. A key is left out if none of
-    its owners answers. Owners older than release 0.7 are not asked.
+    its owners answers.
     """
     found: dict[bytes, int] = {}
     for node in nodes.ring.owners(partition):
         left = [key for key in keys if key not in found]
-        record = nodes.placement.view.nodes().get(node)
-        if not left or record is None or published_level(record) < Level.REDIS:
-            continue
+        if not left:
+            break
         await nodes.reach([node])
         for part in parts_of(left, [*map(len, left)]):
             count = len(part)

@@ -137,7 +137,7 @@ async def accept_losses(cluster: ClusterInternals, wait_s: float = WAIT_S) -> Lo
     """Tell the nodes to accept that Paxos state was lost, and to resume voting without it.
 
     Waits up to `wait_s` for them to resume, and returns those that have not or are down. Changes
-    nothing if any node is down. Raises BadRequestError if a node's release is too old.
+    nothing if any node is down. Raises BadRequestError if a node refuses.
     """
     with closing(peer_connections(cluster)) as nodes:
         await nodes.discover()
@@ -149,9 +149,8 @@ async def accept_losses(cluster: ClusterInternals, wait_s: float = WAIT_S) -> Lo
         replies = await nodes.ask_all(names, REPAIR, (-1, True))
         if refusing := [names[n] for n, reply in replies.items() if reply and reply[0] != REPAIRED]:
             raise BadRequestError(
-                f"nodes {', '.join(sorted(refusing))} refused `repair accept-loss`, perhaps"
-                " because their release is too old; run"
-                " `dynamo-ray upgrade`, and repeat the command"
+                f"nodes {', '.join(sorted(refusing))} refused `repair accept-loss`; check"
+                " `dynamo-ray status`, and repeat the command"
             )
         while found.lacking and asyncio.get_running_loop().time() < deadline:
             await asyncio.sleep(POLL_S)

@@ -10,7 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from dynamo_ray.client.arguments import Key, Row, put_row, value_bytes
-from dynamo_ray.client.results import Found, Written, as_degraded, as_written, left_ms
+from dynamo_ray.client.results import Found, Written, as_degraded, as_written
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.client.transport.session import Session
@@ -18,7 +18,7 @@ from dynamo_ray.client.transport.shared_sessions import SharedSession
 from dynamo_ray.client.update_queue import UpdateLock
 from dynamo_ray.core.client.timeouts import DefaultTimeout, overall_s, queueing_s
 from dynamo_ray.core.messages.options import NO_OPTIONS
-from dynamo_ray.core.versions.expiry import TTL_MAX_MS, absolute_ttl
+from dynamo_ray.core.versions.expiry import absolute_ttl
 from dynamo_ray.errors import BadRequestError, ClosedError
 from dynamo_ray.process import runtime
 from dynamo_ray.resolvers import Resolver
@@ -107,13 +107,10 @@ class BaseClient:
         """Send a put or delete: at once from C if the client is idle, and else in a batch."""
         sender: Sender | None = self._shared.single_requests.sender
         future = None if sender is None else sender.submit(row, options)
-        # Batch puts that keep their expiry separately, because older releases reject any request
-        # that contains such a put.
         in_flight = self._in_flight
-        client = in_flight if row[-1] <= TTL_MAX_MS else None
         in_flight.count += 1  # quicker than `with`
         try:
-            result = await (future or self._shared.puts.add(row, options, client))
+            result = await (future or self._shared.puts.add(row, options, in_flight))
         finally:
             in_flight.end()
         return as_written(result)
@@ -144,13 +141,7 @@ class BaseClient:
 
     async def _write_expiring(self, row: Row, found: Found, budget: TimeBudget) -> Written:
         """Write a value that expires at the same time as the value that was read (`found`)."""
-        try:
-            return await self._write_with_retries(
-                (*row[:-1], absolute_ttl(found.expiry_ms)), budget
-            )
-        except BadRequestError:  # older releases accept only a TTL, not an absolute expiry time
-            row = (*row[:-1], left_ms(found, wall_ms()))
-        return await self._write_with_retries(row, budget)
+        return await self._write_with_retries((*row[:-1], absolute_ttl(found.expiry_ms)), budget)
 
     async def _write_with_retries(self, row: Row, budget: TimeBudget) -> Written:
         """Write the new value of an `update`, which is resent after a time-out."""

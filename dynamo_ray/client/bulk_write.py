@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.errors import (
-    BadRequestError,
     BatchError,
     ClusterFullError,
     DynamoError,
@@ -169,10 +168,7 @@ class ExpiryWriter:
         async def put(key: bytes) -> None:
             row, now_ms = put_row(key, items[key], contexts.get(key), None), runtime.wall_ms()
             expiry_ms = min(expiries[key], now_ms + TTL_MAX_MS)
-            try:
-                await client._write((*row[:-1], absolute_ttl(expiry_ms)), options)
-            except BadRequestError:  # older releases accept only a TTL
-                await client._write((*row[:-1], max(1, expiry_ms - now_ms)), options)
+            await client._write((*row[:-1], absolute_ttl(expiry_ms)), options)
 
         lasting = {key: value for key, value in items.items() if key not in expiries}
         beside = {key: context for key, context in contexts.items() if key in lasting}

@@ -14,7 +14,6 @@ from dynamo_ray.client.arguments import Key, bool_of, int_of, key_bytes, quorum_
 from dynamo_ray.client.results import Found
 from dynamo_ray.client.transport.failover import ask_channel
 from dynamo_ray.client.transport.session import Session
-from dynamo_ray.core.client.replies import is_unknown_kind
 from dynamo_ray.core.client.timeouts import DefaultTimeout
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.ranges import ClientRange, RangeDone
@@ -32,17 +31,12 @@ T = TypeVar("T")
 GetMany = Callable[[list[bytes]], Awaitable[Mapping[Any, Any]]]
 
 KEYS_PER_PAGE = 1000
-FIRST_FETCH = 50
 SHOWN_ROWS = 10
 FETCH_BYTES = 4 * 1024 * 1024  # approximate size of the values fetched per request
 PAGE_TIMEOUT_S = 10.0
 PAUSE_S = 0.1
 MIN_TIMEOUT_S = 0.01
 NOT_READ = "some keys may be missing: too few owners answered the reads of their values"
-TOO_OLD = (
-    "the cluster runs an earlier release, which cannot list keys; upgrade all its members,"
-    " or read everything with `dynamo-ray dump`"
-)
 
 
 class ExactScanOptions(TypedDict, total=False):
@@ -76,22 +70,15 @@ class ScanCursor:
         self._after = b"" if after is None else key_bytes(after)
         self._allows_partial = bool_of("partial", partial)
         self._keys: list[bytes] = []  # listed keys whose values have not been read yet
-        self._sizes: list[int] = []  # of those values, unless a member is of an earlier release
-        self._values = FIRST_FETCH  # how many to fetch without sizes
-        self._wants_sizes: bool | None = None  # None until the first values are needed
+        self._sizes: list[int] = []  # of those values
+        self._wants_sizes = False  # until the first values are needed
         self._is_last = False
 
     async def keys(self, session: Session, r: int, timeout_s: float, exact: bool) -> list[bytes]:
         wanted = most = KEYS_PER_PAGE if self._left is None else min(self._left, KEYS_PER_PAGE)
         while not self._is_last and wanted:
-            request = ClientRange(self.prefix, self._after, most, r, exact, bool(self._wants_sizes))
-            try:
-                done = await _page(session, request, timeout_s, self._allows_partial)
-            except BadRequestError:
-                if not self._wants_sizes:
-                    raise
-                self._wants_sizes = False  # a coordinator before 0.10 refuses that field
-                continue
+            request = ClientRange(self.prefix, self._after, most, r, exact, self._wants_sizes)
+            done = await _page(session, request, timeout_s, self._allows_partial)
             self.degraded |= done.incomplete > 0
             self._after, self._is_last = done.end, done.last
             if done.keys:
@@ -107,13 +94,13 @@ class ScanCursor:
         self, next_keys: Callable[[], Awaitable[list[bytes]]], get_many: GetMany
     ) -> list[tuple[bytes, Any]]:
         """Return a scan's next (key, read result) pairs, or an empty list if there are no more."""
-        self._wants_sizes = self._wants_sizes is not False
+        self._wants_sizes = True
         while True:
             self._keys = self._keys or await next_keys()
             if not self._keys:
                 return []
             fitting = bisect_right([*accumulate(self._sizes)], FETCH_BYTES)
-            part = self._keys[: max(1, fitting) if self._sizes else self._values]
+            part = self._keys[: max(1, fitting)]
             found = await get_many(part)
             rows = [(key, found[key]) for key in part if found[key].found]
             if len(rows) < len(part) and any(_may_be_missed(found[key]) for key in part):
@@ -123,8 +110,6 @@ class ScanCursor:
             self._keys, self._sizes = self._keys[len(part) :], self._sizes[len(part) :]
             self._count(len(rows) - len(part))
             if rows:
-                size = sum(size_of(one) for _, one in rows)
-                self._values = max(1, min(KEYS_PER_PAGE, FETCH_BYTES * len(rows) // (size + 1)))
                 return rows
 
     def _count(self, given: int) -> None:
@@ -135,11 +120,6 @@ class ScanCursor:
 def _may_be_missed(found: Any) -> bool:
     """Return whether a read may show a delete that the owners have since overwritten."""
     return isinstance(found, Found) and found.degraded and not found.found
-
-
-def size_of(found: Any) -> int:
-    values = found.values if hasattr(found, "values") else (found.value,)
-    return sum(map(len, values))
 
 
 FetchPage = Callable[[ScanCursor], Coroutine[Any, Any, list[T]]]
@@ -268,8 +248,8 @@ async def _page(
         await runtime.sleep(pause_s)
 
 
-def _incompleteness(page: RangeDone) -> tuple[int, int, int]:
-    return page.incomplete, -page.received, -page.old
+def _incompleteness(page: RangeDone) -> tuple[int, int]:
+    return page.incomplete, -page.received
 
 
 def _error(short: RangeDone | None, refusal: Refused | None, timeout_s: float) -> DynamoError:
@@ -278,12 +258,9 @@ def _error(short: RangeDone | None, refusal: Refused | None, timeout_s: float) -
             f"some keys may be missing: {short.incomplete:,} partitions have fewer than"
             f" {short.needed} owners that listed all their keys (as few as {short.received})"
         )
-        if short.old:
-            text += f"; {short.old} nodes run an earlier release and must be upgraded"
         return UnavailableError(short.needed, short.received, text)
     if refusal is not None and refusal.code == Code.BAD_REQUEST:
-        is_old = is_unknown_kind(refusal, ClientRange.KIND)
-        return BadRequestError(TOO_OLD if is_old else refusal.text)
+        return BadRequestError(refusal.text)
     if refusal is not None and refusal.code == Code.OVERLOADED:
         return OverloadedError(PAUSE_S, refusal.text)
     text = refusal.text if refusal else f"no coordinator listed any keys within {timeout_s:g} s"

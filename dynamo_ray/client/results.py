@@ -269,16 +269,6 @@ def value_to_update(found: Found, resolver: Resolver | None) -> bytes | None:
     return values[0] if values else None
 
 
-def left_ms(found: Found, now_ms: int) -> int:
-    """Return how many ms the value in `found` has left until it expires, at wall time `now_ms`."""
-    # If `now_ms` is before the write or after the expiry, this machine's system clock must differ
-    # from the nodes'. Return the value's full lifetime then.
-    versions = state_of(found).versions
-    lifetime_ms = max(v.expiry_ms - v.wall_ms for v in versions if v.expiry_ms == found.expiry_ms)
-    left = found.expiry_ms - now_ms
-    return left if 0 < left < lifetime_ms else max(1, lifetime_ms)
-
-
 def shown_at(state: bytes, now_ms: int, max_bytes: int | None = None) -> tuple[Sibling, ...]:
     """Return the distinct values in a key's encoded `state` that have not expired at `now_ms`.
 

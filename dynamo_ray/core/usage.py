@@ -90,12 +90,11 @@ class ClusterCount:
 
     def add(self, name: str, fields: Sequence[Any]) -> None:
         """Add the `fields` of the count that the node `name` has sent."""
-        counted, lacking, ordinary, exact, *later = fields
+        counted, lacking, ordinary, exact, behind = fields
         for tally, found in zip(self.tallies, (ordinary, exact), strict=True):
             tally.add(found)
-        behind = set(later[0] if later else ())  # a node of release 0.10 does not tell
-        self._behind[name] |= behind
-        self.counted_behind += len(behind.intersection(counted))
+        self._behind[name].update(behind)
+        self.counted_behind += len(set(behind).intersection(counted))
         for partition in counted:
             del self._owners[partition]
         for partition in lacking:

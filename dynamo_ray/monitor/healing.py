@@ -16,16 +16,12 @@ RATE_WINDOW_S = 20.0
 MIN_WINDOW_S = 3.0
 # Hints for a member that was merely slow are delivered within this time, and are not reported.
 LATE_S = 4.5
-# By kind of problem: what one node does, what several do, and the metric of the partitions left.
+# By kind of problem: what one node does, and what several do.
 COPYING = {
-    "doubted": ("copies what it may lack", "copy what they may lack", "dynamo_doubted_partitions"),
-    "votes": (
-        "copies votes on exact keys",
-        "copy votes on exact keys",
-        "dynamo_exact_partitions_without_votes",
-    ),
-    "behind": ("repairs missed writes", "repair missed writes", "dynamo_behind_partitions"),
-    "unhealed": ("heals exact keys", "heal exact keys", "dynamo_exact_unhealed_partitions"),
+    "doubted": ("copies what it may lack", "copy what they may lack"),
+    "votes": ("copies votes on exact keys", "copy votes on exact keys"),
+    "behind": ("repairs missed writes", "repair missed writes"),
+    "unhealed": ("heals exact keys", "heal exact keys"),
 }
 Numbers = Sequence[float | None]
 
@@ -162,16 +158,14 @@ def _copying(history: History) -> Iterator[Heal]:
     nodes = {node.name: node for node in history.now.status.nodes}
     for name, kind, _, left in history.now.status.problems:
         if kind in COPYING:
-            does, _, family = COPYING[kind]
-            pace = _reported([nodes[name]], kind) or _estimate(history, family, member=name)
+            does, _ = COPYING[kind]
+            pace = _reported([nodes[name]], kind)
             much = f"{pluralize(left, 'partition')} left"
             yield Heal(f"{name} {does}", much, pace.text, "from their other owners", pace.share)
 
 
-def _reported(nodes: Sequence[NodeStatus], kind: str) -> Estimate | None:
-    """Return the nodes' own estimate, which `status` shows too. Earlier releases have none."""
-    if not all(kind in node.progress for node in nodes):
-        return None
+def _reported(nodes: Sequence[NodeStatus], kind: str) -> Estimate:
+    """Return the nodes' own estimate, which `status` shows too."""
     work = [node.progress[kind] for node in nodes]
     share = 1 - sum(one["left"] for one in work) / sum(one["total"] for one in work)
     times = [one["left_s"] for one in work]
@@ -186,10 +180,10 @@ def _moves(history: History) -> Iterator[Heal]:
     sources = [node for node in history.now.status.nodes if node.handover.get("left")]
     if sources:
         left = sum(node.handover["left"] for node in sources)
-        pace = _reported(sources, "transfers") or _estimate(history, "dynamo_moves_left")
+        pace = _reported(sources, "transfers")
         more = f"from {join_names([node.name for node in sources], 4)}"
         yield Heal("Partitions on the move", f"{left:,} left", pace.text, more, pace.share)
 
 
-def _estimate(history: History, family: str, member: str = CLUSTER, **labels: str) -> Estimate:
-    return estimate_of(history.times(), history.gauge(family, 0.0, member, **labels))
+def _estimate(history: History, family: str, **labels: str) -> Estimate:
+    return estimate_of(history.times(), history.gauge(family, 0.0, CLUSTER, **labels))

@@ -148,22 +148,6 @@ def _lost_votes(status: Status) -> list[Problem]:
     return [one for one in status.problems if one.kind == "lost votes"]
 
 
-def _votes_advice(sample: Sample) -> Iterator[str]:
-    status = sample.status
-    if all(node.missing_votes or not without_votes(node) for node in status.nodes):
-        return  # `_lost_votes` is certain
-    lacking = {node.name for node in status.nodes if without_votes(node)}
-    # The command needs all nodes up, and with N = 1 a node goes on without it.
-    if not lacking or status.n == 1 or not all(node.answers_reads for node in status.nodes):
-        return
-    # An earlier release does not say in which partitions it lacks votes, so the loss is uncertain.
-    if any(len(lacking.intersection(owners)) > status.n // 2 for owners in set(sample.owners)):
-        yield (
-            "If the copying of votes does not advance, most owners have lost them:"
-            " `dynamo-ray repair accept-loss` goes on with what is left, but may lose writes."
-        )
-
-
 def _refused(history: History, states: Mapping[str, str]) -> str:
     status = history.now.status
     if _no_coordinator_up(history, states):
@@ -210,7 +194,7 @@ def _repair_phrase(history: History, status: Status) -> str:
     found = status.problems
     if any(one.kind == "transfers" for one in found):  # which makes the new owners compare, too
         found = [one for one in found if one.kind not in ("behind", "unhealed")]
-    for kind, (does, do, _) in COPYING.items():
+    for kind, (does, do) in COPYING.items():
         if names := [one.member for one in found if one.kind == kind]:
             return f"{join_names(names)} {does if len(names) == 1 else do}"
     if any(one.kind == "transfers" for one in found):
@@ -234,7 +218,6 @@ def _details(history: History, sample: Sample) -> Iterator[str]:
     recent = outcomes(history, sample.at - RECENT_S)
     if status.healthy and recent.failed > FEW_FAILURES * recent.ended:
         yield "`dynamo-ray activity` shows who calls."
-    yield from _votes_advice(sample)
     yield from (f"{problem}." for problem in status.placement_problems)
     copies = copies_up(history)
     lacking = [f"{count:,} have {up}" for up, count in copies.items() if up < status.n]

@@ -254,14 +254,11 @@ class Coordinator:
     overdue_after_s: float
     degraded_puts: int
     degraded_deletes: int
-    allows_exact_writes: bool
-    has_reports: bool
     digest_above: int
     repairs_left: int
     lingering: int
     max_lingering: int
     min_timeout_to_wait_s: float
-    allows_absolute_ttl: bool
     def __init__(
         self,
         mac_key: bytes,

@@ -57,7 +57,6 @@ def formats_header() -> str:
         **fast_path.Serving.__members__,
         **{f"EXACT_{kind.name}": kind for kind in exact.Kind},
         **{f"OUTCOME_{outcome.name}": outcome for outcome in exact.Outcome},
-        "RENEW_LEVEL": exact.level_of([exact.Kind.RENEW]),
         "EXACT_MAX_DIGITS": exact.MAX_DIGITS,
         "KEEP_TTL": expiry.KEEP_TTL,
         "STATE_FORMAT": version.FORMAT,

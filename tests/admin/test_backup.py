@@ -14,7 +14,6 @@ from dynamo_ray.admin.backup import listing, opened, verify
 from dynamo_ray.admin.restore_report import DryRunCounts, RestoreResult
 from dynamo_ray.admin.scan import Reader
 from dynamo_ray.client.results import CONCURRENT
-from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.repair import RestoreMerge
@@ -24,8 +23,6 @@ from dynamo_ray.core.versions.version import decode
 from dynamo_ray.errors import BackupError, BackupNotFoundError, BackupRefusedError, UnavailableError
 from dynamo_ray.process import runtime
 from dynamo_ray.server.node.requests import check_envelope
-from dynamo_ray.sim.faults.releases import restrict
-from dynamo_ray.sim.virtual.patching import Patches
 from dynamo_ray.storage import archive
 from dynamo_ray.storage.checksummed import decode_checksummed
 from dynamo_ray.storage.locations import RemoteFolder
@@ -277,18 +274,6 @@ def test_backup_and_restore_wait_for_pauses_but_clients_do_not(
             assert not restoring.done() and await restoring == RestoreResult(100, [])
 
     run(scenario())
-
-
-def test_nodes_of_an_earlier_release_are_backed_up_and_restored(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with Loopback(tmp_path / "a", nodes=3, settings=SMALL) as cluster:
-            await (await cluster.connect()).put("k", b"v", w=3)
-            done = await restored(cluster, await back_up(cluster, tmp_path / "backups"))
-            assert done == RestoreResult(1, []) and done.ordinary.present == 1
-
-    with Patches() as patches:
-        restrict(patches, lambda: Level.EARLY_REMOVAL)
-        run(scenario())
 
 
 @pytest.mark.extended

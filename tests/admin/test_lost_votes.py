@@ -17,13 +17,13 @@ from tests.support.loopback import Loopback, run, until
 SETTINGS = Settings(partitions=8)
 
 
-def test_accept_loss_command_names_nodes_too_old_to_support_it(
+def test_accept_loss_command_names_nodes_that_refuse_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    as_now = HealthDriver.on_repair
+    usual = HealthDriver.on_repair
 
-    def as_before(self, connection, call, fields, unreachable):
-        as_now(self, connection, call, fields if len(fields) == 1 else [], unreachable)
+    def refusing(self, connection, call, fields, unreachable):
+        usual(self, connection, call, fields if len(fields) == 1 else [], unreachable)
 
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1, settings=SETTINGS) as cluster:
@@ -34,7 +34,7 @@ def test_accept_loss_command_names_nodes_too_old_to_support_it(
                 shutil.rmtree(tmp_path / name / "exact")
                 await cluster.start_node(name, first_start=False)
             await cluster.settled()
-            monkeypatch.setattr(HealthDriver, "on_repair", as_before)
+            monkeypatch.setattr(HealthDriver, "on_repair", refusing)
             inside = ClusterInternals(cluster.config, cluster.view(), cluster.secrets)
             with pytest.raises(BadRequestError, match="n1, n2, n3 refused `repair accept-loss`"):
                 await accept_losses(inside)

@@ -250,7 +250,7 @@ def test_partition_read_misses_no_key_while_hints_are_delivered(
 
 
 @pytest.mark.parametrize("prefix", [b"b", b"b\0", b"b\xff", b"\xff", b"\0", b"bb"])
-def test_prefix_read_returns_only_matching_keys_with_older_nodes_too(
+def test_prefix_read_returns_only_matching_keys(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, prefix: bytes
 ) -> None:
     monkeypatch.setattr(pages, "COPY_KEYS", 3)
@@ -261,22 +261,8 @@ def test_prefix_read_returns_only_matching_keys_with_older_nodes_too(
         async with Loopback(tmp_path, nodes=4, settings=ONE) as cluster:
             client = await cluster.connect()
             await client.put_many(dict.fromkeys(keys, b"x"), w=3)
-            field_counts: list[int] = []
-            monkeypatch.setattr("dynamo_ray.admin.scan.nodes_to_ask", lambda _: [])
-            for name in ("n1", "n2"):
-                server = cluster.nodes[name]
-                monkeypatch.setattr(server, "_list", partial(as_before, server._list, field_counts))
             async with open_reader(client.session, cluster.credentials) as reader:
                 found = [key async for rows in reader.states(0, prefix) for key in rows.keys]
             assert found == sorted(key for key in keys if key.startswith(prefix))
-            assert field_counts.count(4) == 2, "each old node should get the new request only once"
 
     run(scenario())
-
-
-def as_before(
-    answer: Any, field_counts: list[int], connection: Any, call: int, kind: int, fields: list[Any]
-) -> None:
-    """Handle a page request as an earlier release does, which refuses the prefix field."""
-    field_counts.append(len(fields))
-    answer(connection, call, kind, fields if len(fields) < 4 else [None])

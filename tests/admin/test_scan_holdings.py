@@ -1,16 +1,11 @@
 """Tests that a scan leaves out only nodes that hold nothing of a partition (rule whole-scans)."""
 
 import asyncio
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from dynamo_ray.admin.scan import open_reader
-from dynamo_ray.core.membership.levels import REVISIONS, Level
-from dynamo_ray.core.membership.membership import View
-from dynamo_ray.core.membership.slots import placed
-from dynamo_ray.core.scan.holdings import nodes_to_ask
 from dynamo_ray.core.tombstones.backed_up import NO_BACKUP
 from dynamo_ray.server.node.server import NodeServer
 from tests.admin.test_scan import ONE, all_of
@@ -87,18 +82,6 @@ def test_node_that_holds_nothing_still_records_a_backup(tmp_path: Path) -> None:
             async with open_reader(client.session, cluster.credentials, is_backup=True) as reader:
                 await all_of(reader)
             assert record.last_ms > NO_BACKUP
-
-    run(scenario())
-
-
-def test_node_of_an_earlier_release_is_not_asked_for_its_partitions(tmp_path: Path) -> None:
-    """An older node takes the request for a write, and refuses it with a read-only token."""
-
-    async def scenario() -> None:
-        async with Loopback(tmp_path, nodes=3, settings=ONE) as cluster:
-            old, *others = (one.record for one in cluster.nodes.values())
-            view = View().with_records([replace(old, revision=Level.DIGESTS * REVISIONS), *others])
-            assert {*nodes_to_ask(placed(cluster.config, view))} == {one.member for one in others}
 
     run(scenario())
 

@@ -12,10 +12,9 @@ from typing import Any
 import pytest
 
 from dynamo_ray.admin.scan import scan
-from dynamo_ray.admin.status import _ask, _node_status, is_listening, status
+from dynamo_ray.admin.status import _ask, is_listening, status
 from dynamo_ray.cluster.connecting import by_address
 from dynamo_ray.core.membership.membership import MemberRecord
-from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import AuthenticationError, ClusterNotFoundError, UnavailableError
 from dynamo_ray.wire.connections import Connection
@@ -244,11 +243,6 @@ def test_scan_includes_hinted_copies_and_refuses_partial_results(
                     pass
 
     run(scenario())
-
-
-def test_live_key_count_of_an_older_node_is_estimated_from_its_stored_keys() -> None:
-    node = _node_status(Member(bytes(8), "n1"), {"keys": 5, "exact": {"keys": 2}}, [])
-    assert (node.live_keys, node.live_keys_estimated, node.exact["live_keys"]) == (5, True, 2)
 
 
 def test_node_at_the_address_of_a_dead_node_does_not_report_for_it(tmp_path: Path) -> None:

@@ -102,7 +102,7 @@ def test_only_a_node_that_is_down_is_shown_as_down(outside, dr):
     assert asyncio.run(first_poll()) == states | {"c1": "up", "c2": "up"}
 
 
-def test_coordinator_of_an_earlier_release_still_tells_who_is_down(outside, dr, monkeypatch):
+def test_coordinator_that_refuses_to_relay_still_tells_who_is_down(outside, dr, monkeypatch):
     served, address = outside
     monkeypatch.setattr(
         Relay, "on_request", lambda _, to, call, __: to.reply(call, Refused.KIND, MALFORMED)

@@ -4,11 +4,8 @@ import asyncio
 
 import pytest
 
-from dynamo_ray.core.messages.messages import Code, Refused
-from dynamo_ray.core.messages.ranges import ClientRange, Range
 from dynamo_ray.core.node.ranges import RangeQueries
 from dynamo_ray.core.settings import Settings
-from dynamo_ray.server.member_server import MemberServer
 from tests.native.inline_servers import counting
 from tests.support.loopback import Loopback, run
 
@@ -31,18 +28,6 @@ async def with_dead_keys(cluster, expires=False):
     else:
         await client.delete_many(DEAD)
     return client
-
-
-def as_release_0_9(monkeypatch, kind, count):
-    handle = MemberServer.handle
-
-    def refusing(member, connection, call, given, fields):
-        if given == kind and len(fields) > count:
-            connection.reply(call, Refused.KIND, (Code.BAD_REQUEST, "the wrong number of fields"))
-        else:
-            handle(member, connection, call, given, fields)
-
-    monkeypatch.setattr(MemberServer, "handle", refusing)
 
 
 @pytest.mark.parametrize("expires", [False, True])
@@ -78,16 +63,6 @@ def test_key_among_dead_ones_is_listed_by_the_merge_of_all_copies(tmp_path):
     run(scenario())
 
 
-def test_nodes_that_cannot_skip_still_list(tmp_path, monkeypatch):
-    as_release_0_9(monkeypatch, Range.KIND, 6)
-
-    async def scenario():
-        async with Loopback(tmp_path, nodes=3, settings=FEW) as cluster:
-            assert await listed(await with_dead_keys(cluster), limit=30) == LIVE
-
-    run(scenario())
-
-
 @pytest.mark.parametrize("exact", [False, True])
 def test_scan_fetches_about_4_mib_at_once_whatever_came_before(tmp_path, monkeypatch, exact):
     async def scenario():
@@ -100,18 +75,5 @@ def test_scan_fetches_about_4_mib_at_once_whatever_came_before(tmp_path, monkeyp
             with counting(monkeypatch, type(store), "get_many") as fetched:
                 assert len([row async for row in store.scan("")]) == 124
             assert [sum(key >= b"b" for key in keys) for _, keys in fetched] == [8, 8, 8]
-
-    run(scenario())
-
-
-@pytest.mark.parametrize(("kind", "count"), [(Range.KIND, 6), (ClientRange.KIND, 6)])
-def test_scan_works_with_members_that_tell_no_sizes(tmp_path, monkeypatch, kind, count):
-    as_release_0_9(monkeypatch, kind, count)
-
-    async def scenario():
-        async with Loopback(tmp_path, nodes=3, settings=FEW) as cluster:
-            client = await cluster.connect()
-            await client.put_many(dict.fromkeys(KEYS[:200], b"open"))
-            assert [key async for key, _ in client.scan("order:")] == KEYS[:200]
 
     run(scenario())

@@ -8,7 +8,6 @@ from contextvars import Context
 import pytest
 from langgraph.types import Command, interrupt
 
-from dynamo_ray.core.membership.levels import REVISIONS, Level
 from dynamo_ray.errors import BadRequestError, UnavailableError
 from dynamo_ray.langgraph import ThreadBusyError, ThreadMovedOnError, TurnLostError
 from dynamo_ray.langgraph.threads import paging
@@ -235,20 +234,6 @@ def test_generator_holding_a_conversation_lock_keeps_it_across_contextvars_conte
         assert (await graph.ainvoke({"log": []}, on(turn=turn)))["log"][:2] == ["a", "b"]
         await elsewhere(resume())
         assert not turn.is_held
-
-    in_virtual_time(scenario)
-
-
-def test_thread_lock_stays_held_on_a_cluster_too_old_for_the_renew_operation(
-    in_virtual_time, monkeypatch
-):
-    monkeypatch.setattr("dynamo_ray.server.node.server.FIRST_REVISION", Level.REDIS * REVISIONS)
-
-    async def scenario(saver):
-        async with saver.turn("t", ttl_s=1) as turn:
-            await asyncio.sleep(3)
-            turn.check()
-        assert await stored_keys(saver) == []
 
     in_virtual_time(scenario)
 

@@ -85,12 +85,12 @@ def test_advice_in_an_outage_names_only_what_works_then(first) -> None:
         assert "node_memory=" in text and "add nodes" not in text and "grace_s" not in text
 
 
-def test_split_includes_exact_keys_and_is_empty_for_an_older_release() -> None:
-    older = {"keys": 10, "live_keys": 6}
-    report = older | {"live_memory": 600, "dead_memory": 400, "garbage": {"kept_for_backups": 3}}
+def test_split_includes_exact_keys_and_is_empty_for_a_node_that_does_not_tell() -> None:
+    bare = {"keys": 10, "live_keys": 6}
+    report = bare | {"live_memory": 600, "dead_memory": 400, "garbage": {"kept_for_backups": 3}}
     report["exact"] = {"live_memory": 1, "dead_memory": 2}
     assert split_of(report) == {"live": 601, "dead": 402, "kept_for_backups": 300}
-    assert split_of(older) == {}
+    assert split_of(bare) == {}
 
 
 @pytest.mark.parametrize(

@@ -65,7 +65,7 @@ def test_a_restart_between_two_samples_is_noticed(puts: int, told: dict[str, Any
 
 
 def test_missing_sample_is_not_counted_as_zero() -> None:
-    """A down member, or one whose release has no metrics, yields None instead of 0."""
+    """A member without metrics, such as a down one, yields None instead of 0."""
     silent = [coordinator(state="silent", pid=0)]
     history = _history(
         sample(100.0, metrics={}),

@@ -159,7 +159,7 @@ def test_summary_sentence_matches_cluster_state(situation: str) -> None:
 
 
 def voteless(name: str) -> NodeStatus:
-    return node(name, owned=8, exact={"without_votes": 3})
+    return node(name, owned=8, exact={"without_votes": 3}, missing_votes=[0, 1, 2])
 
 
 @pytest.mark.parametrize(
@@ -168,8 +168,7 @@ def voteless(name: str) -> NodeStatus:
         ([node("n1"), voteless("n2"), voteless("n3")], "n1 n2 n3", True),
         ([node("n1"), voteless("n2"), node("n3")], "n1 n2 n3", False),
         ([down("n1"), voteless("n2"), node("n3")], "n1 n2 n3", False),
-        ([down("n1"), voteless("n2"), voteless("n3")], "n1 n2 n3", False),
-        ([node("n1"), voteless("n2"), node("n3"), voteless("n4")], "n1 n2 n3", False),
+        ([down("n1"), voteless("n2"), voteless("n3")], "n1 n2 n3", True),
         ([node("n1"), voteless("n2")], "n1 n2", False),
         ([voteless("n1"), voteless("n2")], "n1 n2", True),
         ([voteless("n1")], "n1", False),

@@ -12,8 +12,6 @@ import pytest
 from dynamo_ray.core.exact.ballots import make_ballot, with_new_acceptor_id
 from dynamo_ray.core.exact.content import ENTRY, Content
 from dynamo_ray.core.exact.owner import ExactOwner
-from dynamo_ray.core.membership.levels import REVISIONS, Level
-from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.effects import SendReply
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
@@ -165,7 +163,6 @@ def play(seed: int, clock: Clock, with_fast_path: bool, faults: float) -> Cluste
     clock.now = NOW_MS / 1000
     rng, cluster = random.Random(seed), Cluster(clock, with_fast_path)
     cluster.nodes = {node: ScriptedOwner(node, faults) for node in coordinator_paths.NODES}
-    cluster.server.exact_requests.has_quorum_reads = True
     cluster.server.exact_requests._limit.size = 1 << 40
     for number in range(40):
         keys = [rng.randbytes(4) for _ in range(rng.choice((1, 1, 2, 9)))]
@@ -214,7 +211,7 @@ def test_coordinator_answers_linearizable_reads_alike_in_c_and_python(
 # ---- a whole cluster
 
 
-def test_quorum_reads_are_disabled_while_a_node_runs_an_older_release(tmp_path: Path) -> None:
+def test_exact_gets_of_a_real_cluster_take_the_fast_path(tmp_path: Path) -> None:
     async def story() -> None:
         async with Loopback(tmp_path, coordinators=1) as cluster:
             client, server = await cluster.connect(), cluster.coordinators["c1"]
@@ -230,11 +227,6 @@ def test_quorum_reads_are_disabled_while_a_node_runs_an_older_release(tmp_path: 
                 return server._fast_path.stats()[2][0] - before
 
             assert await fast_reads() == 5
-            record = cluster.nodes["n1"].record
-            older = replace(record, incarnation=b"\xff" * 14, revision=Level.ENDS * REVISIONS)
-            server.learn(View().with_records([older]))
-            assert not server.exact_requests.has_quorum_reads
-            assert await fast_reads() == 0
 
     run(story())
 

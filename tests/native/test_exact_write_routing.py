@@ -53,7 +53,6 @@ def cluster_of(clock: Clock, with_fast_path: bool = True, faults: float = 0) -> 
     clock.now = NOW_MS / 1000
     cluster = Cluster(clock, with_fast_path)
     cluster.nodes = {node: ScriptedProposer(node, faults) for node in NODES}
-    cluster.server.exact_requests.has_quorum_reads = cluster.server.has_more_exact = True
     cluster.server.exact_requests._limit.size = 1 << 40
     return cluster
 
@@ -212,18 +211,6 @@ def test_fast_path_is_skipped_for_retries_and_oversized_values_and_quorum_loss(
         assert not starts_in_c(replace(PUT, kinds=[int(Kind.RESTORE)]))
         assert not starts_in_c(replace(PUT, values=[bytes(limits.value_bytes + 1)]))
         assert not any(starts_in_c(PUT, down) for down in combinations(NODES, len(NODES) - 1))
-
-    asyncio.run(scenario())
-
-
-def test_linearizable_writes_take_the_slow_path_while_a_node_runs_an_older_release(
-    clock: Clock,
-) -> None:
-    async def scenario() -> None:
-        cluster = cluster_of(clock)
-        cluster.server.has_more_exact = False
-        cluster.ask_by_wire([(0, PUT)])
-        assert cluster.said and not cluster.server._fast_path.in_flight
 
     asyncio.run(scenario())
 

@@ -10,7 +10,6 @@ import pytest
 
 from dynamo_ray.core.coordination.delayed_repair import RECENT_MS
 from dynamo_ray.core.membership.ring import partition_of
-from dynamo_ray.core.messages.encoding import NO_KEEP_EXPIRY
 from dynamo_ray.core.messages.messages import ClientGet, ClientPut, Code, Merge
 from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.core.versions.context import ContextKeys
@@ -149,15 +148,11 @@ def test_forged_context_token_is_refused_at_any_position_in_a_batch_put(
     assert on_both_paths(clock, scenario).begun == 2
 
 
-def test_put_with_absolute_expiry_is_refused_until_all_members_support_it(clock: Clock) -> None:
+def test_put_with_an_absolute_expiry_is_served_alike_on_both_paths(clock: Clock) -> None:
     def scenario(cluster: Cluster) -> None:
-        for is_known in (True, False, True):
-            cluster.server._features.all_support = lambda level, is_known=is_known: is_known
-            cluster.server.on_view(False)
-            reply = ask(cluster, put(b"%d" % len(cluster.answers), None, absolute_ttl(WALL_MS)))
-            assert (reply == NO_KEEP_EXPIRY) != is_known
+        assert not ask(cluster, put(b"key", None, absolute_ttl(WALL_MS))).failures
 
-    assert on_both_paths(clock, scenario).begun == 2
+    assert on_both_paths(clock, scenario).begun == 1
 
 
 @pytest.mark.parametrize("strict", [False, True], ids=["sloppy", "strict"])

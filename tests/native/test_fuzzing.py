@@ -144,7 +144,6 @@ def test_quorum_reads_survive_damaged_requests_and_replies(clock: Clock, parts: 
     async def scenario() -> None:
         rng, owner, taken = random.Random(3), Owner(random.Random(3)), Counter()
         cluster = Cluster(clock, with_fast_path=True)
-        cluster.server.exact_requests.has_quorum_reads = True
         cluster.server._fast_path.begin(clock.now, WALL_MS)
         compiled, partition = (
             cluster.server._fast_path._compiled,

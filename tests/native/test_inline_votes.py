@@ -8,7 +8,6 @@ import random
 import select
 import sys
 from contextlib import ExitStack, asynccontextmanager, closing
-from dataclasses import replace
 from zlib import crc32
 
 import pytest
@@ -16,6 +15,7 @@ import pytest
 from dynamo_ray.core.exact import gc
 from dynamo_ray.core.exact.ballots import make_ballot
 from dynamo_ray.core.exact.content import ID_BYTES, TIME, Content, decode_content
+from dynamo_ray.core.messages import encoding
 from dynamo_ray.core.messages.effects import Reply
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
 from dynamo_ray.core.messages.exact import Kind, Operate
@@ -312,7 +312,9 @@ def test_unexpected_error_while_preparing_a_paxos_log_append_ends_the_process(
     [Code.OTHER_EPOCH, Code.NOT_READY, Code.EXPIRED, Code.BAD_REQUEST],
     ids=lambda code: code.name,
 )
-def test_misrouted_expired_or_invalid_paxos_request_is_refused_and_stores_nothing(tmp_path, code):
+def test_misrouted_expired_or_invalid_paxos_request_is_refused_and_stores_nothing(
+    tmp_path, monkeypatch, code
+):
     async def scenario():
         async with owners(tmp_path) as (one,):
             messages, header = [put(b"key"), one.accept(b"key")], {}
@@ -324,7 +326,8 @@ def test_misrouted_expired_or_invalid_paxos_request_is_refused_and_stores_nothin
             elif code == Code.EXPIRED:
                 header["within_ms"] = -10
             else:
-                messages = [replace(put(b"key"), level=100)]
+                messages, usual = [put(b"key")], encoding._GETTERS[Operate]
+                monkeypatch.setitem(encoding._GETTERS, Operate, lambda one: (*usual(one), 100))
             for message in messages:
                 assert (await one.ask(message, **header)).code == code
             assert b"key" not in one.registers

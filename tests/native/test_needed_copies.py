@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from dynamo_ray.core.messages.messages import Code, Merge, Merged, Refused, without_newest_option
+from dynamo_ray.core.messages.messages import Code, Merge, Merged, Refused
 from dynamo_ray.core.replica.hints import Hints
 from dynamo_ray.native import module
 from dynamo_ray.wire.frames import FrameReader
@@ -58,8 +58,3 @@ def test_needed_copy_is_taken_when_memory_allows_none_beyond_w(with_c):
     node.replica.hints.limit_memory(0)
     assert not takes(node, copies[0])
     assert takes(node, replace(copies[0], is_needed=True))
-
-
-def test_needed_copy_for_an_earlier_release_loses_only_that_flag():
-    copy = replace(copies_for_owner()[0], overwrites=[True])
-    assert without_newest_option(replace(copy, is_needed=True)) == copy

@@ -69,7 +69,7 @@ CAUGHT_BY: dict[str, list[Mutant]] = {
         (MESSAGES, "own == NULL || !are_equal(slice_of(own), epoch)", "0"),
     ],
     REFUSED + "[EXPIRED]": [(MESSAGES, "expires_ms < now_ms", "0")],
-    REFUSED + "[BAD_REQUEST]": [(MESSAGES, "&& `are_known(fields, is_operate)`", "1")],
+    REFUSED + "[BAD_REQUEST]": [(MESSAGES, "PyList_GET_SIZE(fields) == expected", "1")],
     VOTES + "refused_paxos_accept_does_not_count_toward_the_majority": [
         (MESSAGES, "refusals || reader->failed || remaining(reader)", "0"),
     ],

@@ -36,14 +36,13 @@ from dynamo_ray.core.messages.messages import (
     Minted,
     PutDone,
     Refused,
-    is_too_new,
 )
 from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.context import ContextKeys
-from dynamo_ray.core.versions.digests import is_digest
+from dynamo_ray.core.versions.digests import DIGEST_ABOVE, is_digest
 from dynamo_ray.core.versions.version import Kind, Version, clock_of, decode, values
 from tests.core.histories import incarnation, placement
 
@@ -73,7 +72,6 @@ class Actor:
         self.node, self.settings, self.ring = node, settings, ring
         self.disk: dict[bytes, tuple[bytes, bytes]] = {}
         self.votes: list[dict[bytes, bytes]] = [{} for _ in range(ring.partitions)]
-        self.is_old = False
         self.refusal: Code | None = None
         self.runs = 0
         self.muted = False
@@ -144,7 +142,7 @@ class Stage:
         w: str = "2",
         partitions: str = "1",
     ) -> None:
-        """Begin a cluster. Its `features` are `reports` of survivors, and `digests` of values."""
+        """Begin a cluster. With the feature `digests`, every value counts as large."""
         settings = Settings(n=int(n), r=int(r), w=int(w), partitions=int(partitions))
         ids = {f"n{i}": f"n{i}".encode().ljust(8, b".") for i in range(int(nodes))}
         members = tuple(Member(node, name) for name, node in ids.items())
@@ -155,8 +153,7 @@ class Stage:
             ring,
             settings,
             ContextKeys(b"cluster", [b"secret"]),
-            has_reports="reports" in features,
-            digest_above=int("digests" in features),
+            digest_above=1 if "digests" in features else DIGEST_ABOVE,
         )
         self._begin_coordinator()
 
@@ -197,10 +194,6 @@ class Stage:
     def refuse(self, name: str, code: str) -> None:
         """Make a node refuse the coordinator's next request."""
         self.actors[name].refusal = Code[code.upper()]
-
-    def downgrade(self, name: str) -> None:
-        """Make a node refuse all options that the first release lacks."""
-        self.actors[name].is_old = True
 
     def fill(self, name: str) -> None:
         """Make a node's memory full."""
@@ -348,7 +341,6 @@ class Stage:
 
     def _begin_coordinator(self) -> None:
         self.coordinator, self.exact = Coordinator(self.routing), ExactRequests(self.routing)
-        self.exact.on_levels(has_quorum_reads=True)
         for machine in self.coordinator, self.exact:
             for actor in self.actors.values():  # all have answered a ping
                 machine.hedging.on_heard(actor.node, self.now_s, 0.0, b"")
@@ -408,8 +400,6 @@ class Stage:
         if isinstance(to, Call):
             expires_ms, epoch = to.expires_ms, to.effect.epoch
             code, actor.refusal = actor.refusal, None
-            if actor.is_old and is_too_new(Code.BAD_REQUEST, message):
-                code = Code.BAD_REQUEST
             if code is not None:
                 return self.queue.append((target, source, to, Refused(code, "")))
         request = source, to
@@ -513,7 +503,7 @@ class Stage:
             text = f"{name} {keys} {' '.join(map(self._state, message.states))}"
             text += " needed" if message.is_needed else ""
         elif isinstance(message, Fetch):
-            return f"{name} {keys}" + (" as a digest" if message.digest_above else "")
+            return f"{name} {keys}" + (" as a digest" if message.digest_above == 1 else "")
         elif isinstance(message, EXACT):
             return f"{name} {keys}" + (" again" if getattr(message, "again", False) else "")
         elif isinstance(message, Minted | Fetched):

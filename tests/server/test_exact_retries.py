@@ -6,10 +6,8 @@ from pathlib import Path
 import pytest
 
 import dynamo_ray
-from dynamo_ray.core.messages.encoding import BadMessageError, from_fields
-from dynamo_ray.core.messages.exact import ClientExact
 from dynamo_ray.core.settings import Settings, Times
-from tests.client.exact.exact_owner import install, without_quorum_reads
+from tests.client.exact.exact_owner import install
 from tests.support.loopback import Loopback, run, until
 
 
@@ -81,26 +79,6 @@ def test_linearizable_operations_fail_quickly_if_all_replicas_are_down(tmp_path:
                 with pytest.raises(dynamo_ray.UnavailableError) as caught:
                     await asyncio.wait_for(call, 5)
                 assert (caught.value.required, caught.value.alive) == (2, 0)
-
-    run(scenario())
-
-
-@pytest.mark.extended
-def test_linearizable_get_raises_bad_request_in_a_cluster_of_an_old_release(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def older(kind: int, fields: list[object]) -> object:
-        if kind >= ClientExact.KIND:
-            raise BadMessageError(f"no message is of kind {kind}")
-        return from_fields(kind, fields)
-
-    async def scenario() -> None:
-        async with Loopback(tmp_path) as cluster:
-            client = await cluster.connect()
-            without_quorum_reads(cluster)
-            monkeypatch.setattr("dynamo_ray.server.coordinator.server.from_fields", older)
-            with pytest.raises(dynamo_ray.BadRequestError, match="has no exact keys"):
-                await client.exact.get("n")
 
     run(scenario())
 

@@ -31,7 +31,6 @@ from dynamo_ray.client.arguments import Key, key_bytes, types_of
 from dynamo_ray.client.bounds import check_length, read_into, text_bytes
 from dynamo_ray.client.results import ExactFound
 from dynamo_ray.client.time_budget import TimeBudget
-from dynamo_ray.client.transport.channels import Channel
 from dynamo_ray.client.transport.failover import ask_preferred
 from dynamo_ray.client.transport.reply_errors import error_of_key
 from dynamo_ray.client.transport.session import Session
@@ -57,7 +56,6 @@ SHORT_KEY = 15  # so long a key takes no more memory than its digest
 MAX_UNFINISHED = 10_000
 REPEAT = "some keys may have been claimed; repeat the call with the same keys to get its answer"
 NO_MAJORITY = "a part of the set's log has no majority of its owners (see `dynamo-ray status`)"
-TOO_OLD = "first_seen needs coordinators of a later release; run `dynamo-ray upgrade`"
 TOO_MANY = "a set of first_seen holds about 100 million keys; spread these over several names"
 FORGOTTEN_CALLS = (
     f"first_seen has over {MAX_UNFINISHED:,} failed calls that were not repeated, so a repetition"
@@ -253,15 +251,13 @@ class SeenSet:
 
     async def _add_keys(self, request: AddKeys, left_s: float | None, usual_s: float) -> bytes:
         session, ends_at = self._session, runtime.monotonic() + (left_s or TIME_OUTS * usual_s)
-        problem, too_old = "no coordinator answered first_seen in time", list[Channel]()
+        problem = "no coordinator answered first_seen in time"
         while (time_s := ends_at - runtime.monotonic()) > PAUSE_S:
             if (fault := session.own_fault()) and not fault.retryable:
                 raise fault
             # All clients ask the same coordinator, so that only one caches the log.
             time_s = time_s if left_s else min(time_s, usual_s)
-            reply, may_have_run = await ask_preferred(
-                session, request.log, request, time_s, too_old
-            )
+            reply, may_have_run = await ask_preferred(session, request.log, request, time_s)
             if isinstance(reply, KeysAdded):
                 if reply.flags is not None:
                     self._may_have_added |= any(reply.flags)
@@ -270,13 +266,11 @@ class SeenSet:
                 if left_s is None:
                     ends_at = runtime.monotonic() + TIME_OUTS * usual_s
                 continue
-            if reply == DAMAGED:  # released coordinators have no code for it
+            if reply == DAMAGED:
                 raise DamagedSetError(DAMAGED.text)
             if isinstance(reply, Refused):
                 problem = reply.text or NO_MAJORITY
-                if not may_have_run and len(too_old) >= len(session.channels.all_names()):
-                    raise BadRequestError(TOO_OLD)
-                if may_have_run and reply.code in {*ALWAYS_REFUSED, Code.NO_MEMORY}:
+                if reply.code in {*ALWAYS_REFUSED, Code.NO_MEMORY}:
                     raise error_of_key(failures_of(reply, 1)[0], True, session.settings.limits)
             self._may_have_added |= may_have_run
             await runtime.sleep(PAUSE_S)

@@ -17,8 +17,6 @@ from dynamo_ray.add_ons.redis.listener import RedisListener
 from dynamo_ray.add_ons.redis.lua import workers
 from dynamo_ray.add_ons.redis.server import RedisServer
 from dynamo_ray.core.coordination.activity import ClientName
-from dynamo_ray.core.membership.levels import Level
-from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.process import runtime
@@ -35,9 +33,6 @@ FINISH_S = 0.5
 NEEDS_CERTIFICATES = (
     "Redis clients cannot use encrypt='secret'; encrypt the cluster with certificates instead"
 )
-NEEDS_UPGRADE = Refused(
-    Code.TOO_OLD, "some storage nodes run an earlier release; finish `dynamo-ray upgrade` first"
-)
 
 
 class RedisPort(Service):
@@ -47,7 +42,6 @@ class RedisPort(Service):
     def __init__(self, coordinator: ServiceHost, secrets: list[bytes]) -> None:
         self.server: RedisServer | None = None  # until the port is first switched on
         self.port: int | None = None
-        self.is_supported = False  # by all storage nodes
         self._coordinator, self._secrets = coordinator, secrets
         self._listener: RedisListener | None = None
         self._opening: asyncio.Task[None] | None = None
@@ -85,9 +79,6 @@ class RedisPort(Service):
     def old_secret_users(self) -> list[str]:
         old = self.server.logins_without([client_token(self._secrets[0])]) if self.server else []
         return [one.session.address.rpartition(":")[0] for one in old]
-
-    def on_levels(self, nodes_support: Callable[[Level], bool]) -> None:
-        self.is_supported = nodes_support(Level.REDIS)
 
     @property
     def is_idle(self) -> bool:
@@ -170,7 +161,4 @@ class RedisPort(Service):
         self._listener, self._problem, self._is_taken = listener, "", False
 
     def _ask(self, message: Any, expires: float, answer: Answer) -> None:
-        if self.is_supported:
-            self._coordinator.ask(message, expires, answer, self)
-        else:
-            answer(NEEDS_UPGRADE)
+        self._coordinator.ask(message, expires, answer, self)

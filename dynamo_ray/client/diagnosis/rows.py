@@ -7,18 +7,15 @@ from typing import Any
 
 from dynamo_ray.client.add_ons import exact_namespaces
 from dynamo_ray.core.coordination.activity import ClientName
-from dynamo_ray.core.messages.messages import Code, Refused
-from dynamo_ray.errors import BadRequestError, DynamoError, UnavailableError
+from dynamo_ray.core.messages.messages import Refused
+from dynamo_ray.errors import DynamoError, UnavailableError
 
 ORDINARY, EXACT = "ordinary", "exact"
-TOO_OLD = "the members run an earlier release, which cannot tell; run `dynamo-ray upgrade`"
 
 
 def error_of(replies: Iterable[tuple[int, list[Any]] | None], text: str) -> DynamoError:
     """Return the error for a question that no member has answered, from the `replies`."""
     refusals = [Refused(*one[1][:2]) for one in replies if one and one[0] == Refused.KIND]
-    if refusals and all(one.code in (Code.BAD_REQUEST, Code.FORBIDDEN) for one in refusals):
-        return BadRequestError(TOO_OLD)
     return UnavailableError(1, 0, f"{text} ({refusals[0].text})" if refusals else text)
 
 

@@ -245,16 +245,8 @@ class AsyncExactKeys[V = bytes](ExactWriter, AsyncExactAddOns):
         ttl_ms = KEEP_TTL if keeps_expiry else 0 if value is None else ttl_ms_of(ttl_s)
         write = ExactWrite(key_bytes(key), value, kind, found.version, ttl_ms)
         try:
-            try:
-                with budget.step() as left_s:
-                    result = await self._write(write, left_s, is_repeated=True)
-            except BadRequestError:
-                if not keeps_expiry:
-                    raise
-                # Older releases accept only a TTL, and cannot keep the current expiry.
-                write = write._replace(ttl_ms=ttl_ms_of(found.left_s))
-                with budget.step() as left_s:
-                    result = await self._write(write, left_s, is_repeated=True)
+            with budget.step() as left_s:
+                result = await self._write(write, left_s, is_repeated=True)
             return ExactWritten(0) if value is None else written_of(result)
         except ConditionFailedError:
             if tries >= UPDATE_TRIES or budget.is_exhausted:

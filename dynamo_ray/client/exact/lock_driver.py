@@ -14,7 +14,6 @@ from dynamo_ray.client.exact.writer import Prepare
 from dynamo_ray.client.results import ExactFound, ExactWritten
 from dynamo_ray.core.client.lock import Action, Fault, LockMachine, Loss, Phase, Step, Terms
 from dynamo_ray.errors import (
-    BadRequestError,
     ClosedError,
     ConditionFailedError,
     DynamoError,
@@ -237,8 +236,6 @@ class LockDriver:
 def _fault_of(error: DynamoError) -> Fault:
     if isinstance(error, OperationTimeoutError) and error.maybe_applied:
         return Fault.UNKNOWN
-    if isinstance(error, BadRequestError):
-        return Fault.UNSUPPORTED
     if isinstance(error, ClosedError):
         return Fault.CLOSED
     return Fault.NOT_APPLIED if error.retryable else Fault.PERMANENT

@@ -21,8 +21,6 @@ from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.client.outage_warnings import OutageWarnings
 from dynamo_ray.core.client.timeouts import DefaultTimeout
 from dynamo_ray.core.client.waits import Waits
-from dynamo_ray.core.membership.levels import Level, published_level
-from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
 from dynamo_ray.core.messages.long_polls import POLL_TIMEOUT_S
 from dynamo_ray.core.messages.watches import SUBSCRIBER_BYTES, ClientPoll, Notices
@@ -202,9 +200,7 @@ class SessionWaits:
     async def _connect(self) -> None:
         """Open the connection for long polls, preferring a different coordinator than last time."""
         session, before = self._session, self._chosen
-        old = {one.name for one in serving(session.view) if published_level(one) < Level.MORE_EXACT}
-        able = [one for name, one in session.channels.named().items() if name not in old]
-        ordered = [one for one in session.ordered() if one.connected and one in able]
+        ordered = [one for one in session.ordered() if one.connected]
         self._chosen = chosen = min(ordered, key=lambda one: one is before, default=None)
         if isinstance(chosen, Peer):
             self._channel = await session.connect_again(chosen, CONNECT_S)

@@ -11,8 +11,7 @@ from dynamo_ray.client.exact.operations import ExactResult, ForgottenError, new_
 from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.client.transport.shared_sessions import SharedSession
 from dynamo_ray.core.client.exact import ExactWrite
-from dynamo_ray.core.messages.exact import LATER_KINDS, Outcome
-from dynamo_ray.core.versions.expiry import KEEP_TTL
+from dynamo_ray.core.messages.exact import Outcome
 from dynamo_ray.errors import (
     ConditionFailedError,
     DynamoError,
@@ -41,11 +40,6 @@ class ExactWriter:
         `is_repeated` enables retries after a time-out that leaves the outcome unknown.
         """
         shared, in_flight, options = self._prepare(timeout_s)
-        # An older release rejects a whole request if it lacks one of the operations. So those of
-        # later releases, and puts that keep their expiry, are batched separately.
-        client: Any = in_flight if write.ttl_ms != KEEP_TTL else None
-        if write.kind in LATER_KINDS:
-            client = in_flight, LATER_KINDS[write.kind]
         options, tries = (
             BatchOptions(options.timeout_s, is_update=True) if is_repeated else options,
             0,
@@ -62,7 +56,9 @@ class ExactWriter:
                     is_alone = sender is not None and in_flight.count == 1
                     sent = is_alone and sender.submit((*row, generator.settled_ms), options, True)
                     result = (
-                        new_result(await sent) if sent else await writes.add(row, options, client)
+                        new_result(await sent)
+                        if sent
+                        else await writes.add(row, options, in_flight)
                     )
                 except ForgottenError as error:
                     if tries >= FORGOTTEN_TRIES:

@@ -23,7 +23,7 @@ from dynamo_ray.client.transport.reply_errors import error_of_key, error_of_requ
 from dynamo_ray.client.transport.shared_sessions import SharedSession
 from dynamo_ray.core.client import attempts
 from dynamo_ray.core.client.call import Answer
-from dynamo_ray.core.client.replies import has_writes, is_unknown_kind
+from dynamo_ray.core.client.replies import has_writes
 from dynamo_ray.core.messages.exact import ClientExact, Kind
 from dynamo_ray.core.messages.messages import ClientPut, ClientTraced, Code, Refused, Traced
 from dynamo_ray.errors import WrongTypeError
@@ -33,7 +33,6 @@ from dynamo_ray.wire.errors import Failure
 _log = logging.getLogger("dynamo_ray.client")
 
 TraceFunction = Callable[[Trace], Any]
-NO_STEPS = "answered; it runs an earlier version, which reports no steps"
 ENDS = {
     Failure.LOST: "connection lost",
     Failure.UNSENT: "not reached",
@@ -166,12 +165,7 @@ class _TracedRequest(Request):
         self.attempts.append(Attempt(name, self.now_ms()))
 
         def replied(kind_of_reply: int, reply: list[Any]) -> None:
-            if kind_of_reply == Refused.KIND and is_unknown_kind(
-                Refused(*reply), ClientTraced.KIND
-            ):
-                without_steps = partial(self._replied, at, on_reply, NO_STEPS)
-                channel.call(kind, fields, without_steps, failed, timeout_s)
-            elif kind_of_reply == Traced.KIND:
+            if kind_of_reply == Traced.KIND:
                 inner, answer, steps = reply
                 said = f"refused: {answer[1]}" if inner == Refused.KIND else "answered"
                 self._record_steps(at, said, json.loads(steps))

@@ -267,7 +267,7 @@ async def _read_counters(client: ProbedClient) -> tuple[int | None, Counter[str]
     channels = client.session.channels
     for channel in filter(None, await asyncio.gather(*map(channels.reach, channels.all_names()))):
         answer = await call_channel(channel, STATUS, (STATUS_SUMMARY,), TIMEOUT_S)
-        counts = json.loads(answer[0]).get("missed") if answer else None  # older releases lack it
+        counts = json.loads(answer[0]).get("missed") if answer else None  # a node has none
         if counts is not None:
             reads = (reads or 0) + counts["reads"]
             missed.update(counts["missed_by_age_ms"])

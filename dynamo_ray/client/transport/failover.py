@@ -14,7 +14,7 @@ from dynamo_ray.client.transport.flow_control import FlowControl
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.client.attempts import Attempt, Reason
 from dynamo_ray.core.client.call import UNREACHED, Answer, Call, Effects, Ping
-from dynamo_ray.core.client.replies import REPLIES, is_unknown_kind
+from dynamo_ray.core.client.replies import REPLIES
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.wire.calls import Callbacks
@@ -210,13 +210,11 @@ async def ask_channel(session: Session, channel: Channel, request: Any, left_s: 
 
 
 async def ask_preferred(
-    session: Session, subject: bytes, request: Any, left_s: float, too_old: list[Channel]
+    session: Session, subject: bytes, request: Any, left_s: float
 ) -> tuple[Any, bool]:
     """Send a request to the coordinator that rendezvous hashing picks for `subject`.
 
     Returns (reply or None, whether the request may have run). Healthy coordinators are preferred.
-    `too_old` lists the coordinators to skip because they do not know this message type. The call
-    may append to that list.
     """
     channels = session.channels
     session.ordered()  # asks for a new view if none is connected
@@ -224,14 +222,11 @@ async def ask_preferred(
     def rank(name: str) -> tuple[bool, bool, bytes]:
         return *channels.faults_of(name), blake2b(subject + name.encode(), digest_size=8).digest()
 
-    names = [name for name in channels.all_names() if channels.named().get(name) not in too_old]
+    names = channels.all_names()
     if not names or (channel := await channels.reach(min(names, key=rank))) is None:
         return None, False
     reply = await ask_channel(session, channel, request, left_s)
-    if isinstance(reply, Refused):
-        if is_unknown_kind(reply, request.KIND):
-            too_old.append(channel)
-        elif reply.code in (Code.NOT_READY, Code.UNAVAILABLE):  # leaving, or cut off from nodes
-            channels.coordinators.on_failed(channel, channels.now())
-            session.refresh_if_unhealthy(channel)
-    return reply, channel not in too_old
+    if isinstance(reply, Refused) and reply.code in (Code.NOT_READY, Code.UNAVAILABLE):
+        channels.coordinators.on_failed(channel, channels.now())  # it leaves, or is cut off
+        session.refresh_if_unhealthy(channel)
+    return reply, True

@@ -31,7 +31,7 @@ async def relay(
         if channel is None:
             most_s = CONNECT_S if refusal is None else 0.0
             if session.redialling.is_active and not session.is_connected:
-                # A node refuses to relay, which would pass for the refusal of an old release.
+                # The refusal came from a node, which cannot relay, so wait for a coordinator.
                 most_s, refusal = max(CONNECT_S, timeout_s), None
             if waits >= most_s / POLL_S:
                 break

@@ -602,7 +602,7 @@ class Session:
     def _on_up(self, name: str, connection: Connection) -> None:
         self._connected.set()
         self._last_reached = {peer.address for peer in self._peers() if peer.connected}
-        if self.name is not None:  # nodes and earlier releases ignore this message
+        if self.name is not None:  # nodes ignore this message
             connection.send(NAME, self.name)
         self.channels.on_connected(name, connection.own_host)
 

@@ -150,8 +150,8 @@ class SingleRequests:
     def _set_timeouts(self, sender: Any, channel: Channel) -> None:
         coordinators, now = self._coordinators, self._traffic.loop.time()
         sender.late_s = coordinators.ping_after_s(channel)
-        sender.window_s = coordinators.window_s(channel, 0, now)
-        sender.large_window_s = coordinators.window_s(channel, LARGE_BYTES + 1, now)
+        sender.window_s = coordinators.window_s(channel, 0)
+        sender.large_window_s = coordinators.window_s(channel, LARGE_BYTES + 1)
         sender.takes_degraded_gets = now < coordinators.settled_until
         sender.takes_degraded_puts = now < coordinators.stays_until
         sender.default_s = self._traffic.timeouts.default_s(now)

@@ -39,7 +39,6 @@ class Reason(Enum):
     """A reason to send keys again, the most urgent first. The table in call.py explains each."""
 
     FLAG = "flag"
-    FEWER_OPTIONS = "earlier coordinator"
     LAPSED = "lapsed attempt"
     LATE = "late coordinator"
     OVERDUE = "overdue coordinator"

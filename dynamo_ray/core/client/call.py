@@ -6,7 +6,6 @@ none. `_next` then acts on the most urgent reason:
 
     reason          after                                  goes to            how often
     FLAG            a hedged put's first attempt succeeds  the same one       once
-    FEWER_OPTIONS   an earlier release refuses an option   the same one       once per option
     LAPSED          a put has missed its window            the same one       until the deadline
     LATE, OVERDUE,  no reply yet (attempts.py); the        the least tried    ROUNDS times to each
       SILENT          attempt stays pending: a *hedge*
@@ -65,8 +64,7 @@ from dynamo_ray.core.client.resends import ANEW, PAUSE_S, Resends
 from dynamo_ray.core.client.resends import ROUNDS as ROUNDS
 from dynamo_ray.core.client.second_puts import UNFINISHED, finished, second_put
 from dynamo_ray.core.client.timeouts import GRACE_S, Deadline, Timeouts, overall_s
-from dynamo_ray.core.messages.encoding import too_old_for
-from dynamo_ray.core.messages.exact import ClientExact, ExactDone
+from dynamo_ray.core.messages.exact import ExactDone
 from dynamo_ray.core.messages.messages import (
     ALWAYS_REFUSED,
     BUSY,
@@ -76,7 +74,6 @@ from dynamo_ray.core.messages.messages import (
     Code,
     PutDone,
     Refused,
-    is_too_new,
 )
 from dynamo_ray.core.messages.sizes import size_of
 from dynamo_ray.core.messages.unions import ClientReply, ClientRequest
@@ -84,9 +81,7 @@ from dynamo_ray.core.values import value
 
 UPDATE_TRIES = 5
 MIN_TIMEOUT_S = 0.01
-# Refusals after which another coordinator may still accept the request.
-NOT_STARTED = TRANSIENT | {Code.TOO_OLD}
-# Refusals that hold for earlier attempts too. What is bad or forbidden depends on the release.
+# Refusals that hold for earlier attempts too. What is bad or forbidden depends on the member.
 REFUSED_EVERYWHERE = ALWAYS_REFUSED - {Code.BAD_REQUEST, Code.FORBIDDEN}
 UNREACHED = Refused(Code.UNAVAILABLE, "no coordinator could be reached")
 TIMED_OUT = Refused(Code.UNKNOWN, "no coordinator answered before the time-out")
@@ -186,7 +181,7 @@ class Call[C: Coordinator]:
         if isinstance(self.message, ClientPut) and not is_decided:
             codes = self._codes()
             resent = {row for row, why in self._open.items() if why and row not in codes}
-            allowed = {Reason.FLAG, Reason.LAPSED, Reason.FEWER_OPTIONS}
+            allowed = {Reason.FLAG, Reason.LAPSED}
             assert {self._open[row] for row in resent} <= allowed, "a success is only flagged"
 
     # ---- events
@@ -212,13 +207,8 @@ class Call[C: Coordinator]:
             self._close_window(attempt, reply, now)
         if attempt.reason is None and attempt is self._watched and replies.is_plain(reply):
             return self._answer(reply)  # nearly every call ends here
-        if isinstance(self.message, ClientExact) and replies.is_unsupported(self.message, reply):
-            reply = too_old_for(self.message.kinds)
-        is_bad = isinstance(reply, Refused) and reply.code == Code.BAD_REQUEST
-        if attempt.reason is Reason.FEWER_OPTIONS and not attempt.window_s and not is_bad:
-            self.coordinators.on_lacking_windows(attempt.coordinator, now)
         if isinstance(reply, Refused):
-            if reply.code in NOT_STARTED and reply.text != LAPSED:
+            if reply.code in TRANSIENT and reply.text != LAPSED:
                 self.coordinators.on_failed(attempt.coordinator, now)
             return self._on_refusal(attempt, reply, reply.code in OUTCOME_UNKNOWN, now)
         may_do_better = replies.lacks_owners(reply) and self._on_lacking_owners(attempt, now)
@@ -279,26 +269,21 @@ class Call[C: Coordinator]:
         """Handle an attempt that has failed as a whole."""
         if not self._end(attempt, maybe_applied):
             return self._release(now)
-        code, sent, rows, reason = refusal.code, attempt.message, self._failed_rows(attempt), None
+        code, rows = refusal.code, self._failed_rows(attempt)
+        reason: Reason | None = None
         # A missing connection says less than any refusal, and overload explains an expiry.
         is_news = refusal is not UNREACHED or attempt.purpose is Reason.OVERLOAD
         is_news &= code != Code.EXPIRED or self._reply is UNREACHED
         if code == Code.OVERLOADED:
             self.timeouts.on_overload(now)
-        if attempt.window_s and code == Code.BAD_REQUEST:  # `_attempt` omits the newest option
-            reason = Reason.FEWER_OPTIONS
-        elif not isinstance(sent, ClientExact) and is_too_new(code, sent):
-            self._resends.known_options, reason = len(sent.options.fields) - 1, Reason.FEWER_OPTIONS
-        elif attempt.purpose is Reason.TOO_FEW_OWNERS and code != Code.OVERLOADED:
+        if attempt.purpose is Reason.TOO_FEW_OWNERS and code != Code.OVERLOADED:
             reason, is_news = None if maybe_applied else attempt.purpose, False
         elif code in BUSY and (
             attempt.purpose is not None or self._left_s(now) < now - attempt.sent_at
         ):
             reason = Reason.OVERLOAD  # a third coordinator at once would only add load
-        elif code in NOT_STARTED or refusal is UNREACHED:
+        elif code in TRANSIENT or refusal is UNREACHED:
             reason = Reason.FAILOVER
-        if reason is Reason.FEWER_OPTIONS:
-            self._resends.causes[reason] = attempt
         if is_news:
             self._take(refusal, dict.fromkeys(rows, 0))
         for row in rows:
@@ -523,21 +508,16 @@ class Call[C: Coordinator]:
         window_s: float | None = None,
     ) -> Attempt[C]:
         resends, left_s = self._resends, self._left_s(now)
-        # An earlier release gets the attempt without its beginning, and then without its window.
-        refused = resends.causes[reason] if reason is Reason.FEWER_OPTIONS else None
-        omits_beginning = refused is not None and refused.began is not None
-        if reason is not None and (reason is Reason.LAPSED or omits_beginning):
+        if reason is Reason.LAPSED:
             earlier = resends.causes[reason]  # whose place it takes
             is_first, purpose = earlier.is_first, earlier.purpose
         else:
             is_first, purpose = not resends.tried, reason
             resends.tried.append(to)
         if window_s is None:
-            has_window = needs_window(message) and (refused is None or omits_beginning)
-            window_s = self._window_s(to, message, now) if has_window else 0.0
-        # A FLAG is sent only once, so it must not risk a refusal.
+            window_s = self._window_s(to, message, now) if needs_window(message) else 0.0
         is_own_resend = replies.is_again(message) and not replies.is_again(self.message)
-        tells_beginning = is_own_resend and refused is None and purpose is not Reason.FLAG
+        tells_beginning = is_own_resend and purpose is not Reason.FLAG
         began = self.since if tells_beginning and window_s else None
         terms = left_s, rows, reason, is_first, self.is_traced, purpose, window_s, began
         self._watched = attempt = Attempt(self.coordinators, to, message, now, *terms)
@@ -551,8 +531,7 @@ class Call[C: Coordinator]:
     def _window_s(self, to: C, message: ClientRequest, now: float) -> float:
         """Return the window of an attempt. native/client/sender.c repeats this for single keys."""
         size = size_of(message)
-        if not (usual_s := self.coordinators.window_s(to, size, now)):
-            return 0.0
+        usual_s = self.coordinators.window_s(to, size)
         usual_s += transfer_s(size + self.timeouts.window.in_flight)
         usual_s += self.coordinators.sudden_load_s(len(message.keys))
         is_final = overall_s(self.timeout_s) is not None

@@ -35,7 +35,6 @@ MIN_ANSWERS = 20  # of fewer, even the quickest may have been delayed by load
 SHARE = 0.75  # of the time after which an answer is late; two such waits come before a hedge
 FAILED_S = 0.2  # a coordinator that fails fast has no load, and would attract all requests
 CUT_OFF_S = 5.0
-NO_WINDOWS_S = 10.0  # until a coordinator that has refused a window may have been upgraded
 SETTLED_S = 0.5  # between two repeated reads while they bring nothing
 
 
@@ -62,7 +61,6 @@ class Health:
     quickest_s: float = inf  # its quickest answer,
     answers: int = 0  # of so many
     round_trips: RoundTrips = field(default_factory=RoundTrips)
-    lacks_windows_until: float = -inf  # it runs a release before 0.10
     resend_at: float = -inf  # for the small puts that have lapsed there
 
 
@@ -111,9 +109,6 @@ class Coordinators[C: Coordinator]:
         """Record the round trip of a request of `size` bytes, for the windows of later puts."""
         self._of(coordinator).round_trips.peak_for(size).on_sample(took_s, now)
         self._measured_keys.on_sample(sum(self.load.values()) + keys, now)
-
-    def on_lacking_windows(self, coordinator: C, now: float) -> None:
-        self._of(coordinator).lacks_windows_until = now + NO_WINDOWS_S
 
     def on_heard(self, coordinator: C, at: float) -> None:
         self.lateness.on_heard(coordinator, at)
@@ -178,12 +173,9 @@ class Coordinators[C: Coordinator]:
         """Return how long to wait for the answer to a request of `size` bytes before a ping."""
         return SHARE * self.lateness.late_s(coordinator, size)
 
-    def window_s(self, coordinator: C, size: int, now: float) -> float:
-        """Return the window of a put of `size` bytes without its `transfer_s`, or 0 for none."""
-        health = self._of(coordinator)
-        if now < health.lacks_windows_until:
-            return 0.0
-        return health.round_trips.window_s(self.lateness.late_s(coordinator), size)
+    def window_s(self, coordinator: C, size: int) -> float:
+        """Return the window of a put of `size` bytes without its `transfer_s`."""
+        return self._of(coordinator).round_trips.window_s(self.lateness.late_s(coordinator), size)
 
     def sudden_load_s(self, keys: int) -> float:
         """Return the delay that no round trip shows yet, once a further `keys` are in progress."""

@@ -100,7 +100,7 @@ class IdGenerator:
 
         A wrong clock can leave keys days apart. The ids then suit the earliest of them.
         """
-        if not (times_ms := sorted(filter(None, usable_ms))):  # earlier releases name none
+        if not (times_ms := sorted(filter(None, usable_ms))):  # 0 names none
             return
         limit_ms = times_ms[0] + MAX_AHEAD_MS // 2
         least_ms = max(one for one in times_ms if one <= limit_ms)

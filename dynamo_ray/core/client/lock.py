@@ -60,7 +60,6 @@ class Fault(Enum):
 
     NOT_APPLIED = auto()
     UNKNOWN = auto()
-    UNSUPPORTED = auto()
     PERMANENT = auto()
     CLOSED = auto()
 
@@ -85,7 +84,6 @@ class LockMachine:
         self._loss: Loss | None = None
         self._own_version = self._rival_version = 0
         self._may_own = self._may_have_deleted = self._must_read = False
-        self._can_renew = True
         self._action = Action.SLEEP
         self._asked_at = self._due_at = self._give_up_at = self._failing_since = -math.inf
         self._unanswered_since = -math.inf  # when the first of the failed requests was sent
@@ -154,7 +152,7 @@ class LockMachine:
             return Step(Action.DELETE if version else Action.GET, version, timeout_s)
         if self._rival_version:
             return Step(Action.WAIT, self._rival_version, self._give_up_at - now)
-        return Step(Action.RENEW if version and self._can_renew else Action.PUT, version, timeout_s)
+        return Step(Action.RENEW if version else Action.PUT, version, timeout_s)
 
     def on_written(self, version: int, now: float) -> None:
         self._note_loss(now)
@@ -189,9 +187,6 @@ class LockMachine:
             self.rival = value
 
     def on_failed(self, fault: Fault, error: Exception | None, now: float) -> None:
-        if fault is Fault.UNSUPPORTED and self._action is Action.RENEW:
-            self._can_renew = False  # some members run an earlier release
-            return
         self._rival_version = 0
         if fault is Fault.NOT_APPLIED and self._action is Action.WAIT:
             return  # the time is over, and a last attempt tells a held lock from an outage

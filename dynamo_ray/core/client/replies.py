@@ -5,8 +5,7 @@ from dataclasses import replace
 from typing import Any
 
 from dynamo_ray.core.client.exact import failures_of
-from dynamo_ray.core.messages.encoding import unknown_kind
-from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind, Outcome, level_of
+from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind, Outcome
 from dynamo_ray.core.messages.messages import (
     LAPSED,
     ClientGet,
@@ -36,18 +35,6 @@ DERIVED_COLUMNS = "flags", "ages", "degraded_flags"  # properties of a reply, no
 NO_QUORUM = frozenset({Code.UNAVAILABLE, Code.NO_MEMORY})
 
 
-def is_unknown_kind(refusal: Refused, kind: int) -> bool:
-    """Return whether the coordinator's release lacks this kind of request."""
-    return refusal.text == unknown_kind(kind)  # released members have no code for that
-
-
-def is_unsupported(message: ClientExact, reply: ClientReply) -> bool:
-    """True if `reply` may mean that the coordinator's release lacks an operation in `message`."""
-    if not isinstance(reply, Refused) or reply.code != Code.BAD_REQUEST:
-        return False
-    return is_unknown_kind(reply, message.KIND) or bool(level_of(message.kinds))
-
-
 def has_writes(message: ClientRequest) -> bool:
     if isinstance(message, ClientExact):
         return any(kind != Kind.GET for kind in message.kinds)
@@ -62,12 +49,12 @@ def is_again(message: ClientRequest) -> bool:
     return message.again if isinstance(message, ClientExact) else message.options.again
 
 
-def resent(message: ClientRequest, again: bool, known_options: int) -> ClientRequest:
-    """Return `message`, flagged as a retry if `again`, and with only its first `known_options`."""
+def resent(message: ClientRequest, again: bool) -> ClientRequest:
+    """Return `message`, flagged as a retry if `again`."""
     again = again or is_again(message)
     if isinstance(message, ClientExact):
         return replace(message, again=again)
-    return replace(message, options=message.options._replace(again=again).first(known_options))
+    return replace(message, options=message.options._replace(again=again))
 
 
 def has_usual_quorum(request: ClientGet | ClientPut, settings: Settings) -> bool:
@@ -170,8 +157,6 @@ def with_results(message: ClientRequest, old: Any, new: Any, places: Mapping[int
     failed = {failure.index: failure for failure in new.failures}
     kept = [failure for row, failure in failures.items() if row not in places]
     kept += [failed[at]._replace(index=row) for row, at in places.items() if at in failed]
-    if isinstance(old, GetDone) and is_strict(message):
-        old = replace(old, degraded=False)  # earlier releases flag the reply if any key failed
     columns = {name: list(column) for name, column in columns_of(old).items()}
     for name, cells in columns_of(new).items():
         for row, at in places.items():

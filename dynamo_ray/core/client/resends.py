@@ -6,14 +6,13 @@ from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.client import replies
 from dynamo_ray.core.client.attempts import Attempt, Reason
 from dynamo_ray.core.client.coordinators import C, Coordinator, Coordinators
-from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.core.messages.unions import ClientRequest
 
 ROUNDS = 3
 PAUSE_S = 0.05
 MOST_EXTENDED = 2  # time-outs
 ANEW = Reason.OVERLOAD, Reason.UPDATE, Reason.SECOND_PUT
-TO_THE_SAME = Reason.FLAG, Reason.FEWER_OPTIONS, Reason.LAPSED
+TO_THE_SAME = Reason.FLAG, Reason.LAPSED
 
 
 @dataclass(slots=True, eq=False)
@@ -24,7 +23,6 @@ class Resends[C: Coordinator]:
     ended: Attempt[C] = field(init=False)  # the attempt that has ended last
     causes: dict[Reason, Attempt[C]] = field(default_factory=dict)  # the last, for TO_THE_SAME
     again: bool = False  # writes are flagged as retries
-    known_options: int = len(RequestOptions._fields)  # how many options are safe to send
     least_window_s: float = 0.0
     lapsed_until: float = 0.0  # the time for a LAPSED resend
     left_mints: frozenset[int] = frozenset()  # the rows that lapsed while a node owed its reply
@@ -33,7 +31,7 @@ class Resends[C: Coordinator]:
     extended_s: float = 0.0  # what lapses have added to a default time-out
 
     def message_for(self, message: ClientRequest) -> ClientRequest:
-        return replies.resent(message, self.again, self.known_options)
+        return replies.resent(message, self.again)
 
     def extend(self, wanted_s: float, timeout_s: float) -> float:
         """Return how much of `wanted_s` may still be added to a time-out, and count it."""

@@ -6,7 +6,7 @@
 
 Only a read that began after a waiter's call can end its wait, so waits are linearizable. All
 waiters on a key share its reads and its watch. Reads back off if they fail, or if notifications
-keep coming for an unchanged key. On clusters that cannot watch keys, this amounts to polling.
+keep coming for an unchanged key. While no watch can be set, this amounts to polling.
 """
 
 from collections.abc import Hashable, Iterable

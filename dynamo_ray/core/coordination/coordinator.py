@@ -68,7 +68,7 @@ from dynamo_ray.core.messages.messages import (
     Refused,
 )
 from dynamo_ray.core.messages.unions import DataRequest
-from dynamo_ray.core.versions.digests import DIGEST_ABOVE, is_digest, omitted_bytes
+from dynamo_ray.core.versions.digests import is_digest, omitted_bytes
 
 OWNERS_CHANGED = Refused(Code.OTHER_EPOCH, "the owners of the keys have changed; retry the request")
 # This takes the place of the client in requests that the coordinator makes for itself, which are
@@ -259,11 +259,6 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         """Record which owners have missed these puts, whose copies the C code has given up on."""
         for holders, partition in dict.fromkeys((copy.holders, copy.partition) for copy in copies):
             self._note_missed_copy(partition, holders)
-
-    def on_levels(self, has_reports: bool, has_digests: bool = False) -> None:
-        """Record whether the nodes' releases can report survivors, and answer gets with digests."""
-        digest_above = DIGEST_ABOVE if has_digests else 0
-        self.routing = replace(self.routing, has_reports=has_reports, digest_above=digest_above)
 
     def on_ranks(self, ranks: Mapping[bytes, int]) -> None:
         """Read large values at the owner with the lowest rank from now on."""
@@ -517,7 +512,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             # The mint also gets an absolute expiry time. A timeout alone is not enough: after the
             # deadline it is 0, which would still let a nearby node begin the mint.
             mint_by = min(self._now + timeout_s, operation.request.mint_by, operation.deadline)
-            operation.results.open_mints.on_sent(call, operation.rows, mint_by, drop_s)
+            operation.results.open_mints.on_sent(call, operation.rows, mint_by)
         self._out.append(ToNode(sent.node, call, message, timeout_s, sent.part.epoch, mint_by))
 
     def _time_write(self, operation: Operation, call: int, sent: NodeCall) -> float:

@@ -23,7 +23,6 @@ from dynamo_ray.core.coordination.quorum_read import QuorumRead, ReadCall
 from dynamo_ray.core.coordination.requests import RoutingContext
 from dynamo_ray.core.lateness import MAX_KEYS
 from dynamo_ray.core.membership.ring import partitions_of
-from dynamo_ray.core.messages.encoding import too_old_for
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind, Outcome
 from dynamo_ray.core.messages.messages import ALWAYS_REFUSED, TRANSIENT, Code, Failure, Refused
 from dynamo_ray.core.messages.unions import NodeReply
@@ -93,8 +92,6 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
 
     def __init__(self, routing: RoutingContext) -> None:
         super().__init__(routing, OVERDUE_FACTOR)
-        self.has_quorum_reads = False
-        """Whether all nodes have the feature level for quorum reads."""
         self._quorum = routing.settings.n // 2 + 1
         self._paused: dict[OwnerRequest, float] = {}
 
@@ -103,10 +100,6 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
         """The bytes of writes that the C fast path may have in flight without asking Python."""
         is_full = self._fairness.waiting or self._unanswered >= self._limits.in_flight
         return 0 if is_full else self._limit.light_room
-
-    def on_levels(self, has_quorum_reads: bool) -> None:
-        """Note whether all nodes have the feature level for quorum reads."""
-        self.has_quorum_reads = has_quorum_reads
 
     def can_replay(self, routed_by: RoutingContext) -> bool:
         """Return whether a past routing is still valid: ring and suspected nodes are unchanged."""
@@ -156,7 +149,7 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
         healthy = [owner for owner in group.owners if owner not in self.routing.suspected]
         kinds = group.results.message.kinds
         has_only_gets = all(kinds[row] == Kind.GET for row in group.rows)
-        if self.has_quorum_reads and has_only_gets and len(healthy) >= self._quorum:
+        if has_only_gets and len(healthy) >= self._quorum:
             self._begin_read(group, healthy)
         else:
             self._send_to_next(OwnerRequest(group, group.rows))
@@ -222,7 +215,7 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
             if not request.is_awaited:
                 self._on_hedge_lost(group)
         else:
-            failures = _failure_of_all(result, len(request.rows), group.results.message.kinds)
+            failures = _failure_of_all(result, len(request.rows))
         for failure in failures:
             self._on_row_failure(request, failure)
         if request.is_awaited:
@@ -371,17 +364,13 @@ class ExactRequests(BaseCoordinator[RowGroup, OwnerRequest | ReadCall]):
                 results.fail(row, why)
 
 
-def _failure_of_all(message: NodeReply, count: int, kinds: Sequence[int]) -> list[Failure]:
-    """Convert a node's refusal or malformed reply into a Failure for each of `count` operations.
-
-    If the node's release is too old, the error text is chosen from the operation types `kinds`.
-    """
+def _failure_of_all(message: NodeReply, count: int) -> list[Failure]:
+    """Convert a node's refusal or malformed reply into a Failure for each of `count` operations."""
     code, text = int(Code.UNKNOWN), "an owner of the key sent a malformed reply"
     if isinstance(message, Refused):
         code, text = message.code, message.text
-    if code == Code.BAD_REQUEST:
-        code, text = Code.TOO_OLD, too_old_for(kinds).text
-    elif code == Code.EXPIRED:
-        # The request merely arrived late. For a single row, EXPIRED means that its id is forgotten.
+    if code in (Code.EXPIRED, Code.BAD_REQUEST):
+        # Only this copy of the request has failed, as by arriving late. For a single row, these
+        # codes are final, and EXPIRED means that its id is forgotten.
         code = Code.NOT_READY
     return [Failure(at, code, 0, 0, text) for at in range(count)]

@@ -14,7 +14,6 @@ from dynamo_ray.core.messages.exact import (
     FetchExact,
     Operate,
     Outcome,
-    level_of,
 )
 from dynamo_ray.core.messages.read_replies import AgreedValue
 from dynamo_ray.core.settings import Limits
@@ -67,18 +66,16 @@ class ExactResults(RowResults):
 
     def operate(self, rows: Sequence[int]) -> Operate:
         message = self.message
-        kinds = [message.kinds[row] for row in rows]
         return Operate(
             [message.keys[row] for row in rows],
             [self.partitions[row] for row in rows],
-            kinds,
+            [message.kinds[row] for row in rows],
             [message.values[row] for row in rows],
             [message.conditions[row] for row in rows],
             [message.ttls_ms[row] for row in rows],
             [message.ids[row] for row in rows],
             message.settled_ms,
             again=any(self.copies[row] for row in rows),
-            level=level_of(kinds),
         )
 
     def reply(self, wall_ms: int = 0) -> ExactDone:

@@ -19,7 +19,7 @@ from dynamo_ray.core.coordination.digest_replies import DigestReplies
 from dynamo_ray.core.coordination.minted_keys import OVERLOADED_TEXT
 from dynamo_ray.core.coordination.routing import Route, StandIns
 from dynamo_ray.core.messages.effects import Done, GetOutcome, OperationEffect, Send
-from dynamo_ray.core.messages.messages import BUSY, Code, Failure, Fetch, Fetched, Merge, is_too_new
+from dynamo_ray.core.messages.messages import BUSY, Code, Failure, Fetch, Fetched, Merge
 from dynamo_ray.core.messages.unions import DataRequest
 from dynamo_ray.core.versions.digests import is_digest
 from dynamo_ray.core.versions.merge import merge
@@ -117,8 +117,6 @@ class Get:
     ) -> list[OperationEffect]:
         if code == Code.TOO_LONG and not self.answered:
             return self._give_up(Code.TOO_LONG)
-        if is_too_new(code, request) and node in self._pending:
-            return self._fetch_from(node)
         if code in BUSY and node in self._pending.intersection(self._route.owners):
             self._busy += 1
         return self.on_failure(node)

@@ -10,7 +10,6 @@ from math import inf
 from typing import NamedTuple
 
 from dynamo_ray.core.lateness import ROUNDING_S
-from dynamo_ray.core.messages.options import RequestOptions
 
 
 class _Mint(NamedTuple):
@@ -21,19 +20,14 @@ class _Mint(NamedTuple):
 class OpenMints:
     """The mints of one request by their call numbers, and whether its answer `is_held` for them."""
 
-    __slots__ = ("_has_window", "_mints", "is_held")
+    __slots__ = ("_mints", "is_held")
 
-    def __init__(self, options: RequestOptions) -> None:
-        self._has_window = options.mint_by_ms > 0
+    def __init__(self) -> None:
         self._mints: dict[int, _Mint] = {}
         self.is_held = False
 
-    def on_sent(self, call: int, rows: Sequence[int], expires_at: float, drop_s: float) -> None:
-        """Note a mint, which its node drops after `drop_s` if that is finite."""
-        # Clients before release 0.10 send no window. Without a drop, their answer would wait for
-        # the whole time-out, and their own resends could still be minted late.
-        if self._has_window or drop_s < inf:
-            self._mints[call] = _Mint(rows, expires_at)
+    def on_sent(self, call: int, rows: Sequence[int], expires_at: float) -> None:
+        self._mints[call] = _Mint(rows, expires_at)
 
     def on_answered(self, call: int) -> float:
         """Forget a mint that its node will not begin any more. Return when it was to expire."""

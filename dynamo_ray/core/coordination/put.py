@@ -79,8 +79,6 @@ from dynamo_ray.core.messages.messages import (
     Merged,
     Mint,
     Minted,
-    is_too_new,
-    without_newest_option,
 )
 from dynamo_ray.core.messages.sizes import adds_many_siblings
 from dynamo_ray.core.messages.unions import DataRequest
@@ -302,10 +300,6 @@ class Put:
         self, node: bytes, code: int, request: DataRequest | None = None, text: str = ""
     ) -> list[OperationEffect]:
         """Handle a request that `node` has refused to apply: repeat it, or try another node."""
-        if isinstance(request, Mint | Merge) and is_too_new(code, request):
-            is_awaited = self.mints_at(node) if isinstance(request, Mint) else node in self._pending
-            if is_awaited:  # The node runs an earlier release, so resend without the new option.
-                return [Send(node, without_newest_option(request))]
         if isinstance(request, Mint) and code == Code.EXPIRED and self.mints_at(node):
             if self._minting.on_dropped(node) and self._refusal is None:
                 return [Send(node, request)]

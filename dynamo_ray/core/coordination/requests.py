@@ -28,6 +28,7 @@ from dynamo_ray.core.messages.messages import (
 )
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.context import ContextKeys
+from dynamo_ray.core.versions.digests import DIGEST_ABOVE
 from dynamo_ray.core.versions.duplicate_puts import has_marks, visible_state
 from dynamo_ray.core.versions.mint import CONCURRENT
 from dynamo_ray.core.versions.taking_effect import with_read_marks
@@ -51,8 +52,7 @@ class RoutingContext:
     settings: Settings
     contexts: ContextKeys
     suspected: frozenset[bytes] = frozenset()
-    has_reports: bool = False  # all nodes have Level.SURVIVORS
-    digest_above: int = 0  # as in Fetch; 0 until all nodes have Level.DIGESTS
+    digest_above: int = DIGEST_ABOVE  # as in Fetch
     ranks: Mapping[bytes, int] = field(default_factory=dict)  # see nearness.py
     full: frozenset[bytes] = frozenset()  # as in Route
 
@@ -97,7 +97,7 @@ class PutRequest(RowResults):
         self._unfinished: list[int] = []
         self._ages_ms: list[int] = []
         self._degraded: list[int] = []
-        self.open_mints = OpenMints(options)
+        self.open_mints = OpenMints()
         self._w = options.quorum or routing.settings.w
         _check_quorum(self, self._w, routing.settings.n)
         has_contexts = message.contexts.count(None) < len(message.contexts)
@@ -216,10 +216,10 @@ class PutRequest(RowResults):
             columns = [[column[row] for row in rows] for column in columns]
         keys, values, clocks, put_ids, ttls_ms = columns
         again = message.options.again
-        overwrites = self._routing.has_reports and (None in clocks or any(ttls_ms))
+        overwrites = None in clocks or any(ttls_ms)
         mint = Mint(keys, partitions, values, clocks, put_ids, ttls_ms, b"", again, overwrites)
         above = self._routing.digest_above
-        has_large = 0 < above < max(map(len, filter(None, values)), default=0)
+        has_large = above < max(map(len, filter(None, values)), default=0)
         return replace(mint, digest_above=above) if has_large else mint
 
 

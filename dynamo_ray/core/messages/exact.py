@@ -3,20 +3,12 @@
 An operation has a kind (GET, PUT, ...), a value and a condition. The condition is the key's
 required version number: 0 means that the key must be absent, and None accepts any version. Negative
 numbers encode extra conditions for Redis commands, such as IF_PRESENT.
-
-During an upgrade, a node may get an operation that its release does not know:
-
-- It refuses an unknown condition.
-- It may run an unknown kind as a PUT. That is acceptable for Redis's SET, but not for newer kinds
-  such as RENEW (extend a lease). Requests with those kinds have an extra field, `Operate.level`,
-  which makes the node reject them.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from enum import IntEnum
 from typing import ClassVar, NamedTuple
 
-from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.messages.messages import Failure
 from dynamo_ray.core.values import value
 
@@ -94,7 +86,6 @@ def _sum(held: bytes | None, given: bytes | None) -> bytes | Outcome:
 class Definition(NamedTuple):
     """The properties of one kind of linearizable operation, such as its arguments and effect."""
 
-    level: Level
     new_value: Callable[[bytes | None, bytes | None], bytes | Outcome | None] | None = None
     """Maps the key's value and the given one to the new value, or to a refusal. None for a read."""
     takes_value: bool = False
@@ -105,23 +96,17 @@ class Definition(NamedTuple):
 
 
 OPERATIONS: Mapping[int, Definition] = {
-    Kind.GET: Definition(Level.EXACT),
-    Kind.PUT: Definition(Level.EXACT, _given, takes_value=True),
-    Kind.DELETE: Definition(Level.EXACT, lambda held, given: None),
-    Kind.ADD: Definition(Level.EXACT, _sum, takes_value=True, keeps_ttl=True, is_numeric=True),
-    Kind.RESTORE: Definition(Level.EXACT, _given, takes_value=True),
-    Kind.SET: Definition(Level.REDIS, _given, takes_value=True, for_redis=True),
-    Kind.EXPIRE: Definition(Level.REDIS, _held, for_redis=True),
-    Kind.INSPECT: Definition(Level.REDIS, for_redis=True),
-    Kind.RENEW: Definition(Level.MORE_EXACT, _held, needs_ttl=True),
+    Kind.GET: Definition(),
+    Kind.PUT: Definition(_given, takes_value=True),
+    Kind.DELETE: Definition(lambda held, given: None),
+    Kind.ADD: Definition(_sum, takes_value=True, keeps_ttl=True, is_numeric=True),
+    Kind.RESTORE: Definition(_given, takes_value=True),
+    Kind.SET: Definition(_given, takes_value=True, for_redis=True),
+    Kind.EXPIRE: Definition(_held, for_redis=True),
+    Kind.INSPECT: Definition(for_redis=True),
+    Kind.RENEW: Definition(_held, needs_ttl=True),
 }
 READS = frozenset(kind for kind, one in OPERATIONS.items() if one.new_value is None)
-LATER_KINDS = {kind: one.level for kind, one in OPERATIONS.items() if one.level > Level.REDIS}
-
-
-def level_of(kinds: Iterable[int]) -> int:
-    """Return the protocol feature level that these operations need, or 0 for basic operations."""
-    return int(max([LATER_KINDS[kind] for kind in LATER_KINDS.keys() & kinds], default=0))
 
 
 @value
@@ -166,7 +151,6 @@ class Operate:
     ids: Sequence[bytes]
     settled_ms: int = 0
     again: bool = False
-    level: int = 0  # `level_of(kinds)`; sent only if it is not 0
 
 
 @value

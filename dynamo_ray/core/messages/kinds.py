@@ -49,10 +49,9 @@
 # The report in BOOKMARKS has the sender's id, its bookmark, the receiver's seen bookmark, all
 # required bookmarks, and the partitions that it vouches for, with -1 - p for each partition p that
 # is behind. A node passes on a MISSED about another node. UNANSWERED says "down" or "silent".
-# HOLDINGS needs feature level 15.
 VIEW, VIEWED = 30, 31
 STATUS, STATUSED = 32, 33
-# The optional field of STATUS, which selects a part of the status. Earlier releases send all of it.
+# The optional field of STATUS, which selects a part of the status.
 STATUS_ADDRESS, STATUS_SUMMARY, STATUS_CLOCK = "address", "summary", "clock"
 WHERE, LOCATED = 34, 35
 SCAN, SCANNED = 36, 37

@@ -10,8 +10,8 @@ Some fields have further rules:
   is false if it has a context. The report that a node then sends of the replaced versions may have
   at most `limits.batch_bytes`.
 - `Minted.states` has each key's new version, and a clock of the versions that it replaces. For a
-  recognised retry, or at feature level 1, it has the key's whole state. The client may then need
-  other clocks, which `contexts` carries.
+  recognised retry, it has the key's whole state. The client may then need other clocks, which
+  `contexts` carries.
 - `now_ms` is set if a version with an expiry is dated over a second before it. `PutDone.ages_ms` is
   the difference.
 - `copied_ms` is set for 10 × `times.timeout_max_s` after the node has copied the partition. The
@@ -49,8 +49,6 @@ class Code(IntEnum):
     FORBIDDEN = 14
     TOO_LONG = 15
     NO_MEMORY = 16
-    TOO_OLD = 17
-    """The request is not supported by the earlier release that the receiving member runs."""
 
 
 # Refusals that depend on the request alone, so earlier attempts were refused, too. After any other
@@ -89,10 +87,10 @@ class Mint:
     put_ids: Sequence[bytes]
     ttls_ms: Sequence[int]
     hint_for: bytes = b""
-    again: bool = False  # nodes before release 0.6 refuse a Mint with this flag
-    overwrites: bool = False  # only for nodes of Level.SURVIVORS
-    digest_above: int = 0  # only for nodes of Level.DIGESTS
-    may_spare: bool = False  # nodes before release 0.11 refuse a Mint with this flag
+    again: bool = False
+    overwrites: bool = False
+    digest_above: int = 0
+    may_spare: bool = False
 
 
 @value
@@ -112,9 +110,9 @@ class Merge:
     states: Sequence[bytes]
     hint_for: bytes = b""
     durable: bool = False
-    overwrites: Sequence[bool] = ()  # only for nodes of Level.SURVIVORS
-    is_needed: bool = False  # nodes before release 0.9 refuse a Merge with this flag
-    digest_reports: bool = False  # likewise before release 0.11
+    overwrites: Sequence[bool] = ()
+    is_needed: bool = False
+    digest_reports: bool = False
 
 
 @value
@@ -124,7 +122,7 @@ class Fetch:
     KIND: ClassVar[int] = 12
     keys: Sequence[bytes]
     partitions: Sequence[int]
-    digest_above: int = 0  # only for nodes of Level.DIGESTS
+    digest_above: int = 0
 
 
 COLUMNS: dict[type, tuple[str, ...]] = {
@@ -245,33 +243,6 @@ class ClientGet:
     KIND: ClassVar[int] = 41
     keys: Sequence[bytes]
     options: RequestOptions = NO_OPTIONS
-
-
-def is_too_new(code: int, request: object) -> bool:
-    """True if the error `code` may mean that the receiver is too old for a request's options."""
-    if code != Code.BAD_REQUEST:
-        return False
-    if isinstance(request, ClientPut | ClientGet):
-        return not request.options.is_basic
-    if isinstance(request, Mint | Fetch) and request.digest_above:
-        return True
-    if isinstance(request, Mint):
-        return request.again or request.overwrites
-    return isinstance(request, Merge) and bool(request.overwrites or request.is_needed)
-
-
-def without_newest_option(request: Mint | Merge) -> Mint | Merge:
-    """Return a request that `is_too_new` as the release before its newest option would send it."""
-    if isinstance(request, Merge) and request.digest_reports:
-        return replace(request, digest_reports=False)
-    if isinstance(request, Merge):
-        overwrites = request.overwrites if request.is_needed else ()
-        return replace(request, overwrites=overwrites, is_needed=False)
-    if request.may_spare:
-        return replace(request, may_spare=False)
-    if request.digest_above:
-        return replace(request, digest_above=0)
-    return replace(request, again=request.again and request.overwrites, overwrites=False)
 
 
 class Failure(NamedTuple):

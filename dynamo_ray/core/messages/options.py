@@ -1,10 +1,7 @@
 """The options of a client's request, which travel unchanged from the client to the coordinator.
 
-They are the last fields of the request on the wire, with newer options last. Trailing options that
-have their default value are omitted, so that an earlier release can still decode the request.
-
-If a coordinator refuses an option with BAD_REQUEST, the client resends without it, beginning with
-`began_ms`. If the coordinator refuses `mint_by_ms` too, the client omits that there for 10 s.
+They are the last fields of the request on the wire. Trailing options that have their default value
+are omitted, which keeps the usual request short.
 """
 
 from typing import Any, NamedTuple
@@ -22,13 +19,8 @@ class RequestOptions(NamedTuple):
     quorum: int
     strict: bool
     again: bool = False
-    mint_by_ms: int = 0  # since release 0.10
-    began_ms: int = 0  # since release 0.11
-
-    @property
-    def is_basic(self) -> bool:
-        """True if the request sets only options that every release supports."""
-        return not any(self[ALWAYS_SENT:])
+    mint_by_ms: int = 0
+    began_ms: int = 0
 
     @property
     def fields(self) -> tuple[Any, ...]:
@@ -36,14 +28,6 @@ class RequestOptions(NamedTuple):
         while count > ALWAYS_SENT and not self[count - 1]:
             count -= 1
         return self[:count]
-
-    def first(self, count: int) -> RequestOptions:
-        """Return a copy for an older server, which knows only this tuple's first `count` fields.
-
-        The remaining fields are reset to their defaults, so they are not sent.
-        """
-        known: tuple[Any, ...] = self[:count]
-        return RequestOptions(*known)
 
 
 ALWAYS_SENT = len(RequestOptions._fields) - len(RequestOptions._field_defaults)

@@ -33,7 +33,7 @@ class Range:
     after: bytes
     most: int
     exact: bool = False
-    with_sizes: bool = False  # this and the next are sent only if set, and are new in 0.10
+    with_sizes: bool = False
     dead_at_ms: int = 0
     """If set, the page has only a key before which all are dead then, without a state."""
 
@@ -53,7 +53,7 @@ class Ranged:
     states: Sequence[bytes]
     last: bool
     doubted: Sequence[int] = ()
-    cutoffs: Sequence[Sequence[Any]] = ()  # sent only if there are any
+    cutoffs: Sequence[Sequence[Any]] = ()
     sizes: Sequence[int] = ()  # of the states with their values, if the request asks for them
 
 
@@ -65,7 +65,7 @@ class ClientRange:
     most: int
     r: int = 0
     exact: bool = False
-    with_sizes: bool = False  # sent only if set, because releases before 0.10 refuse it
+    with_sizes: bool = False
 
 
 @value
@@ -83,8 +83,7 @@ class RangeDone:
     needed: int  # how many owners of each partition must reply
     received: int  # the lowest number of replies that any partition got from undoubted owners
     incomplete: int = 0
-    old: int = 0  # the number of nodes whose release cannot list keys
-    sizes: Sequence[int] = ()  # about the bytes of each key's values, if asked for and known
+    sizes: Sequence[int] = ()  # about the bytes of each key's values, if asked for
 
 
 def strip_values(state: bytes) -> bytes:

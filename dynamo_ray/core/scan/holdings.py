@@ -7,7 +7,6 @@ that held nothing of it. See the rule whole-scans in docs/internals/invariants.m
 
 from collections.abc import Iterable, Mapping
 
-from dynamo_ray.core.membership.levels import Level, published_level
 from dynamo_ray.core.membership.slots import Placement
 
 
@@ -34,10 +33,8 @@ class Holdings:
 
 
 def nodes_to_ask(placement: Placement) -> list[bytes]:
-    """Return the nodes that can name their partitions."""
-    records = placement.view.nodes()
-    able = (node for node, one in records.items() if published_level(one) >= Level.DRAINED)
-    return [node for node in able if node not in placement.empty]
+    """Return the nodes that may hold something."""
+    return [node for node in placement.view.nodes() if node not in placement.empty]
 
 
 def _slots_of(placement: Placement, partition: int) -> object:

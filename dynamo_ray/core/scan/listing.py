@@ -39,11 +39,6 @@ class ExactColumns(NamedTuple):
 
 
 @value
-class Unsupported:
-    """Indicates that a node runs a release that is too old to list its keys."""
-
-
-@value
 class Listed:
     """Effect: pass the next page of a partition's linearizable keys, sorted, to the caller.
 
@@ -87,7 +82,7 @@ class TooFewOwners:
 
 
 ListingEffect = RequestPage | FetchView | Listed | TooFewOwners
-Answer = Page | EpochMismatch | Unsupported | None
+Answer = Page | EpochMismatch | None
 
 
 class ExactListing:
@@ -109,8 +104,6 @@ class ExactListing:
 
     def on_pages(self, pages: Mapping[bytes, Answer]) -> list[ListingEffect]:
         most_without = len(self._owners) // 2
-        if sum(isinstance(page, Unsupported) for page in pages.values()) > most_without:
-            return []
         whole = {node: p for node, p in pages.items() if isinstance(p, Page) and p.complete}
         refusing = [node for node, page in pages.items() if isinstance(page, EpochMismatch)]
         may_come = [node for node, page in pages.items() if isinstance(page, Page | EpochMismatch)]

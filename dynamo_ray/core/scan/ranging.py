@@ -15,7 +15,6 @@ from dynamo_ray.core.messages.exact import ExactDone
 from dynamo_ray.core.messages.messages import Refused
 from dynamo_ray.core.messages.ranges import Range, Ranged, has_value
 from dynamo_ray.core.messages.summaries import NO_VALUE, NO_VERSION, PROBABLY_EXPIRED, summary_from
-from dynamo_ray.core.scan.listing import Unsupported
 from dynamo_ray.core.scan.partition_scan import EpochMismatch, FetchView, RequestPage
 from dynamo_ray.core.scan.retries import StaleRingRetries
 from dynamo_ray.core.values import value
@@ -35,14 +34,13 @@ class KeyPage:
     last: bool
     received: int
     incomplete: int
-    old: int = 0
     expired: Sequence[bytes] = ()
     """The exact keys among `keys` that seem to be expired or deleted. The caller must get them,
     because their values can return until a majority of the owners has the tombstone."""
 
 
 RangeEffect = RequestPage | FetchView | KeyPage
-Answer = Ranged | EpochMismatch | Unsupported | None
+Answer = Ranged | EpochMismatch | None
 
 
 class PrefixListing:
@@ -67,7 +65,6 @@ class PrefixListing:
         self._retries = StaleRingRetries()
         self._pages: dict[bytes, Ranged] = {}
         self._silent: set[bytes] = set()
-        self._old: set[bytes] = set()
         self._ring, self._unreachable = ring, away
 
     def start(self) -> list[RangeEffect]:
@@ -99,8 +96,6 @@ class PrefixListing:
                 self._pages[node] = page
             elif not isinstance(page, EpochMismatch):
                 self._silent.add(node)
-            if isinstance(page, Unsupported):
-                self._old.add(node)
         if refusing:
             pause_s = self._retries.pause_s(self._ring.epoch)
             # A node that refuses again after a FetchView has an older ring, not a newer one.
@@ -137,7 +132,7 @@ class PrefixListing:
         end = min((page.keys[-1] for page in pages if page.keys and not page.last), default=None)
         if request.dead_at_ms:
             after = request.after if end is None else max(request.after, _just_before(end))
-            return KeyPage([], after, end is None, *self._coverage(self._pages), len(self._old))
+            return KeyPage([], after, end is None, *self._coverage(self._pages))
         held: dict[bytes, bytes] = {}
         keys = self._exact_keys(held, end) if request.exact else self._ordinary_keys(end)
         keys.sort()
@@ -148,7 +143,7 @@ class PrefixListing:
         received, incomplete = self._coverage(self._pages)
         expired = tuple(key for key in keys if request.exact and not _exists(held[key]))
         end = end or request.after
-        return KeyPage(keys, end, is_last, received, incomplete, len(self._old), expired)
+        return KeyPage(keys, end, is_last, received, incomplete, expired)
 
     def _ordinary_keys(self, end: bytes | None) -> list[bytes]:
         """Return the keys up to `end` whose merged states have a value."""

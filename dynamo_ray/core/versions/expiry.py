@@ -9,8 +9,6 @@ A client normally sends a duration, because its system clock may differ from the
 absolute time only to rewrite a value without changing its expiry.
 """
 
-from collections.abc import Sequence
-
 TTL_MAX_MS = 100 * 366 * 24 * 3600 * 1000
 KEEP_TTL = TTL_MAX_MS + 1
 MAX_ENCODED_TTL = TTL_MAX_MS + (1 << 48)
@@ -29,8 +27,3 @@ def expiry_of(ttl_ms: int, now_ms: int) -> int:
     if ttl_ms > TTL_MAX_MS:
         return ttl_ms - TTL_MAX_MS
     return now_ms + ttl_ms if ttl_ms else 0
-
-
-def has_absolute_ttl(ttls_ms: Sequence[int]) -> bool:
-    """Return whether any of these TTL fields holds an absolute expiry time, not a duration."""
-    return max(ttls_ms, default=0) > TTL_MAX_MS

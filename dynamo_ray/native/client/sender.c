@@ -35,7 +35,6 @@ static double window_s(const Sender *sender, const Operation *operation) {
         return 0;
     double size = size_of(operation), in_flight = (double)sender->waiting * KEY_COST;
     double usual_s = size > LARGE_REQUEST_BYTES ? sender->large_window_s : sender->window_s;
-    if (!(usual_s > 0)) return 0;
     usual_s += (size + in_flight) * LATE_S_PER_BYTE;
     double left_s = (double)operation->timeout_ms / 1000;
     bool is_short = !operation->has_default_timeout && LAPSE_COST * usual_s > left_s;

@@ -228,18 +228,15 @@ typedef struct {
     uint8_t token_prefix[2];
     Limits limits;
     uint32_t default_r, default_w; /* default quorum sizes */
-    uint32_t exact_quorum;         /* 0 if exact keys need the slow path */
+    uint32_t exact_quorum;         /* a majority of the owners */
     double min_timeout_to_wait_s;  /* see MIN_TICKS_TO_WAIT in exact_requests.py */
     double exact_margin_s;         /* see MARGIN_S in exact_requests.py */
     double overdue_after_s;        /* see Lateness.overdue_s, for ordinary keys */
-    char allows_exact_writes;      /* all nodes understand every kind of exact write */
     double time_offset_s;          /* see `cluster_time_ms` */
     uint32_t unmarked_quorum;      /* see core/versions/taking_effect.py */
     long long remember_ms;         /* `times.remember_s` */
     long long recent_ms;           /* see RECENT_MS in delayed_repair.py */
-    char allows_absolute_ttl;      /* all members understand an absolute expiry time */
-    char has_reports;              /* as in RoutingContext */
-    unsigned int digest_above;     /* likewise */
+    unsigned int digest_above;     /* as in RoutingContext */
     int repairs_left;              /* see IMMEDIATE_REPAIRS in delayed_repair.py */
     double linger_s, now;
     uint64_t wall_ms;

@@ -76,11 +76,11 @@ static bool send_mint(Coordinator *coord, Group *group) {
         lacks_context = row_at(group, i)->context.ptr == NULL;
         has_ttl |= row_at(group, i)->ttl_ms != 0;
     }
-    group->lacks_context = coord->has_reports && lacks_context;
-    group->overwrites = coord->has_reports && (lacks_context || has_ttl);
+    group->lacks_context = lacks_context;
+    group->overwrites = lacks_context || has_ttl;
     /* Rule no-late-mints: it expires no later than the slow path assumes (Coordinator._send). */
     if (lacks_context) left_s = fmin(coord->now + left_s, group->req->mint_by) - peer->clock_at;
-    for (size_t i = 0; coord->digest_above && i < group->count; i++)
+    for (size_t i = 0; i < group->count; i++)
         group->has_digests |= row_at(group, i)->value.size > coord->digest_above;
     size_t fields = group->has_digests ? 14 : group->overwrites ? 13 : 11;
     size_t start = begin_message(peer, group, fields, MINT, left_s);
@@ -139,10 +139,8 @@ static bool send_operate(Coordinator *coord, Group *group) {
     const Pending *req = group->req;
     const uint8_t *kinds = req->exact.kinds.ptr;
     double until = req->deadline - Py_MIN(coord->exact_margin_s, (req->deadline - coord->now) / 4);
-    bool has_level = false;
     time_write(coord, group);
-    for (size_t i = 0; i < group->count; i++) has_level |= kinds[group->rows[i]] == EXACT_RENEW;
-    size_t start = begin_message(peer, group, 13 + has_level, OPERATE, until - coord->now);
+    size_t start = begin_message(peer, group, 13, OPERATE, until - coord->now);
     Buffer *out = &peer->out;
     put_keys(out, group);
     put_array(out, group->count);
@@ -154,7 +152,6 @@ static bool send_operate(Coordinator *coord, Group *group) {
     put_ids(out, group);
     put_uint(out, req->exact.settled_ms);
     put_bool(out, false); /* no other copy of these writes exists */
-    if (has_level) put_uint(out, RENEW_LEVEL);
     return end_message(peer, group, 0, start);
 }
 
@@ -168,7 +165,7 @@ static bool send_fetches(Coordinator *coord, Group *group) {
     group->nearest = nearest_owner(coord, group->route);
     for (uint32_t i = 0; i < group->route->owners; i++) {
         Peer *peer = &coord->peers[group->route->nodes[i]];
-        bool wants_digests = coord->digest_above && !is_exact(group->req) && i != group->nearest;
+        bool wants_digests = !is_exact(group->req) && i != group->nearest;
         size_t start =
             begin_message(peer, group, 6 + wants_digests, message_kind(group->req, i), left_s);
         put_keys(&peer->out, group);

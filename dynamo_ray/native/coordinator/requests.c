@@ -59,25 +59,17 @@ uint64_t weight_of(const ClientRequest *request) {
     return weight;
 }
 
-/* Return whether the slow path must check the writes, because it may have to refuse some. */
-static bool may_be_refused(const Coordinator *coord, const ClientRequest *request) {
-    for (size_t i = 0; !coord->allows_absolute_ttl && i < request->count; i++)
-        if (request->rows[i].ttl_ms > TTL_MAX_MS) return true;
-    return request->kind == OPERATE ? !coord->allows_exact_writes
-                                    : !has_valid_contexts(coord, request);
-}
-
 Pending *prepare(Coordinator *coord) {
     const ClientRequest *request = &coord->parsed;
     bool puts = request->kind == CLIENT_PUT, writes = puts || request->kind == OPERATE;
-    if (writes && may_be_refused(coord, request)) return NULL;
+    if (puts && !has_valid_contexts(coord, request)) return NULL;
     double mint_by = puts && request->mint_by_ms ? (double)request->mint_by_ms / 1000 : INFINITY;
     if (coord->now >= mint_by) return NULL;
     uint32_t by_default = writes ? coord->default_w : coord->default_r;
     uint32_t quorum = request->quorum ? request->quorum : by_default;
     if (request->kind == CLIENT_EXACT || request->kind == OPERATE) quorum = coord->exact_quorum;
     bool may_degrade = puts && !request->is_strict;
-    size_t groups = coord->partitions && quorum ? route_rows(coord) : 0;
+    size_t groups = coord->partitions ? route_rows(coord) : 0;
     for (size_t g = 0; g < groups; g++) {
         const Route *route = &coord->routes[coord->used_routes[g]];
         bool is_fast = quorum <= (may_degrade ? route->copies : route->owners);

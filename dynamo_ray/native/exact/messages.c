@@ -42,16 +42,6 @@ static bool has_epoch(const ExactServing *exact, PyObject *partitions, Slice epo
     return true;
 }
 
-/* Return whether `fields` are those of an Operate that needs no later release, or of an Accept. */
-static bool are_known(PyObject *fields, bool is_operate) {
-    Py_ssize_t count = PyList_GET_SIZE(fields);
-    int overflow;
-    if (!is_operate) return count == ACCEPT_FIELDS;
-    if (count != OPERATE_FIELDS) return count == OPERATE_FIELDS - 1;
-    PyObject *level = PyList_GET_ITEM(fields, count - 1);
-    return PyLong_Check(level) && PyLong_AsLongAndOverflow(level, &overflow) == RENEW_LEVEL;
-}
-
 static int serve_request(ExactServing *exact, InlineConnection *conn, Reader *reader, size_t count,
                          unsigned long long call, bool is_operate) {
     const BorrowedOwner *owner = &exact->owner;
@@ -60,7 +50,8 @@ static int serve_request(ExactServing *exact, InlineConnection *conn, Reader *re
     if (count < 2 || (expires_ms && expires_ms < now_ms)) return 0;
     PyObject *fields = read_items(reader, count - 2, 1), *message = NULL;
     Py_ssize_t partitions = is_operate ? OPERATE_PARTITIONS : ACCEPT_PARTITIONS;
-    if (fields != NULL && remaining(reader) == 0 && are_known(fields, is_operate) &&
+    Py_ssize_t expected = is_operate ? OPERATE_FIELDS : ACCEPT_FIELDS;
+    if (fields != NULL && remaining(reader) == 0 && PyList_GET_SIZE(fields) == expected &&
         has_epoch(exact, PyList_GET_ITEM(fields, partitions), epoch))
         message = PyObject_Vectorcall(is_operate ? owner->operate : owner->accept,
                                       PySequence_Fast_ITEMS(fields), count - 2, NULL);

@@ -194,7 +194,7 @@ def _samples_itself(client: Any) -> bool:
 
 def _name_of(client: Any) -> ClientName:
     name: ClientName | None = getattr(client, "client_name", None)
-    if name is None and isinstance(client, Connection):  # a client of an earlier release
+    if name is None and isinstance(client, Connection):  # it has not named itself
         address: Any = client.address or ("", 0)
         return ClientName(str(address[0]), program=f"from port {address[1]}")
     return name or ClientName()

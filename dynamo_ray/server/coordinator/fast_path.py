@@ -107,8 +107,7 @@ class SlowPath(MemberServer):
     # stalled, unless a quorum needs them.
     bypassed: frozenset[bytes] = frozenset()
     requests = 0
-    leaving = allows_absolute_ttl = False
-    has_more_exact = False  # True if all nodes support the feature level MORE_EXACT.
+    leaving = False
 
     def admitting(self, kind: int) -> EffectRunner:
         """Return the component that does admission control for requests of this kind."""
@@ -531,7 +530,7 @@ class CoordinatorFastPath:
         self._late.update()
 
     def _load_routes(self) -> None:
-        """Give the C code the current connections, preference lists, quorums and feature flags."""
+        """Give the C code the current connections, preference lists and quorums."""
         server, compiled = self._server, self._compiled
         routing = self._routing = server.coordinator.routing
         for node, peer in server.peers.items():
@@ -548,15 +547,11 @@ class CoordinatorFastPath:
         compiled.set_routes(
             tuple(routing.ring.route_keys_of(range(routing.ring.partitions))), routes
         )
-        has_exact = server.exact_requests.has_quorum_reads
         compiled.unmarked_quorum = read_quorum_without_marks(routing.settings.n)
         compiled.remember_ms = int(routing.settings.times.remember_s * 1000)
-        compiled.exact_quorum = routing.settings.n // 2 + 1 if has_exact else 0
+        compiled.exact_quorum = routing.settings.n // 2 + 1
         compiled.min_timeout_to_wait_s = MIN_TICKS_TO_WAIT * routing.settings.times.tick_s
-        compiled.allows_absolute_ttl = server.allows_absolute_ttl
-        compiled.has_reports = routing.has_reports
         compiled.digest_above = routing.digest_above
-        compiled.allows_exact_writes = server.has_more_exact
         self._has_routes = True
 
     def _connect(self, index: int) -> None:

@@ -12,7 +12,6 @@ from typing import Any
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.ranges import ClientRange, Range, Ranged, RangeDone
-from dynamo_ray.core.scan.listing import Unsupported
 from dynamo_ray.core.scan.partition_scan import EpochMismatch, FetchView, RequestPage
 from dynamo_ray.core.scan.ranging import Answer, KeyPage, PrefixListing
 from dynamo_ray.native.columns import shapes_of
@@ -29,11 +28,6 @@ MAX_SKIP_S = 0.2  # for dead keys, after which other listings get their turn
 FULL = Refused(
     Code.OVERLOADED, "the coordinator is busy with other queries that list keys; try again later"
 )
-# Refusal codes that carry information. Any other refusal is treated like a missing reply.
-REFUSAL_ANSWERS: dict[int, Answer] = {
-    Code.OTHER_EPOCH: EpochMismatch(),
-    Code.BAD_REQUEST: Unsupported(),
-}
 Pages = dict[bytes, Answer]  # by node
 StartExact = Callable[[ClientExact, float, Callable[[Any], None]], None]
 
@@ -81,13 +75,11 @@ class RangeRequests:
             message.prefix, message.after, most, message.exact, bool(message.with_sizes)
         )
         machine, span = await self._list(request, needed, until)
-        if span.old and request.with_sizes:  # a node before 0.10 refuses that field
-            machine, span = await self._list(replace(request, with_sizes=False), needed, until)
         if span.expired:
             span = machine.without_expired(span, await self._get(span.expired, expires))
         if not (span.keys or span.last or span.incomplete or message.exact):
             span = await self._skip_dead(request, span, needed, until)
-        counts = needed, span.received, span.incomplete, span.old
+        counts = needed, span.received, span.incomplete
         answer(RangeDone(span.keys, span.end, span.last, *counts, machine.sizes_of(span.keys)))
 
     async def _skip_dead(self, request: Range, span: KeyPage, needed: int, until: float) -> KeyPage:
@@ -97,7 +89,7 @@ class RangeRequests:
         while not span.last and runtime.monotonic() < ends_at:
             skip = replace(request, after=span.end, with_sizes=False, dead_at_ms=wall_ms)
             _, further = await self._list(skip, needed, until)
-            if further.incomplete or further.old or (further.end == span.end and not further.last):
+            if further.incomplete or (further.end == span.end and not further.last):
                 break
             span = further
         return span
@@ -153,7 +145,7 @@ class RangeRequests:
 
         def on_end(answer: Any) -> None:
             if isinstance(answer, Refused):
-                answer = REFUSAL_ANSWERS.get(answer.code)
+                answer = EpochMismatch() if answer.code == Code.OTHER_EPOCH else None
             elif not isinstance(answer, Ranged):
                 answer = None
             if not ended.done():

@@ -26,19 +26,16 @@ from dynamo_ray.core.coordination.requests import RoutingContext
 from dynamo_ray.core.coordination.steps import TraceRecorder
 from dynamo_ray.core.lateness import KEPT_WAITS
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
-from dynamo_ray.core.membership.levels import FIRST_REVISION, Level, config_bits, published_configs
+from dynamo_ray.core.membership.levels import FIRST_REVISION, config_bits, published_configs
 from dynamo_ray.core.membership.membership import COORDINATOR_ROLE, NODE_ROLE, MemberRecord, View
 from dynamo_ray.core.membership.missed_copies import RELAY_EVERY_S
 from dynamo_ray.core.membership.pool import find_leave_record, leave_record
 from dynamo_ray.core.messages.encoding import (
-    NEEDS_UPGRADE,
-    NO_KEEP_EXPIRY,
-    TOO_OLD,
     BadMessageError,
     from_fields,
     to_fields,
 )
-from dynamo_ray.core.messages.exact import ClientExact, level_of
+from dynamo_ray.core.messages.exact import ClientExact
 from dynamo_ray.core.messages.kinds import ACTIVITY, NAME, NOTED, RELAY
 from dynamo_ray.core.messages.messages import (
     ClientGet,
@@ -51,7 +48,6 @@ from dynamo_ray.core.messages.ranges import ClientRange
 from dynamo_ray.core.messages.watches import ClientPoll
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.versions.context import ContextKeys
-from dynamo_ray.core.versions.expiry import has_absolute_ttl
 from dynamo_ray.process import runtime
 from dynamo_ray.process.service_port import service_port
 from dynamo_ray.server.coordinator.activity_driver import ActivityDriver
@@ -64,7 +60,6 @@ from dynamo_ray.server.coordinator.ray_clients import RayClient, RayClients
 from dynamo_ray.server.coordinator.relay import Relay
 from dynamo_ray.server.coordinator.tracing import ask_traced
 from dynamo_ray.server.coordinator.watches import WatchRunner
-from dynamo_ray.server.feature_levels import FeatureNegotiation
 from dynamo_ray.server.listening import listen, take_service_port
 from dynamo_ray.server.member_server import reply_to, wall_ms
 from dynamo_ray.server.missed_reports import report_missed
@@ -94,7 +89,6 @@ class CoordinatorServer(SlowPath):
     activity        samples the requests, for operators
     answers         the metrics of the answers to clients
     _fast_path      the C fast path, or None if the C extension is not in use
-    _features       tracks which features the releases of the other members support
     _conditions     tracks which nodes report that they are stalled, behind or full of hints
     """
 
@@ -114,7 +108,6 @@ class CoordinatorServer(SlowPath):
         self.exact = EffectRunner(self, self.exact_requests)
         self.add_ons = add_ons_of(self, secrets)
         self._handlers = dict(pair for add_on in self.add_ons for pair in add_on.handlers().items())
-        self._features = FeatureNegotiation(self)
         self._ranges = RangeRequests(self, self.start)
         self.watches = WatchRunner(self)
         self.activity = ActivityDriver(self, self._late_since)
@@ -132,7 +125,6 @@ class CoordinatorServer(SlowPath):
         # The number of ticks that must still run after the last request. To find overdue nodes,
         # hedging keeps the waits of the last KEPT_WAITS ticks. Skipping would leave old ones there.
         self._busy_ticks = 0
-        self._check_level()
 
     def on_message(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
         """Handle a client's request, and send the reply on `connection`.
@@ -213,8 +205,6 @@ class CoordinatorServer(SlowPath):
         """Serve a client's poll for changes of the keys that it watches."""
         if self.leaving or self._closing:
             answer(SHUTTING_DOWN)
-        elif not self.has_more_exact:
-            answer(NEEDS_UPGRADE)
         else:
             # A poll normally waits here until a key changes. A poll that came through Ray may not
             # wait, because it occupies one of the actor's threads.
@@ -261,21 +251,9 @@ class CoordinatorServer(SlowPath):
         client: Hashable = None,
         steps: TraceRecorder | None = None,
     ) -> None:
-        """Start a request in the Python state machine for its kind of keys.
-
-        The request is refused if it needs a feature that some member's release lacks.
-        """
-        is_exact, features = isinstance(message, ClientExact), self._features
-        needed_level = level_of(message.kinds) if is_exact else 0
-        if is_exact and features.is_missing(Level.EXACT):
-            answer(TOO_OLD)
-        elif needed_level and features.is_missing(Level(needed_level)):
-            answer(NEEDS_UPGRADE)
-        elif has_absolute_ttl(getattr(message, "ttls_ms", ())) and not self.allows_absolute_ttl:
-            answer(NO_KEEP_EXPIRY)
-        else:
-            runner = self.exact if is_exact else self.ordinary
-            runner.ask(message, expires, answer, client, steps)
+        """Start a request in the Python state machine for its kind of keys."""
+        runner = self.exact if isinstance(message, ClientExact) else self.ordinary
+        runner.ask(message, expires, answer, client, steps)
 
     def _on_up(self, node: bytes) -> None:
         super()._on_up(node)
@@ -325,7 +303,6 @@ class CoordinatorServer(SlowPath):
 
     def on_view(self, ring_changed: bool) -> None:
         """Apply a new membership view. Refuse requests if it shows this coordinator as removed."""
-        self._check_level()
         self._must_rank = True
         if ring_changed:
             self._reset_fast_path()
@@ -363,7 +340,7 @@ class CoordinatorServer(SlowPath):
 
     def wake_at(self) -> float:
         """Return the time from which a tick has work to do, or 0 if the next tick has."""
-        parts = self.coordinator, self.exact_requests, self.watches.machine, self._features
+        parts = self.coordinator, self.exact_requests, self.watches.machine
         has_work = self._must_rank or self.bypassed or self._conditions.behind
         if has_work or self._busy_ticks or self._has_served_since_tick:
             return 0.0
@@ -394,7 +371,6 @@ class CoordinatorServer(SlowPath):
         self.ordinary.on_tick(now)
         self.exact.on_tick(now)
         self.watches.on_tick(now)
-        self._features.on_tick()
         self.activity.on_tick()
         report_missed(self, self.coordinator.skipped, now)
         self._conditions.on_tick(self.ring, self.bypassed, self.coordinator.skipped.owners)
@@ -481,27 +457,6 @@ class CoordinatorServer(SlowPath):
                 [sum(hedging.hedged_writes for hedging in self._hedgings)]
             ],
         }
-
-    def _check_level(self) -> None:
-        """Switch each feature on or off, according to whether the members' releases support it."""
-        for add_on in self.add_ons:
-            add_on.on_levels(self._features.nodes_support)
-        features, exact = self._features, self.exact_requests
-        levels = (
-            features.nodes_support(Level.QUORUM_READS),
-            features.nodes_support(Level.MORE_EXACT),
-            features.all_support(Level.ENDS),
-        )
-        if levels != (exact.has_quorum_reads, self.has_more_exact, self.allows_absolute_ttl):
-            self._reset_fast_path()
-            has_quorum_reads, self.has_more_exact, self.allows_absolute_ttl = levels
-            exact.on_levels(has_quorum_reads)
-        has_reports = features.announced_by_nodes(Level.SURVIVORS)
-        has_digests = features.announced_by_nodes(Level.DIGESTS)
-        routing = self.coordinator.routing
-        if (has_reports, has_digests) != (routing.has_reports, routing.digest_above > 0):
-            self._reset_fast_path()
-            self.coordinator.on_levels(has_reports, has_digests)
 
     def _rank_nodes(self) -> None:
         """Rank the nodes by their nearness to this coordinator, which decides where gets read."""

@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Callable, Coroutine, Hashable
 from typing import Any, Protocol
 
-from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.server.coordinator.activity_driver import ActivityDriver
@@ -50,9 +49,6 @@ class Service:
     def old_secret_users(self) -> list[str]:
         """Return the host of each client that logged in with a token of an old secret."""
         return []
-
-    def on_levels(self, nodes_support: Callable[[Level], bool]) -> None:
-        """Turn this service's features on or off, according to whether all nodes support them."""
 
     @property
     def is_idle(self) -> bool:

@@ -11,7 +11,7 @@ from dynamo_ray.client.arguments import Columns, Row
 from dynamo_ray.client.base import BaseClient
 from dynamo_ray.client.transport.operations import PutOperations
 from dynamo_ray.core.client import locality
-from dynamo_ray.core.coordination import coordinator
+from dynamo_ray.core.coordination.requests import RoutingContext
 from dynamo_ray.core.exact import gc
 from dynamo_ray.core.exact.registers import Registers
 from dynamo_ray.core.membership import rolling
@@ -78,7 +78,8 @@ def install(patches: Patches, cluster: Hosts) -> None:
     patches.set(disk_check, restart=lambda verdict: _current_node(cluster).restart_for(verdict))
     # Simulated states are small, so lower the size threshold to exercise delta records.
     patches.set(replicas, DELTA_THRESHOLD=0)
-    patches.set(coordinator, DIGEST_ABOVE=plan.digest_above)
+    routing = partial(RoutingContext, digest_above=plan.digest_above)
+    patches.set(coordinators, RoutingContext=routing)
     patches.set(gc, ID_RETENTION_MS=plan.tombstone_ms, BUSY_OPERATIONS=plan.busy_operations)
     # Without the files' overhead, snapshots also start on a nearly full disk, and then fail.
     patches.set(register_store, snapshot_bytes=lambda maps, data_bytes: data_bytes)

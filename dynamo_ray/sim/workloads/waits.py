@@ -9,7 +9,7 @@ import asyncio
 from dataclasses import dataclass, replace
 from traceback import format_exception
 
-from dynamo_ray.core.messages.exact import LATER_KINDS, OPERATIONS, Kind, Outcome
+from dynamo_ray.core.messages.exact import OPERATIONS, Kind, Outcome
 from dynamo_ray.errors import DynamoError
 from dynamo_ray.sim.checkers.ordinary_keys import Verdict
 from dynamo_ray.sim.cluster import SimCluster
@@ -56,7 +56,7 @@ class WaitingWorkload(ExactWorkload):
             worker.start(self._follow_all(worker))
 
     def _operation(self, worker: ExactWorker, key: bytes, kind: Kind) -> ExactCall:
-        if kind not in LATER_KINDS:
+        if kind is not Kind.RENEW:
             return super()._operation(worker, key, kind)
         known = self._known.get((worker.name, key)) if worker.rng.random() < 0.5 else None
         value = b"%d" % worker.rng.randint(1, 9) if OPERATIONS[kind].takes_value else None
@@ -64,7 +64,7 @@ class WaitingWorkload(ExactWorkload):
         return ExactCall(worker.name, key, kind, value, known or None, ttl_ms)
 
     def _write_kinds(self) -> tuple[Kind, ...]:
-        return *super()._write_kinds(), *map(Kind, LATER_KINDS)
+        return *super()._write_kinds(), Kind.RENEW
 
     async def _follow_all(self, worker: ExactWorker) -> None:
         await asyncio.gather(*[self._follow(worker, key) for key in self.keys])

@@ -311,17 +311,6 @@ def test_deduplication_set_restored_from_a_copy_is_not_served_from_a_stale_cache
     on_cluster(tmp_path, scenario)
 
 
-def test_deduplication_call_asks_for_an_upgrade_if_the_coordinators_are_too_old_to_support_it(
-    tmp_path, monkeypatch
-):
-    async def scenario(cluster, exact):
-        monkeypatch.delitem(encoding._BY_KIND, AddKeys.KIND)
-        with pytest.raises(BadRequestError, match="run `dynamo-ray upgrade`"):
-            await exact.first_seen(["a"])
-
-    on_cluster(tmp_path, scenario)
-
-
 @pytest.mark.parametrize(
     "fields", [("log", 1, bytes(24), b""), (b"", 1, b"", b""), (b"", 1, bytes(24), bytes(17))]
 )

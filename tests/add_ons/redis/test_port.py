@@ -1,13 +1,9 @@
-"""Opening and closing the Redis port: stand-by, take-over, draining, and earlier releases."""
+"""Opening and closing the Redis port: stand-by, take-over and draining."""
 
 import asyncio
-from dataclasses import replace
 
 import pytest
 
-from dynamo_ray.core.membership.levels import REVISIONS, Level
-from dynamo_ray.server.member_server import MemberServer
-from dynamo_ray.server.node.server import NodeServer
 from tests.add_ons.redis.harness import RedisCluster, free_port, request, serving
 from tests.support.loopback import in_both_ways, run, until
 
@@ -131,31 +127,4 @@ def test_coordinator_waiting_for_a_busy_port_stops_trying_once_redis_is_switched
             with pytest.raises(ConnectionRefusedError):
                 await cluster.redis()
 
-    run(scenario())
-
-
-def test_redis_reads_and_writes_are_refused_until_every_node_is_upgraded(tmp_path, monkeypatch):
-    def with_earlier_level(publish):
-        def published(server, record):
-            if record.name == "n2":
-                revision = (Level.REDIS - 1) * REVISIONS + record.revision % REVISIONS
-                record = replace(record, revision=revision)
-            return publish(server, record)
-
-        return published
-
-    async def scenario():
-        async with serving(tmp_path) as cluster:
-            client = await cluster.redis()
-            assert await client("PING") == "PONG"
-            for reply in await client.pipeline("SET k v", "GET k", "INCR k", "WATCH k", "SCAN 0"):
-                assert "finish `dynamo-ray upgrade` first" in reply
-            monkeypatch.undo()
-            await cluster.kill_node("n2")
-            await cluster.start_node("n2", first_start=False)
-            await until(lambda: cluster.coordinators["c1"].add_ons.redis.is_supported)
-            assert await client.pipeline("GET k", "INCR k") == [None, 1]
-
-    monkeypatch.setattr(MemberServer, "join", with_earlier_level(MemberServer.join))
-    monkeypatch.setattr(NodeServer, "announce", with_earlier_level(NodeServer.announce))
     run(scenario())

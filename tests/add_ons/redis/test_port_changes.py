@@ -17,7 +17,7 @@ from dynamo_ray.add_ons.redis.admin import port_changes
 from dynamo_ray.cluster.directory import keep_encryption, redis_port_in, save_defaults
 from dynamo_ray.cluster.starting.preparing import create_or_read
 from dynamo_ray.cluster.starting.start_arguments import StartArguments
-from dynamo_ray.core.membership.levels import FIRST_REVISION, REVISIONS, Level
+from dynamo_ray.core.membership.levels import FIRST_REVISION
 from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.errors import BadRequestError
 from tests.monitor.samples import coordinator, with_redis
@@ -68,7 +68,6 @@ class FakeCluster:
     def __init__(self, folder: Path) -> None:
         self.folder, self.config = folder, start(folder).config
         self.node = {"state": "up", "data_dir": str(folder / "n1")}
-        self.revisions = {"n1": FIRST_REVISION, "c1": FIRST_REVISION}
         self.answers = True
 
     @property
@@ -78,8 +77,8 @@ class FakeCluster:
     def locate(self, cluster):
         roles = {"n1": "node", "c1": "coordinator"}
         view = View().with_records(
-            MemberRecord(b"1", revision, bytes(8), roles[name], name, HOST, 7)
-            for name, revision in self.revisions.items()
+            MemberRecord(b"1", FIRST_REVISION, bytes(8), role, name, HOST, 7)
+            for name, role in roles.items()
         )
         return fleet.ClusterInfo(self.config, view, [b"s"])
 
@@ -181,16 +180,6 @@ def test_redis_port_stays_unchanged_if_the_new_port_is_taken(fake, taken) -> Non
     with pytest.raises(BadRequestError, match=f"another program uses port {taken}"):
         port_changes.change("x", taken)
     assert fake.port == port == redis_port_in(fake.folder)
-
-
-@pytest.mark.parametrize("name", ["n1", "c1"])
-def test_member_of_the_previous_release_blocks_opening_the_port_but_not_closing_it(
-    fake, name
-) -> None:
-    fake.revisions[name] = (Level.REDIS - 1) * REVISIONS
-    with pytest.raises(BadRequestError, match=f"of {name} is too old .* `dynamo-ray upgrade`"):
-        port_changes.change("x", free_port())
-    assert fake.port is None and not port_changes.change("x", None).problems
 
 
 def test_redis_port_is_refused_if_tls_uses_the_cluster_secret_instead_of_certificate_files(

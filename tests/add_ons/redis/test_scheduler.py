@@ -243,14 +243,6 @@ def test_command_that_raises_unexpectedly_writes_nothing_and_does_not_fail_other
     assert operations(write)[0][1] == b"vy" and driver.code(broken) == "ERR"
 
 
-def test_expire_refused_by_an_older_node_falls_back_to_read_and_conditional_write():
-    driver = Driver()
-    driver.add("EXPIRE a 5")
-    driver.answer(*driver.asks(), (Outcome.REFUSED, 3, b"v"))  # a node of an earlier release
-    driver.answer(*driver.asks(), (Outcome.DONE, 3, b"v"))
-    assert operations(*driver.asks()) == [(Kind.SET, b"v", 3, 5000)]
-
-
 def test_slow_requests_hold_up_other_keys_only_briefly():
     driver = Driver()
     for n in range(WRITES.max_fresh):

@@ -46,7 +46,7 @@ def test_status_table_with_large_numbers_fits_terminal(
 def test_status_reports_nodes_with_full_disk_or_memory(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    disk = {"free": 4_000_000, "total": 250_000_000, "reserve": 48_000_000}
+    disk = {"free": 4_000_000, "total": 250_000_000, "reserve": 48_000_000, "missing": 44_000_000}
     text = shown(capsys, *(node_with(i, state="read-only", disk=disk) for i in range(3)))
     assert "DEGRADED" in text and "its disk is full, or fails (4.0 MB are left, 48.0 MB" in text
     assert "needed); free 44.0 MB of it, and the node goes on by itself" in text
@@ -96,9 +96,9 @@ def test_status_merges_identical_advice_for_several_nodes(
 
 
 def test_status_reports_members_with_different_versions(capsys: pytest.CaptureFixture[str]) -> None:
-    nodes = [node_with(i, version="0.4.0" if i else "") for i in range(3)]
+    nodes = [node_with(i, version="0.4.0" if i else "0.3.0") for i in range(3)]
     text = shown(capsys, *nodes)
-    assert "different versions (earlier: n0; 0.4.0: n1, n2); `dynamo-ray upgrade` continues" in text
+    assert "different versions (0.3.0: n0; 0.4.0: n1, n2); `dynamo-ray upgrade` continues" in text
     assert "version" not in shown(capsys, *nodes[1:])
 
 

@@ -6,6 +6,7 @@ It lets clients and coordinators be tested on their own.
 import asyncio
 from typing import Any
 
+from dynamo_ray.core.coordination.exact_requests import OwnerRequest
 from dynamo_ray.core.exact.content import TIME, Content, ExactOperation, apply, expired
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
 from dynamo_ray.core.messages.exact import ExactDone, Operate
@@ -72,10 +73,15 @@ def without_inline_writes(cluster: Loopback) -> None:
 
 
 def without_quorum_reads(cluster: Loopback) -> None:
-    """Make the coordinators send gets of exact keys to a proposer, as they do for older nodes."""
+    """Make the coordinators send gets of exact keys to a proposer, as if the owners differed."""
     for server in cluster.coordinators.values():
-        vars(server._features)["nodes_support"] = lambda level: False
-        server._check_level()
+        requests = server.exact_requests
+        vars(requests)["_start"] = lambda group, send=requests._send_to_next: send(
+            OwnerRequest(group, group.rows)
+        )
+        if server._fast_path is not None:
+            server._reset_fast_path()
+            server._fast_path._is_draining = True
 
 
 def _answering(registers: Registers, otherwise: Any) -> Any:

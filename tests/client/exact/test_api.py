@@ -15,11 +15,9 @@ from dynamo_ray.client.results import ExactFound, ExactWritten
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.core.client.exact import OUTCOME_UNKNOWN, may_retry
 from dynamo_ray.core.client.ids import CLIENT_BYTES, IdGenerator
-from dynamo_ray.core.messages.encoding import TOO_OLD
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind, Operate
 from dynamo_ray.core.messages.messages import Code, Failure, Refused
 from dynamo_ray.errors import (
-    BadRequestError,
     BatchError,
     ConditionFailedError,
     DynamoError,
@@ -147,17 +145,6 @@ def test_unavailable_error_states_required_majority() -> None:
             with pytest.raises(UnavailableError) as caught:
                 await call
             assert caught.value.required == 2
-
-    run_scenario(owned, scenario)
-
-
-def test_calls_fail_with_a_clear_error_if_the_cluster_is_too_old_for_linearizable_keys() -> None:
-    owned = RegisterSession(lambda message: TOO_OLD)
-
-    async def scenario(exact: AsyncExactKeys) -> None:
-        for call in (exact.get("k"), exact.put("k", b"v")):
-            with pytest.raises(BadRequestError, match="earlier release, which has no exact keys"):
-                await call
 
     run_scenario(owned, scenario)
 

@@ -17,7 +17,6 @@ from dynamo_ray import (
 )
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.process import runtime
-from tests.client.exact.test_renewals import old_coordinators as old_coordinators
 from tests.support.loopback import Loopback, run
 
 
@@ -203,10 +202,3 @@ async def test_lock_that_expires_during_a_slow_release_raises_no_error(exact):
         return await send()
 
     await hold(Faulty(exact, delete=[delay]).lock())
-
-
-@pytest.mark.usefixtures("old_coordinators")
-@served
-async def test_lock_is_renewed_with_puts_if_the_cluster_is_too_old_for_renew(exact):
-    await hold((old := Faulty(exact)).lock(), 4.5)
-    assert old.counts == {"put": 5, "renew": 1, "delete": 1}

@@ -1,29 +1,20 @@
-"""Tests of `exact.renew`, also against members of the previous release."""
+"""Tests of `exact.renew`."""
 
 import asyncio
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from dynamo_ray import BadRequestError, BatchError, ConditionFailedError
 from dynamo_ray.core.exact.content import Content, ExactOperation, apply
-from dynamo_ray.core.membership.levels import LATEST, REVISIONS, Level
-from dynamo_ray.core.messages import client_checks
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
-from dynamo_ray.core.messages.exact import ClientExact, Kind, Operate, Outcome
-from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.core.messages.exact import ClientExact, Kind, Outcome
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.expiry import KEEP_TTL
-from dynamo_ray.server.coordinator import server as coordinator_server
-from dynamo_ray.server.member_server import reply_to
-from dynamo_ray.server.node import server
-from tests.client.exact.exact_owner import without_inline_writes
 from tests.support.loopback import Loopback, run
 
 SETTINGS = Settings(partitions=4)
 ID = (1).to_bytes(8, "big") + b"client.."
-OPERATE_FIELDS = 9  # in level 7
 
 
 @pytest.mark.extended
@@ -84,73 +75,3 @@ def test_coordinator_rejects_a_malformed_renewal(value, ttl_ms) -> None:
     request = ClientExact([b"k"], [int(Kind.RENEW)], [value], [None], [ttl_ms], [ID])
     with pytest.raises(BadMessageError, match="renew"):
         from_fields(request.KIND, to_fields(request))
-
-
-def test_node_rejects_operations_that_only_a_newer_release_supports() -> None:
-    request = Operate([b"k"], [0], [99], [None], [None], [0], [ID])
-    assert len(to_fields(request)) == OPERATE_FIELDS
-    with pytest.raises(BadMessageError, match="feature level"):
-        from_fields(request.KIND, to_fields(replace(request, level=LATEST + 1)))
-
-
-def test_ttl_renewal_is_refused_until_all_nodes_are_upgraded(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr(server, "FIRST_REVISION", Level.REDIS * REVISIONS)
-
-    async def scenario() -> None:
-        async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
-            exact = (await cluster.connect()).exact
-            await exact.put("lock", b"mine")
-            with pytest.raises(BadRequestError, match="run `dynamo-ray upgrade`"):
-                await exact.renew("lock", 5)
-
-    run(scenario())
-
-
-def test_ttl_renewal_on_a_node_of_an_old_release_fails_without_deleting_the_key(
-    tmp_path, monkeypatch
-) -> None:
-    """An old node would run the renewal as a put of no value, which deletes the key."""
-    handle = server.NodeServer.on_message
-
-    def as_level_7(self, connection, call, kind, fields):
-        if kind == Operate.KIND and len(fields) > 2 + OPERATE_FIELDS:
-            refused = Refused(Code.BAD_REQUEST, "wrong number of fields")
-            return reply_to(connection, call, Refused.KIND, to_fields(refused))
-        if kind == Operate.KIND:
-            fields[4] = [Kind.PUT if one == Kind.RENEW else one for one in fields[4]]
-        return handle(self, connection, call, kind, fields)
-
-    monkeypatch.setattr(server.NodeServer, "on_message", as_level_7)
-
-    async def scenario() -> None:
-        async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
-            without_inline_writes(cluster)
-            exact = (await cluster.connect()).exact
-            await exact.put("lock", b"mine")
-            with pytest.raises(BadRequestError, match="run `dynamo-ray upgrade`"):
-                await exact.renew("lock", 5)
-            assert (await exact.get("lock")).value == b"mine"
-
-    run(scenario())
-
-
-@pytest.fixture
-def old_coordinators(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make coordinators act like those of a release that cannot renew."""
-    monkeypatch.setattr(client_checks, "_EXACT_KINDS", frozenset(range(Kind.SET)))
-    monkeypatch.setattr(coordinator_server, "fast_path_for", lambda server: None)
-
-
-@pytest.mark.usefixtures("old_coordinators")
-def test_coordinator_of_an_old_release_refuses_renewals_but_serves_other_operations(
-    tmp_path: Path,
-) -> None:
-    async def scenario() -> None:
-        async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
-            exact = (await cluster.connect()).exact
-            calls = [exact.renew("a", 5) if i % 2 else exact.add("a") for i in range(10)]
-            results = await asyncio.gather(*calls, return_exceptions=True)
-            assert sorted(results[::2]) == [1, 2, 3, 4, 5]
-            assert all("run `dynamo-ray upgrade`" in str(error) for error in results[1::2])
-
-    run(scenario())

@@ -20,7 +20,6 @@ from dynamo_ray import (
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.exact.gc import GarbageCollector
-from dynamo_ray.core.membership.levels import REVISIONS, Level
 from dynamo_ray.core.messages import long_polls
 from dynamo_ray.core.messages.encoding import to_fields
 from dynamo_ray.core.messages.watches import ClientPoll
@@ -29,7 +28,6 @@ from dynamo_ray.native import module
 from dynamo_ray.process import runtime
 from dynamo_ray.server.coordinator import server as coordinator
 from dynamo_ray.server.coordinator.embedded import embedded_channel
-from dynamo_ray.server.node import server as node
 from tests.server.joining import balanced, join
 from tests.support.loopback import Loopback, Threaded, run, until
 
@@ -338,15 +336,8 @@ def test_wait_raises_unavailable_at_its_timeout_if_most_replicas_are_down(tmp_pa
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("lacks", ["node level", "coordinator level", "memory"])
-def test_wait_polls_slowly_if_the_cluster_cannot_send_change_notifications(
-    tmp_path, monkeypatch, lacks
-):
-    if lacks == "memory":
-        monkeypatch.setattr(long_polls, "MAX_BYTES", long_polls.ENTRY_BYTES + 1)
-    else:
-        member = node if lacks == "node level" else coordinator
-        monkeypatch.setattr(member, "FIRST_REVISION", Level.REDIS * REVISIONS)
+def test_wait_polls_slowly_if_the_cluster_has_no_memory_for_its_watch(tmp_path, monkeypatch):
+    monkeypatch.setattr(long_polls, "MAX_BYTES", long_polls.ENTRY_BYTES + 1)
 
     async def scenario():
         async with serving(tmp_path) as (cluster, exact, writer):

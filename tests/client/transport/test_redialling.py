@@ -105,7 +105,7 @@ def test_calls_fail_by_their_time_out_and_later_at_once_if_no_coordinator_return
     run(scenario())
 
 
-def test_usage_without_a_coordinator_does_not_blame_an_old_release(tmp_path):
+def test_usage_without_a_coordinator_is_unavailable(tmp_path):
     async def scenario():
         async with behind_balancer(tmp_path) as (cluster, client, _):
             await cluster.kill_coordinator("c1")

@@ -10,7 +10,6 @@ from hypothesis import strategies as st
 from dynamo_ray.core.client.attempts import Reason
 from dynamo_ray.core.client.call import ROUNDS, Answer
 from dynamo_ray.core.client.timeouts import DefaultTimeout
-from dynamo_ray.core.messages.encoding import TOO_OLD
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind, Outcome
 from dynamo_ray.core.messages.messages import (
     LAPSED,
@@ -219,7 +218,6 @@ def test_newly_found_coordinator_is_tried_if_the_first_is_silent() -> None:
 
 
 def test_write_is_not_reported_as_invalid_if_an_earlier_attempt_may_have_been_applied() -> None:
-    """An older release refuses an `update` that keeps an expiry, which is then sent anew."""
     failed = PutDone([None], (Failure(0, Code.BAD_REQUEST, 2, 0),))
     unknown = PutDone([None], (Failure(0, Code.UNKNOWN, 2, 0),))
     for message, reply, end in (
@@ -375,16 +373,13 @@ def test_put_that_fails_as_unavailable_is_not_retried_at_a_coordinator_already_t
 def test_retried_batch_get_reports_per_key_whether_the_read_quorum_was_degraded(
     strict: bool, again: bool
 ) -> None:
-    """Older releases flag a whole answer as degraded, rather than single keys.
-
-    In a strict answer, that flag refers only to the keys that failed.
-    """
     missing = [UNAVAILABLE._replace(index=row) for row in range(2)]
     for rows, is_degraded in ((2, again), (1, [0] if again and strict else again)):
+        is_flagged = rows == 1 and not strict
         call = Played(ClientGet([b"k", b"l"], RequestOptions(0, strict)), ["c1", "c2"])
         call.start()
         states, macs = ([None, b"L"], [b"", b"2"]) if rows == 1 else ([None] * 2, [b""] * 2)
-        call.on_reply(GetDone(states, macs, True, tuple(missing[:rows])))
+        call.on_reply(GetDone(states, macs, [1] if is_flagged else False, tuple(missing[:rows])))
         asked = rows if strict else 2  # a degraded read is repeated too
         out = call.on_reply(GetDone([b"K", b"L"][:asked], [b"1", b"2"][:asked], again))
         assert out == [Answer(GetDone([b"K", b"L"], [b"1", b"2"], is_degraded))]
@@ -435,7 +430,7 @@ def test_put_that_fails_as_unavailable_and_then_as_overloaded_reports_the_overlo
 def test_put_is_retried_at_a_third_coordinator_if_the_second_is_unreachable_or_rejects_it(
     code: Code | None,
 ) -> None:
-    put = with_contexts(PUT)  # a window would be one more option to refuse
+    put = with_contexts(PUT)
     call = Played(put, ["c1", "c2", "c3"])
     call.start()
     call.on_reply(POOR)
@@ -588,44 +583,7 @@ def test_merging_the_replies_to_a_retried_request_keeps_the_latest_server_timest
         assert call.on_reply(done, EXACT) == [Answer(replace(done, clock=latest))]
 
 
-def test_client_skips_a_coordinator_too_old_to_support_linearizable_keys() -> None:
-    old = Refused(12, "no message is of kind 60")
-    call = Played(EXACT, ["old", "new"])
-    call.start()
-    assert call.on_reply(old, EXACT) == [Sent("new", EXACT)]
-    assert call.on_reply(WRITTEN, EXACT) == [Answer(WRITTEN)]
-    call = Played(EXACT, ["old"])
-    out = call.start()
-    while not call.call.is_answered:
-        out = call.on_reply(old, EXACT)
-    assert out == [Answer(TOO_OLD)] and "no exact keys" in TOO_OLD.text
-
-
-def test_put_is_resent_without_the_retry_flag_to_coordinators_of_an_older_release() -> None:
-    """An older coordinator refuses the flag, and the remaining ones may be just as old."""
-    call = Played(PUT, ["c1", "c2", "c3"])
-    call.start()
-    call.on_failure(maybe_applied=True)
-    assert call.on_reply(Refused(Code.BAD_REQUEST, "10 fields")) == [Sent("c2", PUT_AGAIN)]
-    assert call.on_reply(Refused(Code.BAD_REQUEST, "9 fields")) == [Sent("c2", PUT_AGAIN)]
-    assert call.on_reply(Refused(Code.BAD_REQUEST, "8 fields")) == [Sent("c2", PUT)]
-    assert call.on_failure(maybe_applied=True) == [Sent("c3", PUT)]
-    assert call.on_reply(Refused(Code.BAD_REQUEST, "9 fields")) == [Sent("c3", PUT)]
-    assert code_of(call.on_reply(Refused(Code.BAD_REQUEST, "no"), PUT)) == Code.UNKNOWN
-
-
-def answer_as_0_10(call: Played, out: list, reply: PutDone) -> tuple[list[str], list]:
-    """Refuse each attempt that tells its beginning. Return who ran the others, and the end."""
-    asked = []
-    while out and isinstance(out[-1], Sent):
-        attempt = call.pending[-1]
-        asked += [attempt.coordinator] * (attempt.began is None)
-        bad = Refused(Code.BAD_REQUEST, "10 fields")
-        out = call.on_reply(reply if attempt.began is None else bad, attempt)
-    return asked, out
-
-
-def test_coordinator_of_0_10_is_sent_the_flag_of_a_hedged_put() -> None:
+def test_hedged_put_is_flagged_at_its_first_coordinator_if_the_hedge_is_lost() -> None:
     call = Played(PUT, ["c1", "c2"])
     call.start()
     first = call.pending[0]
@@ -634,14 +592,23 @@ def test_coordinator_of_0_10_is_sent_the_flag_of_a_hedged_put() -> None:
     out = call.on_reply(PutDone([b"unmarked"]), first)
     for _ in range(50):
         out = out or call.wake(call.all)
-    asked, out = answer_as_0_10(call, out, PutDone([b"marked"]))
-    assert asked == ["c1"] and out[-1].reply.contexts == [b"marked"]
+    assert out == [Sent("c1", PUT_AGAIN)]
+    assert call.on_reply(PutDone([b"marked"]), call.pending[-1])[-1].reply.contexts == [b"marked"]
 
 
-def test_put_without_a_quorum_is_tried_at_only_two_coordinators_of_0_10() -> None:
+def test_put_without_a_quorum_is_tried_at_only_two_coordinators() -> None:
     call = Played(PUT, ["c1", "c2", "c3", "c4", "c5"])
     short = PutDone([None], (Failure(0, Code.UNKNOWN, 2, 1),))
-    assert answer_as_0_10(call, call.start(), short)[0] == ["c1", "c2"]
+    call.start()
+    assert call.on_reply(short) == [Sent("c2", PUT_AGAIN)]
+    assert isinstance(call.on_reply(short)[-1], Answer)
+
+
+def test_resent_put_that_is_refused_as_bad_is_not_sent_again_with_fewer_options() -> None:
+    call = Played(PUT, ["c1", "c2", "c3"])
+    call.start()
+    assert call.on_failure(maybe_applied=True) == [Sent("c2", PUT_AGAIN)]
+    assert code_of(call.on_reply(Refused(Code.BAD_REQUEST, "too many keys"))) == Code.UNKNOWN
 
 
 DEGRADED = GetDone([b"stale"], [b"mac"], True)
@@ -687,7 +654,6 @@ def until_sent(call, heard):
 
 LOST = Refused(Code.UNKNOWN, "lost")
 CAUSES = {
-    Reason.FEWER_OPTIONS: lambda call: call.on_reply(Refused(Code.BAD_REQUEST, "8 fields")),
     Reason.LAPSED: lambda call: call.on_reply(Refused(Code.EXPIRED, LAPSED)),
     Reason.LATE: lambda call: until_sent(call, ["c2"]),
     Reason.OVERDUE: lambda call: until_sent(call, ["c1", "c2"]),
@@ -703,8 +669,7 @@ CAUSES = {
 @pytest.mark.parametrize("reason", [one for one in Reason if one is not Reason.FLAG])
 @pytest.mark.parametrize("is_cancelled", [False, True])
 def test_put_is_resent_with_its_id_unless_it_is_cancelled(reason, is_cancelled):
-    message = PUT_AGAIN if reason is Reason.FEWER_OPTIONS else PUT
-    call = Played(message, ["c1", "c2"], is_update=reason is Reason.UPDATE)
+    call = Played(PUT, ["c1", "c2"], is_update=reason is Reason.UPDATE)
     call.start()
     call.cancelled = {0} if is_cancelled else set()
     (effect,) = CAUSES[reason](call)

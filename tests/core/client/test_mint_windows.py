@@ -242,32 +242,11 @@ def test_window_allows_for_a_coordinator_that_is_slower_than_the_others_until_it
     slow, quick, _ = call.all
     for one in call.all:
         coordinators.on_round_trip(one, 1.0 if one is slow else 0.001, 0, size)
-    assert coordinators.window_s(slow, size, 86_400) >= 2  # however rarely the client writes
-    assert coordinators.window_s(quick, size, 0) == pytest.approx(0.02)
+    assert coordinators.window_s(slow, size) >= 2
+    assert coordinators.window_s(quick, size) == pytest.approx(0.02)
     for tenths in range(600):
         coordinators.on_round_trip(slow, 0.001, tenths / 10, size)
-    assert coordinators.window_s(slow, size, 60) == pytest.approx(0.02)
-
-
-@pytest.mark.parametrize("second", [DONE, Refused(Code.BAD_REQUEST, "too many keys")])
-def test_windows_are_left_out_only_if_the_coordinator_has_refused_nothing_else(second):
-    call, first = started()
-    call.on_reply(Refused(Code.BAD_REQUEST, "too many fields or keys"))
-    assert call.pending[-1].window_s == 0
-    assert call.on_reply(second) == [Answer(second)]
-    window_s = call.call.coordinators.window_s
-    assert (window_s(first.coordinator, 1, 0) == 0) == (second is DONE)
-    assert window_s(first.coordinator, 1, 60) > 0
-
-
-def test_next_put_to_a_coordinator_of_an_earlier_release_has_no_window():
-    first, _ = started(names=["c1"])
-    first.on_reply(Refused(Code.BAD_REQUEST, "too many fields"))
-    first.on_reply(DONE)
-    call = Played(PUT, [])
-    call.all, call.call.coordinators = first.all, first.call.coordinators
-    call.start()
-    assert call.pending[0].window_s == 0
+    assert coordinators.window_s(slow, size) == pytest.approx(0.02)
 
 
 def unavailable(count=1):

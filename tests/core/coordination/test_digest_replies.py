@@ -161,10 +161,6 @@ def test_value_of_a_stand_in_does_not_make_a_digest_count():
     assert get.on_fetched(C, digest(NEW)) == []
 
 
-def test_owner_of_an_earlier_release_is_asked_for_its_values():
-    assert started().on_refused(B, Code.BAD_REQUEST, DIGESTS) == ask(B)
-
-
 @pytest.mark.parametrize(
     ("host", "zone", "order"),
     [

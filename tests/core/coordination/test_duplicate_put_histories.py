@@ -134,7 +134,7 @@ class World:
             lacks = keys.on_minted(minted, maybe_applied)
             to = [node for node in self.nodes if lacks or node is not minter]
             copy = keys.merge_for(None).states[0]
-        else:  # a report, or a coordinator of release 0.8, spreads both versions
+        else:  # a report or a repair spreads both versions
             first = keys.merge_for(None).states[0]
             copy = merge_all([first, minted.states[0]])
             to = self.nodes if copy != first else []

@@ -11,7 +11,7 @@ from dynamo_ray.core.coordination import concurrency_limit
 from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
 from dynamo_ray.core.coordination.coordinator import ToClient, ToNode
 from dynamo_ray.core.coordination.exact_requests import ExactRequests
-from dynamo_ray.core.messages.exact import ExactDone, Kind, Outcome
+from dynamo_ray.core.messages.exact import ExactDone, FetchedExact, Kind, Outcome
 from dynamo_ray.core.messages.messages import Code
 from tests.core.coordination.routes import ROUTING, keys_of_different_routes
 from tests.core.coordination.test_exact_requests import put_of
@@ -125,6 +125,8 @@ def test_estimated_cost_of_a_get_includes_the_size_of_recent_results() -> None:
     with patch.object(concurrency_limit, "TARGET_QUEUED", 1):
         first, second = (at.on_request("a", get, 1.0, 0.0, WALL, "a") for _ in range(2))
         long = ExactDone([Outcome.DONE], [7], [b"v" * 100_000], [0])
-        at.on_reply(first[0].call, long, 0.0, WALL)
+        unread = FetchedExact([None], [0])  # too large for a quorum read
+        (asked,) = [one for sent in first for one in at.on_reply(sent.call, unread, 0.0, WALL)]
+        at.on_reply(asked.call, long, 0.0, WALL)
         at.on_request("a", get, 1.0, 0.0, WALL, "a")
     assert second and at._limit.in_progress > 100_000

@@ -10,8 +10,14 @@ from dynamo_ray.core.coordination.exact_requests import PAUSE_S, ExactRequests
 from dynamo_ray.core.lateness import FIRST_LATE_S
 from dynamo_ray.core.membership.ring import claim, partition_of
 from dynamo_ray.core.messages.effects import ExchangeViews
-from dynamo_ray.core.messages.encoding import TOO_OLD
-from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind, Operate, Outcome
+from dynamo_ray.core.messages.exact import (
+    ClientExact,
+    ExactDone,
+    FetchedExact,
+    Kind,
+    Operate,
+    Outcome,
+)
 from dynamo_ray.core.messages.messages import Code, Failure, Refused
 from tests.core.coordination.coordinators import never_heard
 from tests.core.coordination.routes import MEMBERS, ROUTING, keys_of_different_routes
@@ -250,12 +256,11 @@ def test_expired_id_from_a_late_owner_leaves_the_outcome_to_the_next(again, seco
     assert [failure.code for failure in answer.message.failures] == codes
 
 
-def test_request_fails_as_unsupported_if_the_owners_predate_linearizable_keys() -> None:
+def test_write_is_not_reported_as_bad_while_another_owner_may_have_applied_it() -> None:
     at = Coordinating()
-    for call in (1, 2):
-        at.reply(call, Refused(Code.BAD_REQUEST, "not a request to a storage node"))
-    (answer,) = at.reply(3, failed(Code.UNAVAILABLE))
-    assert answer.message.failures == (Failure(0, Code.TOO_OLD, 0, 0, TOO_OLD.text),)
+    at.reply(1, Refused(Code.UNKNOWN, "no majority has voted in time"))
+    effects = at.reply(2, Refused(Code.BAD_REQUEST, "not a request to a storage node"))
+    assert [type(one) for one in effects] == [ToNode]
 
 
 def test_linearizable_batch_is_split_by_owner_and_answered_together() -> None:
@@ -308,18 +313,26 @@ def test_linearizable_request_past_deadline_or_over_limits_is_refused() -> None:
     assert codes == [Code.EXPIRED, Code.OVERLOADED, Code.BAD_REQUEST, Code.BAD_REQUEST]
 
 
-def test_lost_linearizable_get_is_retried_and_never_has_unknown_outcome() -> None:
+def with_get_at_proposer() -> Coordinating:
+    """Return a coordinator whose quorum read has failed, so that call 4 asks the first owner."""
     at = Coordinating(GET)
-    assert at.requests.on_failure(1, True, 0.1, WALL)[0].node == B
-    at.reply(2, failed(Code.UNAVAILABLE))
-    (answer,) = at.reply(3, failed(Code.UNAVAILABLE))
+    (sent,) = [one for call in (1, 2, 3) for one in at.reply(call, FetchedExact([None], [0]))]
+    assert (sent.node, sent.call, type(sent.message)) == (A, 4, Operate)
+    return at
+
+
+def test_lost_linearizable_get_is_retried_and_never_has_unknown_outcome() -> None:
+    at = with_get_at_proposer()
+    assert at.requests.on_failure(4, True, 0.1, WALL)[0].node == B
+    at.reply(5, failed(Code.UNAVAILABLE))
+    (answer,) = at.reply(6, failed(Code.UNAVAILABLE))
     assert answer.message.failures == (Failure(0, Code.UNAVAILABLE, 2, 1),)
 
 
 def test_oversized_reply_fails_a_read_but_a_write_is_retried_to_learn_its_outcome() -> None:
     long = Refused(Code.TOO_LONG, "")
     assert Coordinating().reply(1, long) == [to_node(B, 2, again=True)]
-    (answer,) = Coordinating(GET).reply(1, long)
+    (answer,) = with_get_at_proposer().reply(4, long)
     assert answer.message.failures == (Failure(0, Code.TOO_LONG, 0, 0),)
 
 

@@ -263,14 +263,11 @@ def test_put_stays_open_until_its_hedged_request_ends_even_if_all_replicas_have_
     assert put.on_failure(B, True, AGAIN) == [] and put.closed
 
 
-def test_put_is_resent_without_the_retry_flag_to_a_node_too_old_to_accept_the_flag() -> None:
+def test_resent_mint_that_a_node_refuses_as_bad_goes_to_the_next_with_its_flag() -> None:
     put = new_put()
     put.start()
     put.on_failure(A)
-    assert put.on_refused(B, Code.BAD_REQUEST, AGAIN) == [Send(B, MINT)]
-    assert put.on_refused(B, Code.BAD_REQUEST, MINT) == [Send(C, AGAIN)], (
-        "refused for another reason"
-    )
+    assert put.on_refused(B, Code.BAD_REQUEST, AGAIN) == [Send(C, AGAIN)]
 
 
 # Outcomes of failed puts (rule known-outcomes).
@@ -772,7 +769,6 @@ def test_put_that_lacks_w_tries_every_full_stand_in(is_known):
     needed = replace(hinted(MERGE, C), is_needed=True)
     assert put.on_failure(B) == [Send(D, needed)]
     assert put.on_refused(D, Code.HINTS_FULL, needed) == [Send(E, needed)]
-    assert put.on_refused(E, Code.BAD_REQUEST, needed) == [Send(E, hinted(MERGE, C))], "release 0.8"
     assert put.on_merged(E) == [degraded(OK)]
 
 

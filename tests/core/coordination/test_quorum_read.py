@@ -36,7 +36,6 @@ def fetched(stamp: bytes = b"ballot", ttl_ms: int = 0, age_ms: int = 0) -> Fetch
 
 def begin(message: Any = GET, suspected: tuple[bytes, ...] = ()) -> tuple[ExactRequests, list[Any]]:
     requests = ExactRequests(ROUTING)
-    requests.has_quorum_reads = True
     requests.on_suspected(frozenset(suspected), frozenset(suspected), 0.0, WALL)
     return requests, requests.on_request("client", message, 1.0, 0.0, WALL)
 

@@ -105,8 +105,7 @@ def test_trace_shows_the_reason_of_a_refusal() -> None:
 
 def test_trace_of_a_linearizable_operation_shows_each_owner_it_tried() -> None:
     at, steps = ExactRequests(ROUTING), TraceRecorder(0.0)
-    nothing, zero = [None], [0]
-    message = ClientExact([b"k"], [int(Kind.GET)], nothing, nothing, zero, [b""])
+    message = ClientExact([b"k"], [int(Kind.PUT)], [b"v"], [None], [0], [bytes(16)])
     (call,) = at.on_request("client", message, 1.0, 0.0, WALL, steps=steps)
     at.on_failure(call.call, False, 0.001, WALL)
     done = ExactDone([0], [7], [b"v"], [0], 0)

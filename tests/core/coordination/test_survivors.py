@@ -1,7 +1,5 @@
 """Tests of how a coordinator uses the owners' reports on a put without a context."""
 
-from dataclasses import replace
-
 import pytest
 
 from dynamo_ray.core.coordination.combined_reply import CombinedReply
@@ -142,14 +140,6 @@ def test_put_succeeds_if_all_owners_doubt_their_data():
     put, _ = minted(Minted([PUT], (), doubted=True))
     put.on_merged(B, Merged(doubted=True), MERGE)
     assert not outcome(put.on_merged(C, Merged(doubted=True), MERGE)).failures
-
-
-def test_node_that_returned_to_its_old_release_is_asked_again_without_the_new_fields():
-    put = Put(MINT, Route((A, B, C), ()), 2)
-    put.start()
-    assert put.on_refused(A, Code.BAD_REQUEST, MINT) == [Send(A, replace(MINT, overwrites=False))]
-    put.on_minted(A, Minted([PUT], ()))
-    assert put.on_refused(B, Code.BAD_REQUEST, MERGE) == [Send(B, replace(MERGE, overwrites=()))]
 
 
 def test_reports_of_a_merge_that_a_transfer_has_split_keep_their_rows():

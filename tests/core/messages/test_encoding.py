@@ -184,15 +184,15 @@ MESSAGES: list[Any] = [
 def test_message_is_unchanged_after_encoding_and_decoding(message: Any) -> None:
     frame = msgpack.packb([message.KIND, *to_fields(message)])
     kind, *given = msgpack.unpackb(frame)
-    assert from_fields(kind, given) == message
+    empty = {name: [] for name in message.__match_args__ if getattr(message, name) == ()}
+    assert from_fields(kind, given) in (message, replace(message, **empty))  # msgpack has no tuples
 
 
-def test_per_key_overload_error_is_encoded_as_unavailable_so_that_old_clients_retry() -> None:
-    """The first releases do not know OVERLOADED for a single key and would not retry it."""
+def test_per_key_overload_error_keeps_its_code() -> None:
     busy = Failure(1, Code.OVERLOADED, 2, 0, "busy")
     for done in (PutDone([b"c", None], (busy,)), GetDone([b"s", None], [b"", b""], False, (busy,))):
         fields = to_fields(done)
-        assert fields[-1] == [Failure(1, Code.UNAVAILABLE, 2, 2, "busy")]
+        assert fields[-1] == (busy,)
         assert from_fields(done.KIND, fields) == done
 
 
@@ -214,24 +214,15 @@ def test_decoder_refuses_a_message_with_too_many_fields(message: Any) -> None:
 
 
 def test_ttl_that_keeps_a_lifetime_has_the_number_that_the_protocol_gives() -> None:
-    """An earlier release would refuse a higher number, and take a lower one for a lifetime."""
     assert KEEP_TTL == 100 * 366 * 86_400_000 + 1
 
 
 def test_retry_flag_is_encoded_only_if_it_is_set() -> None:
-    """Older releases refuse the extra field, so other puts must keep their old encoding."""
     mint = next(one for one in MESSAGES if type(one) is Mint)
     put_again = replace(PUT, options=RequestOptions(0, False, again=True))
     for message, again in ((mint, replace(mint, again=True)), (PUT, put_again)):
         assert to_fields(again) == (*to_fields(message), True)
         assert from_fields(message.KIND, to_fields(again)) == again != message
-
-
-def test_dropping_the_retry_flag_from_request_options_keeps_the_other_options() -> None:
-    options = RequestOptions(2, True, again=True)
-    assert not options.is_basic
-    basic = options.first(len(options.fields) - 1)
-    assert basic.is_basic and basic.fields == (2, True) == options.fields[:2]
 
 
 @pytest.mark.parametrize(

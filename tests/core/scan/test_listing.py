@@ -4,7 +4,7 @@ from itertools import combinations
 
 import pytest
 
-from dynamo_ray.core.scan.listing import ExactListing, Listed, TooFewOwners, Unsupported
+from dynamo_ray.core.scan.listing import ExactListing, Listed, TooFewOwners
 from dynamo_ray.core.scan.partition_scan import EpochMismatch, FetchView, Page, RequestPage
 from dynamo_ray.core.scan.retries import TRIES
 
@@ -73,10 +73,3 @@ def test_merged_page_ends_at_the_lowest_last_key_among_owners_that_have_more_pag
     )
     assert isinstance(listed, Listed) and listed.keys == [b"a", b"b", b"c"]
     assert asks == [RequestPage(node, b"c", b"e") for node in OWNERS]
-
-
-def test_no_linearizable_keys_are_listed_if_most_replicas_are_too_old_to_support_them() -> None:
-    old = Unsupported()
-    assert ExactListing(OWNERS, b"e").on_pages({A: old, B: old, C: page(b"k")}) == []
-    (listed,) = ExactListing(OWNERS, b"e").on_pages({A: old, B: page(b"k"), C: page(b"k")})
-    assert isinstance(listed, Listed) and listed.keys == [b"k"]

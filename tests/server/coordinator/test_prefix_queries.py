@@ -1,4 +1,4 @@
-"""Tests of prefix queries while members are down, run an older release or transfer data."""
+"""Tests of prefix queries while members are down, refuse or transfer data."""
 
 import asyncio
 from pathlib import Path
@@ -113,24 +113,24 @@ def test_prefix_query_misses_no_key_while_partitions_move(tmp_path: Path) -> Non
     run(main())
 
 
-def test_prefix_query_treats_older_nodes_as_unavailable(
+def test_prefix_query_treats_refusing_nodes_as_unavailable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def main() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
             client = await filled(cluster)
             judge = nodes.check_envelope
-            old = [cluster.nodes["n1"]]
+            bad = [cluster.nodes["n1"]]
 
-            def as_before(connection: Any, kind: int, fields: Any) -> Refused | None:
-                if kind == Range.KIND and any(connection in n.listener.connections for n in old):
+            def refuse(connection: Any, kind: int, fields: Any) -> Refused | None:
+                if kind == Range.KIND and any(connection in n.listener.connections for n in bad):
                     return Refused(Code.BAD_REQUEST, "not a request to a storage node")
                 return judge(connection, kind, fields)
 
-            monkeypatch.setattr(nodes, "check_envelope", as_before)
+            monkeypatch.setattr(nodes, "check_envelope", refuse)
             assert [key async for key in client.keys("user:")] == KEYS
-            old.append(cluster.nodes["n2"])
-            with pytest.raises(UnavailableError, match="2 nodes run an earlier release and"):
+            bad.append(cluster.nodes["n2"])
+            with pytest.raises(UnavailableError, match="some keys may be missing"):
                 [key async for key in client.keys("user:", timeout_s=2)]
 
             submit = CoordinatorServer.submit
@@ -142,7 +142,7 @@ def test_prefix_query_treats_older_nodes_as_unavailable(
                     submit(self, kind, fields, answer, client)
 
             monkeypatch.setattr(CoordinatorServer, "submit", strange)
-            with pytest.raises(BadRequestError, match="runs an earlier release, which cannot list"):
+            with pytest.raises(BadRequestError, match="no message is of kind"):
                 [key async for key in client.keys("user:")]
 
     assert Range.KIND in NODE_KINDS

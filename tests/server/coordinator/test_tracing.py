@@ -2,15 +2,12 @@
 
 import asyncio
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 import dynamo_ray
 from dynamo_ray import UnavailableError, WrongTypeError
 from dynamo_ray.client.tracing.traces import Trace
-from dynamo_ray.core.messages.encoding import unknown_kind
-from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.server.coordinator.embedded import embedded_channel
 from tests.support.loopback import Loopback, Threaded, run, until
 
@@ -91,28 +88,6 @@ def test_trace_of_a_failed_request_contains_the_error(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_tracing_omits_server_side_details_if_the_coordinator_is_too_old(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with Loopback(tmp_path, coordinators=1) as cluster:
-            server, traces = cluster.coordinators["c1"], list[Trace]()
-            submit = server.submit
-
-            def of_old(kind: int, fields: Any, answer: Any, client: Any = None) -> None:
-                if kind == 52:
-                    answer(Refused(Code.BAD_REQUEST, unknown_kind(kind)))
-                else:
-                    submit(kind, fields, answer, client)
-
-            vars(server)["submit"] = of_old
-            traced = (await cluster.connect()).with_options(trace=traces.append)
-            await traced.put("k", b"v")
-            assert (await traced.get("k")).value == b"v"
-            assert [one.attempts[0].steps for one in traces] == [(), ()]
-            assert "an earlier version, which reports no steps" in " ".join(str(traces[0]).split())
-
-    run(scenario())
-
-
 @pytest.mark.extended
 def test_tracing_works_for_linearizable_keys_and_with_an_embedded_coordinator(
     tmp_path: Path,
@@ -180,24 +155,6 @@ def test_request_succeeds_if_the_trace_function_raises_an_error(
 
     run(scenario())
     assert "a client's trace callback raised an exception" in caplog.text
-
-
-def test_tracing_does_not_change_the_error_for_an_unsupported_request(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with Loopback(tmp_path) as cluster:
-            client = await cluster.connect()
-            for server in cluster.coordinators.values():
-                vars(server._features)["is_missing"] = lambda level: True
-                vars(server._features)["nodes_support"] = lambda level: False
-                server._check_level()
-            messages = []
-            for one in (client, client.with_options(trace=lambda trace: None)):
-                with pytest.raises(dynamo_ray.DynamoError) as raised:
-                    await one.exact.put("k", b"v")
-                messages.append(str(raised.value))
-            assert messages[0] == messages[1]
-
-    run(scenario())
 
 
 @pytest.mark.extended

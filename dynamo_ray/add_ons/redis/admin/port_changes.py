@@ -34,9 +34,6 @@ from dynamo_ray.cluster.starting.start_arguments import (
     secret_with_redis,
 )
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
-from dynamo_ray.core.membership.levels import Level, published_level
-from dynamo_ray.core.membership.membership import View
-from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.errors import BadRequestError, steps
 from dynamo_ray.profiles.files import CONFIG_FILE
 from dynamo_ray.wire.tls.encryption import SECRET
@@ -69,8 +66,8 @@ class RedisMethods:
         Waits for the coordinators, returns the new status, and logs that status's `problems`.
         With `dry_run=True`, only validates the change, and returns the current status.
 
-        Raises BadRequestError if no machine can listen on the port or a member's release is too
-        old, and SettingsError for an invalid port or a cluster with encrypt="secret".
+        Raises BadRequestError if no machine can listen on the port, and SettingsError for an
+        invalid port or a cluster with encrypt="secret".
         """
         check_may_manage()
         wanted, dry_run = plain_port(port), bool_of("dry_run", dry_run)
@@ -127,7 +124,7 @@ def change(cluster: str, port: int | None, dry_run: bool = False) -> RedisStatus
         actors.fleet.registry.members(cluster), actors.fleet.timeouts.POLL_S
     )
     if port is not None:  # nothing may prevent switching off
-        _check_members(actors.fleet.polling.merged(place.view, described.values()), described)
+        _check_encryption(described)
         if port != port_setting.read(cluster_id):
             _check_coordinators(cluster, port, described)
     if dry_run:
@@ -143,14 +140,8 @@ def change(cluster: str, port: int | None, dry_run: bool = False) -> RedisStatus
     return status
 
 
-def _check_members(view: View, described: Described) -> None:
-    """Raise an error if the members' release or encryption rules out a Redis port."""
-    records = [*view.nodes().values(), *serving(view)]
-    if old := sorted(one.name for one in records if published_level(one) < Level.REDIS):
-        raise BadRequestError(
-            f"the release of {', '.join(old)} is too old for a Redis port; first run `dynamo-ray"
-            " upgrade`, then switch the port on"
-        )
+def _check_encryption(described: Described) -> None:
+    """Raise an error if the members' encryption rules out a Redis port."""
     if any(one.get("tls", {}).get("by") == SECRET for one in described.values()):
         raise secret_with_redis("first run `dynamo-ray upgrade --encrypt DIR`")
 
@@ -213,7 +204,7 @@ def _applied(cluster: str, port: int | None) -> RedisStatus:
         return status
     problem = (
         f"{', '.join(late)} did not confirm that the Redis port is {port or OFF}; each coordinator"
-        " applies that once it runs this release and reaches Ray's head"
+        " applies that once it reaches Ray's head"
     )
     return replace(status, problems=[problem, *status.problems])
 

@@ -94,7 +94,7 @@ def _differences(coordinators: Sequence[Coordinator]) -> Iterator[str]:
         each = "; ".join(f"{', '.join(who)}: {port or 'off'}" for port, who in names.items())
         yield (
             f"the coordinators have different Redis ports ({each}); if this lasts, check that all"
-            " run this release and can reach Ray's head"
+            " can reach Ray's head"
         )
 
 

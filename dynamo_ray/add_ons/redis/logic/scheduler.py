@@ -329,7 +329,7 @@ class Scheduler:
             elif queue is self._inspections:
                 self._on_read(row, Cell.inspected(row.key, limits, wall_ms, value, left_ms))
             elif row.is_shortcut:
-                self._on_shortcut(row, outcome, version, value)
+                self._on_shortcut(row, outcome, value)
             elif outcome == DONE:
                 self._finish(row)
             else:
@@ -348,7 +348,7 @@ class Scheduler:
         else:
             self._finish(row)
 
-    def _on_shortcut(self, row: Row, outcome: int, version: int, value: bytes | None) -> None:
+    def _on_shortcut(self, row: Row, outcome: int, value: bytes | None) -> None:
         is_add, is_done = row.write.kind == Kind.ADD, outcome == Outcome.DONE
         if is_add and is_done:
             assert value is not None
@@ -356,7 +356,7 @@ class Scheduler:
             for job, amount in zip(row.jobs, row.amounts or (0,), strict=True):
                 total += amount
                 job.replies = [total]
-        elif not is_add and (is_done or not version):
+        elif not is_add:
             (job,) = row.jobs
             job.replies = [int(is_done)]
         else:  # each command itself knows the right reply, which is usually an error
