@@ -22,7 +22,7 @@
  * The history: the call makes up to two attempts, with up to two mints each. Once it has returned,
  * two owners acknowledge LATER, a put that replaces nothing. Owners exchange copies at any time.
  *
- * Left out: clocks that stand still or drift, stand-ins, second puts, and earlier releases.
+ * Left out: clocks that stand still or drift, stand-ins, and second puts.
  */
 
 #define ATTEMPTS 2

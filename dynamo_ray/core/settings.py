@@ -172,11 +172,7 @@ class Settings:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the settings as a dict of plain values, for JSON and the wire."""
-        plain = asdict(self)
-        # The first release rejects this setting as unknown, so omit it if it has its default value.
-        if self.limits.siblings == SIBLINGS:
-            del plain["limits"]["siblings"]
-        return plain
+        return asdict(self)
 
 
 def check_names(kind: type[Settings | Limits | Times], group: str, values: Any) -> None:

@@ -6,7 +6,6 @@ from math import floor, inf
 from typing import Any
 
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
-from dynamo_ray.core.messages.kinds import COPY
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.process import runtime
 from dynamo_ray.wire.errors import Failure
@@ -42,8 +41,6 @@ def ask(
     remote_ms = connection.remote_expiry(0)
     left_s = timeout_s if start_by == inf else min(timeout_s, start_by - runtime.monotonic())
     fields: tuple[Any, ...] = (remote_ms + floor(left_s * 1000), epoch, *to_fields(message))
-    if message.KIND == COPY:  # it has no deadline, and its epoch comes last
-        fields = (*fields[2:], epoch)
     return connection.call(message.KIND, fields, decoding(on_end), on_end, timeout_s + straggler_s)
 
 

@@ -1,11 +1,10 @@
 """Holds a member's secrets, and decides which nodes it accepts as its cluster's."""
 
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import replace
 
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
-from dynamo_ray.core.membership.membership import NODE_ROLE, View
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.handshake import EncryptionInfo, Identity
 from dynamo_ray.wire.keys import Credentials, key_id, keys_by_id, peer_credentials
@@ -15,18 +14,10 @@ from dynamo_ray.wire.tls.encryption import ENVIRONMENT, remember
 class MemberSecrets:
     """The cluster's secrets. A member logs in with the first of `accepted`."""
 
-    def __init__(
-        self,
-        config: ClusterConfig,
-        secrets: list[bytes],
-        view: Callable[[], View],
-        on_unknown_process: Callable[[], object],
-    ) -> None:
+    def __init__(self, config: ClusterConfig, secrets: list[bytes]) -> None:
         self.accepted = secrets
         self.encrypt = os.environ.get(ENVIRONMENT, "")
         self._config = config
-        self._view = view
-        self._on_unknown_process = on_unknown_process
         self._deployment_id = config.deployment_id
         if self.encrypt:  # then all members use TLS: skip the first attempt in plaintext
             remember(peer_credentials(secrets[0]), EncryptionInfo(self.encrypt))
@@ -52,17 +43,9 @@ class MemberSecrets:
 
     def _accepts(self, node: Identity) -> bool:
         """Return whether a node is this cluster's, and not one of a copy of its data directory."""
-        if node.deployment_id:
-            # A coordinator in a client stays with the first that it meets, until it is replaced.
-            self._deployment_id = self._deployment_id or node.deployment_id
-            return node.deployment_id == self._deployment_id
-        # An earlier release cannot say where it runs. But only this cluster's processes are ever
-        # added to the view, and `start` has checked that the remembered ones have ended.
-        known = self._view().records.get((NODE_ROLE, node.server_id))
-        if not self._config.deployment_id or (known and node.incarnation <= known.incarnation):
-            return True
-        self._on_unknown_process()
-        return False
+        # A coordinator in a client stays with the first that it meets, until it is replaced.
+        self._deployment_id = self._deployment_id or node.deployment_id
+        return node.deployment_id == self._deployment_id
 
 
 def _without(secrets: list[bytes], connections: Iterable[Connection]) -> list[Connection]:

@@ -104,9 +104,7 @@ class MemberServer:
         """Called when a node of an earlier release is refused because the view lacks its record."""
         self.actor_advice: Callable[[], list[str]] = list  # set by the actor
 
-        self._secrets = MemberSecrets(
-            config, secrets, lambda: self.view, lambda: self.on_unknown_process()
-        )
+        self._secrets = MemberSecrets(config, secrets)
         self._options = _connection_options(self.settings, self._secrets.encrypt)
         self.detector = FailureDetector(self.settings.times)
         self._peer_driver = PeerDriver(me, self.detector, self._new_peer)

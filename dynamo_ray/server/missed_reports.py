@@ -1,6 +1,5 @@
 """Sends the reports of core/membership/missed_copies.py to the nodes."""
 
-from dynamo_ray.core.membership.levels import Level, published_level
 from dynamo_ray.core.membership.missed_copies import MissedCopies, Report
 from dynamo_ray.core.messages.kinds import MISSED, NOTED
 from dynamo_ray.process import runtime
@@ -10,12 +9,10 @@ from dynamo_ray.server.member_server import MemberServer
 def report_missed(member: MemberServer, missed: MissedCopies, now_s: float) -> None:
     if not missed.owners:
         return
-    records = member.view.nodes()
-    ignored = {node for node, one in records.items() if published_level(one) < Level.BLOCKS}
-    ignored.update(member.view.removals)
-    away = ignored | member.detector.suspected
+    removed = member.view.removals.keys()
+    away = removed | member.detector.suspected
     reachable = [node for node, peer in member.peers.items() if peer.connected and node not in away]
-    for report in missed.on_tick(now_s, reachable, ignored):
+    for report in missed.on_tick(now_s, reachable, removed):
         _send(member, missed, report)
 
 

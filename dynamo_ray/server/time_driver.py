@@ -8,7 +8,6 @@ from math import isfinite
 from typing import Any
 
 from dynamo_ray.core.membership.cluster_time import TOLERANCE_S, ClusterTime, readings_in
-from dynamo_ray.core.membership.levels import Level, published_level
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.kinds import STATUS, STATUS_CLOCK, STATUSED
 from dynamo_ray.core.settings import Times
@@ -30,7 +29,7 @@ class TimeDriver:
         self.on_update: Callable[[], None] = lambda: None
         self._peers = peers
         self._followed: tuple[object, object] = None, None
-        self._turns: deque[bytes] = deque()  # the nodes whose release can answer
+        self._turns: deque[bytes] = deque()  # the nodes to ask
         self._next_s = 0.0
         self._round = 0  # that of `machine` in which all nodes were last asked
         self._leads_s: dict[bytes, float] = {}  # each node's monotonic clock minus this one's
@@ -65,8 +64,7 @@ class TimeDriver:
         self._update()
         self._leads_s = {node: one for node, one in self._leads_s.items() if node in self._peers}
         known = set(self._turns)
-        levels = {node: published_level(records[node]) for node in self._peers if node in records}
-        self._turns = deque(node for node, one in levels.items() if one >= Level.EARLY_REMOVAL)
+        self._turns = deque(node for node in self._peers if node in records)
         for node in self._turns:
             if node not in known:
                 self.ask(node)
@@ -116,10 +114,10 @@ class TimeDriver:
     def _on_reply(
         self, node: bytes, round_: int, sent_s: float, kind: int, fields: list[Any]
     ) -> None:
-        report = json.loads(fields[0]) if kind == STATUSED else {}
-        if "clock_s" not in report:  # the node has returned to an earlier release
+        if kind != STATUSED:
             self.machine.on_lost(node)
             return
+        report = json.loads(fields[0])
         if round_ == self.machine.round:
             clock, settled = readings_in(report, sent_s, runtime.monotonic())
             self.machine.on_reading(node, clock, settled, sent_s + report["probation_s"])

@@ -6,7 +6,7 @@ Besides the cluster id and node id, the file holds what the node must remember a
                  could give two writes the same version id
     doubted      the partitions that may lack acknowledged writes
     granted      the partition replicas that the node received and promised to keep
-    level        the feature level that a release needs to read the directory, or 0 for any release
+    level        the feature level that a release needs to read the directory, or 0 if none is saved
 
 See the rules fresh-ids, proven-copies and synced-transfer in docs/internals/invariants.md.
 """
@@ -15,7 +15,6 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.membership.ring import NODE_ID_BYTES
 from dynamo_ray.core.settings import Durability
 from dynamo_ray.storage.checksummed import read_checksummed, write_checksummed
@@ -29,6 +28,9 @@ from dynamo_ray.storage.errors import (
 
 PATH = "IDENTITY"
 FORMAT = 2  # format 2 adds `level`; a file without a level is still written as format 1
+WRITTEN_LEVEL = 9
+"""The level of what this release logs. Deltas and votes need level 3, and cutoffs need level 9."""
+READABLE_LEVEL = 17
 RANDOM_BYTES = 8
 INCARNATION_BYTES = 14
 PARTITIONS_MAX = 65_536
@@ -85,10 +87,10 @@ def load(disk: Disk) -> Identity | None:
                 f" format {FORMAT}; start the node with a newer release of dynamo_ray"
             )
         identity = _from_json(content, f"{disk.name}/{PATH}")
-        if identity.level > LATEST:
+        if identity.level > READABLE_LEVEL:
             raise NewerFormatError(
                 f"{disk.name} needs feature level {identity.level}, but this release supports only"
-                f" up to {LATEST}; start the node with a newer release of dynamo_ray"
+                f" up to {READABLE_LEVEL}; start the node with a newer release of dynamo_ray"
             )
         return identity
     except MissingFileError:

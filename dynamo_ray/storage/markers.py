@@ -9,8 +9,8 @@ ENDED     The node was killed, and its watchdog process then synced the log. Wit
 VOTED     The node may have cast Paxos votes. The file is created before the first vote, both in the
           data directory and in `exact/`. If either file exists but the Paxos state is missing, the
           node has lost votes. It must not act as a new node, or it could break its Paxos promises.
-EARLIER   The node must keep its data readable by releases before 0.3. The file is deleted
-          once all nodes run release 0.3 or later.
+EARLIER   Releases up to 0.11 left this file while 0.1 or 0.2 could still open the directory. It is
+          deleted once IDENTITY has a level, for which those two refuse the directory.
 """
 
 import re
@@ -18,9 +18,9 @@ from contextlib import suppress
 from typing import Any
 
 from dynamo_ray.storage import identity as identities
-from dynamo_ray.storage.checksummed import read_checksummed, replace_file, write_checksummed
+from dynamo_ray.storage.checksummed import read_checksummed, write_checksummed
 from dynamo_ray.storage.disk import Disk
-from dynamo_ray.storage.errors import StorageError, SyncFailedError, WriteFailedError
+from dynamo_ray.storage.errors import StorageError, SyncFailedError
 
 UNSYNCED, ENDED, VOTED, EARLIER = "UNSYNCED", "ENDED", "VOTED", "EARLIER"
 REACHED = "REACHED"
@@ -29,8 +29,6 @@ FOLDER = "exact"
 """The subfolder of a node's data directory that holds the store of exact keys."""
 # This is not in log.py, because importing that would load pyarrow into the watchdog.
 SEGMENT_NAME = re.compile(r"log-([0-9a-f]{16})\.dynr")
-TEXT = b"A release before 0.3 may open this directory again, until all nodes run a later one.\n"
-JOINED = b"The other nodes may run a release before 0.3; until all are known to run a later one.\n"
 
 
 def mark_unsynced(disk: Disk, error: Exception) -> None:
@@ -106,43 +104,3 @@ def mark_voted(disk: Disk) -> None:
 
 def has_voted(disk: Disk) -> bool:
     return VOTED in disk.names("")
-
-
-def mark_legacy(disk: Disk, is_founder: bool = True) -> None:
-    """Create the marker file named "EARLIER" if releases before 0.3 may need to read the data.
-
-    That is so if such a release used the directory last. It is also so for a new node that joins an
-    existing cluster (`is_founder` is False), because the other nodes may run such a release.
-
-    Call this before opening the store. Raises WriteFailedError if not even an empty file can be
-    created.
-    """
-    # Either an old release used the directory last, or a new node joins nodes that may run one.
-    is_used = disk.exists(identities.PATH)
-    if disk.exists(FOLDER) or (is_founder and not is_used):
-        return
-    try:
-        replace_file(disk, EARLIER, TEXT if is_used else JOINED)
-    except WriteFailedError:
-        if not is_legacy(disk):
-            disk.write(EARLIER, ())  # an empty file usually fits on a full disk
-            disk.sync_dir("")
-
-
-def is_legacy(disk: Disk) -> bool:
-    return disk.exists(EARLIER)
-
-
-def is_legacy_joiner(disk: Disk) -> bool:
-    """Return whether this node joined an existing cluster and is still in compatibility mode.
-
-    That mode lasts until all nodes are known to run release 0.3 or later.
-    """
-    with suppress(StorageError):
-        return disk.read(EARLIER) == JOINED
-    return False
-
-
-def clear_legacy(disk: Disk) -> None:
-    disk.remove(EARLIER)
-    disk.sync_dir("")  # if the file reappeared after a power loss, it would block voting

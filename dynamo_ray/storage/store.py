@@ -36,12 +36,10 @@ from dynamo_ray.storage.identity import Identity
 from dynamo_ray.storage.loader import OnReplaced
 from dynamo_ray.storage.log import SEGMENT_BYTES_MAX, BorrowedLog, Log, LogEnd, segment_path
 from dynamo_ray.storage.markers import (
+    EARLIER,
     REACHED,
     UNSYNCED,
-    clear_legacy,
     has_ended,
-    is_legacy,
-    is_legacy_joiner,
     mark_unsynced,
 )
 from dynamo_ray.storage.ownership import LOCK, OpenOptions, check, init_directory
@@ -200,6 +198,9 @@ class Store:
 
         `random8` is 8 random bytes for the id. This also syncs the log. An id is never reused; see
         the rule fresh-ids in docs/internals/invariants.md.
+
+        The same write migrates a directory of an earlier release, by raising its level. Nothing is
+        appended before it, so a release that would misread the new records refuses the directory.
         """
         self._refuse_if_lost()
         options, last = self._options, max(self.identity.incarnation, self._unsaved_incarnation)
@@ -209,6 +210,7 @@ class Store:
             incarnation=incarnation,
             boot_id=options.boot_id,
             durability=options.durability,
+            level=max(self.identity.level, identities.WRITTEN_LEVEL),
         )
         with self._sync_guard():
             if self._disk.exists(UNSYNCED):
@@ -219,6 +221,8 @@ class Store:
             identities.save(self._disk, renewed)
             # UNSYNCED is no longer needed, because IDENTITY now lists the doubted partitions.
             self._disk.remove(UNSYNCED)
+            if self._disk.exists(EARLIER):  # no release heeds it beside a level, so it may reappear
+                self._disk.remove(EARLIER)
         self.identity = renewed
         self._is_renewed = True
         return renewed.incarnation
@@ -393,22 +397,6 @@ class Store:
         """Durably record that this node may be missing acknowledged writes in these partitions."""
         if not self.identity.doubted.issuperset(partitions):
             self._update_identity(doubted=self.identity.doubted.union(partitions))
-
-    @property
-    def is_held_back(self) -> bool:
-        """Whether the directory must remain readable by releases before 0.3 (see markers.py)."""
-        return not self.identity.level and is_legacy(self._disk)
-
-    def begin_level(self, level: int) -> None:
-        """Record that the data directory may now hold data that earlier releases cannot read.
-
-        `level` is the feature level that a release will need in order to open the directory.
-        """
-        # No old release has used the directory of a node that joined. It gets no level, because
-        # release 0.3 could not read one.
-        if not is_legacy_joiner(self._disk):
-            self._update_identity(level=max(level, self.identity.level))
-        clear_legacy(self._disk)
 
     @property
     def granted(self) -> Mapping[int, tuple[int, int]]:

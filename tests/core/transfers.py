@@ -10,8 +10,6 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from dynamo_ray.core.membership.membership import (
-    NODE_ROLE,
-    MemberRecord,
     Slot,
     TransferRequest,
     View,
@@ -65,8 +63,6 @@ def transfer_request(target: bytes, generation: int = 0, stamp: bytes = b"1") ->
 class World:
     """A cluster of node state machines with their disks and a record of all sent messages."""
 
-    is_earlier_release = False
-
     def __init__(
         self, ring: Ring, held: Mapping[bytes, list[Held]], w: int = 1, **known: Any
     ) -> None:
@@ -97,8 +93,6 @@ class World:
         self._wakes: list[tuple[int, bytes]] = []  # (due time in ms, node)
         for node in self.placements:
             self.start(node)
-        if self.is_earlier_release:
-            self.use_earlier_release()
 
     def start(self, node: bytes) -> None:
         """Start or restart a node from its disk and its last view."""
@@ -111,16 +105,6 @@ class World:
             replica, self.settings, self.placements[node], dict(self.granted[node])
         )
         self.nodes[node].on_incarnation(incarnation(self.runs))
-
-    def use_earlier_release(self) -> None:
-        """Make the nodes take each other for a release without blocks."""
-        records = {
-            one.node: MemberRecord(incarnation(1), 0, one.node, NODE_ROLE, one.name, "", 0)
-            for one in MEMBERS
-        }
-        for node in self.nodes:
-            self.learn(node, View(records=records))
-            assert self.nodes[node].replica.without_blocks
 
     def tick(self, *nodes: bytes, passed_ms: int = TICK_MS) -> None:
         """Advance the time and tick the given nodes, or all nodes if none is given."""

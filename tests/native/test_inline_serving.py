@@ -399,7 +399,9 @@ def test_writes_served_in_c_reach_the_merkle_trees(tmp_path):
             replica = peers[0].node.node.replica
 
             async def branches(forest):
-                await until(lambda: forest.on_tick() or all(map(forest.is_up_to_date, range(4))))
+                for partition in range(4):
+                    while not forest.is_ready(partition):
+                        forest.on_tick()
                 return [forest.branches(partition) for partition in range(4)]
 
             for number in range(

@@ -123,7 +123,6 @@ async def owners(folder, count=1, is_inline=True):
     async with Loopback(folder, nodes=count, coordinators=0, settings=settings) as cluster:
         found = [Owner(cluster, name) for name in cluster.nodes]
         await until(lambda: all(one.server._exact_keys.may_log_directly for one in found))
-        await until(lambda: all(one.exact.proposer.is_enabled for one in found))
         for one in found:
             await one.connect()
             if not is_inline:

@@ -46,7 +46,7 @@ def test_compiled_merkle_trees_equal_those_of_python() -> None:
         table.update(of)
         for forest in (general, fast):
             forest.on_changed([0] * len(changed), changed)
-            while not forest.is_up_to_date(0):
+            while not forest.is_ready(0):
                 forest.on_tick()
         assert general.branches(0) == fast.branches(0) != bytes(WIDTH)
         assert [general.buckets(0, i) for i in range(32)] == [fast.buckets(0, i) for i in range(32)]

@@ -22,7 +22,7 @@ async def join(cluster: Loopback, name: str) -> NodeServer:
 async def start(cluster: Loopback, member: Member, known: View) -> NodeServer:
     """Start a node that is not in the cluster config, with `known` as its initial view."""
     folder = str(cluster.folder / member.name)
-    args = cluster.config, cluster.secrets, member, folder, HOST, known
+    args = cluster.deployed, cluster.secrets, member, folder, HOST, known
     server = await open_node(*args, first_start=False)
     cluster.nodes[member.name] = server
     return server

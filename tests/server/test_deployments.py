@@ -13,10 +13,9 @@ from dynamo_ray.server.coordinator.server import open_coordinator
 from dynamo_ray.wire.errors import RefusedError
 from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import peer_credentials
-from tests.support.loopback import HOST, Loopback, run, until
+from tests.support.loopback import HOST, Loopback, run
 
 pytestmark = pytest.mark.extended
-EARLIER_RELEASE = b""  # its members have no deployment id
 
 
 def new(folder):
@@ -73,55 +72,6 @@ def test_no_write_crosses_over_and_no_data_is_set_aside(tmp_path, order):
                 await cluster.start_all()
             await check_apart(original, copy)
             await copy.stop_all()
-
-    run(main())
-
-
-def test_copy_stays_away_from_an_original_of_an_earlier_release(tmp_path):
-    async def main():
-        original = new(tmp_path)
-        original.deployment_id = EARLIER_RELEASE
-        async with original:
-            await asyncio.sleep(3)
-            await original.stop_all()
-            copy = copy_of(original)
-            await original.start_all()
-            await copy.start_node("n1")
-            await asyncio.sleep(4)
-            await copy.start_all()
-            await check_apart(original, copy)
-            await copy.stop_all()
-
-    run(main())
-
-
-def test_members_are_upgraded_and_rolled_back_one_by_one(tmp_path):
-    async def main():
-        cluster = new(tmp_path)
-        upgraded, cluster.deployment_id = cluster.deployment_id, EARLIER_RELEASE
-        async with cluster:
-            for cluster.deployment_id in upgraded, EARLIER_RELEASE:
-                for name in "n1", "n2", "n3", "c1", "c2":
-                    await (cluster.nodes.pop(name, None) or cluster.coordinators.pop(name)).close()
-                    await cluster.start_all()
-                    await put(cluster, "price", name.encode())
-                    assert (await values(cluster))["price"] == [name.encode()]
-
-    run(main())
-
-
-def test_member_asks_for_the_record_of_an_earlier_release_that_gossip_cannot_bring(tmp_path):
-    async def main():
-        cluster = Loopback(tmp_path, 1, 0, Settings(n=1, r=1, w=1, partitions=4))
-        deployed, cluster.deployment_id = cluster.deployed, EARLIER_RELEASE
-        async with cluster:
-            upgraded = await open_coordinator(deployed, cluster.secrets, "c1", HOST, cluster.view())
-            upgraded.on_unknown_process = lambda: upgraded.learn(cluster.view())
-            await asyncio.sleep(3)
-            await cluster.stop_all()
-            await cluster.start_all()
-            await until(upgraded.connected_nodes)
-            await upgraded.close()
 
     run(main())
 

@@ -16,13 +16,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.sim.virtual.disk import SimulatedDisk
 from dynamo_ray.storage.codec import Record, columns_of
 from dynamo_ray.storage.disk import Disk, RealDisk
 from dynamo_ray.storage.errors import AppendFailedError, WriteFailedError
 from dynamo_ray.storage.frames import SEGMENT_BYTES, frame
-from dynamo_ray.storage.markers import is_legacy, mark_legacy
 from dynamo_ray.storage.recovered import Recovery
 from dynamo_ray.storage.store import Store
 from tests.storage.disks import MemoryDisk
@@ -491,36 +489,6 @@ def test_killed_process_loses_no_record_whose_append_had_returned(tmp_path: Path
     found = looked_at(RealDisk(tmp_path))
     assert found.complete and found.position - 1 in (printed[-1], printed[-1] + 1)
     assert held(found) == replayed(record(n) for n in range(found.position))
-
-
-def test_node_upgraded_on_a_full_disk_keeps_the_file_formats_of_the_old_release() -> None:
-    """Without the file EARLIER, the node would write new formats once the disk has space."""
-    disk = SimulatedDisk("n1", Random(1))
-    started(disk).close()
-    disk.room = 0
-    with pytest.raises(WriteFailedError, match="free some space"):
-        mark_legacy(disk)
-    disk.room = 5  # enough for a directory entry
-    mark_legacy(disk)
-    disk.room = None
-    disk.lose_power()
-    assert started(disk).is_held_back
-
-
-@pytest.mark.parametrize("is_founder", [True, False])
-def test_enabled_feature_level_survives_a_power_loss(is_founder: bool) -> None:
-    """A node that forgot its feature level could transfer replicas without their exact keys."""
-    for seed in range(20):
-        disk = SimulatedDisk("n1", Random(seed))
-        if is_founder:
-            started(disk).close()
-        mark_legacy(disk, is_founder)
-        store = started(disk)
-        assert store.is_held_back
-        store.begin_level(LATEST)
-        disk.end_process()
-        disk.lose_power()
-        assert not is_legacy(disk), seed
 
 
 def test_clean_stop_is_recorded_again_after_its_frame_was_deleted_with_the_log() -> None:

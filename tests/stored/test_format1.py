@@ -2,14 +2,20 @@
 
 That release (commit 6de7724) wrote the files in `format1/`, with three nodes that were stopped
 gracefully. One node has a snapshot. The files are never regenerated.
+
+In `held_back/`, release 0.11.0 has run n1 and n2 of that cluster while n3 was down, and n2 had lost
+its disk. It stored one more key, and left the file EARLIER in both directories.
 """
 
+import asyncio
 import json
 import shutil
+from itertools import permutations
 from pathlib import Path
 
 import pytest
 
+from dynamo_ray import UnavailableError
 from dynamo_ray.admin.backup import opened, verify
 from dynamo_ray.admin.restore import ClusterInternals, restore
 from dynamo_ray.client.async_client import AsyncClient
@@ -17,7 +23,9 @@ from dynamo_ray.cluster.directory import StoredCluster
 from dynamo_ray.cluster.starting.preparing import create_or_read
 from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from tests.cli.conftest import Command, at_home, dr, known_as  # noqa: F401 (fixtures)
+from tests.stored.reading import get_exact_when_available
 from tests.support.loopback import Loopback, Threaded
+from tests.support.loopback import run as run_in_virtual_time
 from tests.support.loopback import run_for_real as run
 
 pytestmark = pytest.mark.extended
@@ -64,6 +72,55 @@ def test_data_directory_and_context_tokens_of_the_first_release_remain_valid(
                 assert (await client.get(key)).values == (b"replaced",)
 
     run(scenario())
+
+
+def hold_back(old: StoredCluster) -> None:
+    for name in "n1", "n2":
+        shutil.rmtree(old.folder / name)
+        shutil.copytree(FIXTURES.with_name("held_back") / "data" / name, old.folder / name)
+
+
+async def start(cluster: Loopback, name: str) -> None:
+    await cluster.start_node(name, first_start=False)
+    for node in cluster.nodes.values():
+        node.learn(cluster.view())
+    if not cluster.coordinators:
+        await cluster.start_coordinator("c1")
+    await asyncio.sleep(15)
+
+
+@pytest.mark.parametrize("order", [*permutations(["n1", "n2", "n3"])], ids="-".join)
+@pytest.mark.parametrize("is_held_back", [False, True], ids=["0.1", "held back by 0.11"])
+def test_nodes_that_start_one_after_another_get_all_data_and_exact_keys(old, is_held_back, order):
+    if is_held_back:
+        hold_back(old)
+
+    async def scenario() -> None:
+        cluster = served(old)
+        for name in order[:2]:
+            await start(cluster, name)
+        client = await cluster.connect()
+        was_written = not (is_held_back and "n2" in order[:2])
+        if not was_written:  # n2 cannot know what it has promised
+            with pytest.raises(UnavailableError):
+                await client.exact.put("early", b"two owners")
+        else:
+            await client.exact.put("early", b"two owners")
+        await start(cluster, order[2])
+        await client.exact.put("late", b"three owners")
+        await client.close()
+        await cluster.stop_all()
+        async with served(old) as cluster:
+            await cluster.healthy()
+            client = await cluster.connect(r=3, strict=True)
+            await check(client)
+            assert (await client.get("held back")).found is is_held_back
+            found = await get_exact_when_available(client, ["early", "late"])
+            assert found["late"].value == b"three owners"
+            assert found["early"].found is was_written
+
+    run_in_virtual_time(scenario())
+    assert not [*old.folder.glob("*/EARLIER")]
 
 
 def test_backup_of_first_release_is_restored(old: StoredCluster, tmp_path: Path) -> None:

@@ -22,6 +22,8 @@ CSV = (
 FORMATS = {
     "6de77249": ("directories, backups, dumps and contexts", "format1", "test_format1.py"),
     "0474d447": ("deltas in the log", "deltas", "test_deltas.py"),
+    "69a06b0b": ("the file EARLIER", "held_back/data/n1", "test_format1.py"),
+    "8ba153ae": ("that file on a new disk", "held_back/data/n2", "test_format1.py"),
     "4883f884": ("exact keys", "exact", "test_exact.py"),
     "00fbb137": ("punctual lifetimes", "punctual", "test_punctual.py"),
     "b2ce74e6": ("shared values", "shared", "test_shared.py"),

@@ -16,7 +16,6 @@ from dynamo_ray.core.anti_entropy.base import (
     Wait,
 )
 from dynamo_ray.core.anti_entropy.block_comparison import BlockComparison
-from dynamo_ray.core.anti_entropy.earlier_releases import comparison_without_fingerprints
 from dynamo_ray.core.anti_entropy.schedule import ComparisonTask
 from dynamo_ray.core.messages.effects import Effect, Send
 from dynamo_ray.core.messages.unions import NodeRequest, PeerResult
@@ -140,10 +139,7 @@ class AntiEntropy:
         task = self._schedule.next()
         if task is None:
             return None
-        kind: type[Comparison] = BlockComparison
-        if task.node in self._replica.without_blocks:
-            kind = comparison_without_fingerprints(self._direction)
-        self.current = kind(
+        self.current = BlockComparison(
             self._replica, task, self._direction, self._block_bytes, self.traffic, self._now_ms
         )
         self._steps = self.current.steps()

@@ -1,11 +1,9 @@
 """The comparison of a partition by Merkle trees (replica/merkle.py; Dynamo §4.7).
 
-It descends from the root through branches and buckets to the keys that differ. It is used beside
-the usual comparison by fingerprints (block_comparison.py) in two cases:
-
-- One of the nodes is full, and takes only tombstones and keys that it already holds. Fingerprints
-  do not show which those are, but this comparison lists the keys and their sizes.
-- The peer has no fingerprints (earlier_releases.py).
+It descends from the root through branches and buckets to the keys that differ. It follows the usual
+comparison by fingerprints (block_comparison.py) if one of the nodes is full, and takes only
+tombstones and keys that it already holds. Fingerprints do not show which those are, but this
+comparison lists the keys and their sizes.
 """
 
 from dynamo_ray.core.anti_entropy.base import (
@@ -40,7 +38,7 @@ from dynamo_ray.core.versions.version import (
     has_value,
 )
 
-PAGE_KEYS = 500  # even an earlier release merges this many in a few milliseconds
+PAGE_KEYS = 500  # a node merges this many in a few milliseconds
 ABSENT = b""  # in place of the digest of a key that the peer lacks
 MAX_WAITS = 300  # ticks for which a peer that is still hashing may hold up the other comparisons
 MAX_DEMANDED_WAITS = 20 * MAX_WAITS  # an operator's repair is not retried, so it waits longer

@@ -121,8 +121,7 @@ class Rebuild:
             if due and not self._is_enough(partition) and partition not in self._running:
                 tried_ms = self._tried_ms.setdefault(partition, {})
                 node = min(due, key=lambda one: tried_ms.get(one, NEVER))
-                was_merged = node in self._merged.get(partition, ())
-                return ComparisonTask(partition, node, True, False, was_merged)
+                return ComparisonTask(partition, node, True, False)
         return None
 
     def on_end(self, task: ComparisonTask, began_ms: int, is_done: bool) -> None:

@@ -22,7 +22,6 @@ from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.pace import NEVER, NEXT_TICK, NO_TICK
 
 FIRST_ROUND_S = 2.0  # lets the other nodes of a new cluster start
-NOTICE_S = 2.0  # within which a coordinator notices that a node is back
 SPREAD_S = 2.0
 SPREAD_BY_LOAD_S = 8.0  # is added in proportion to the time that is not idle
 HINTS_FIRST_S = 0.7  # a node that is back first works off old requests and takes its hints
@@ -37,7 +36,6 @@ class ComparisonTask(NamedTuple):
     node: bytes
     leads: bool  # whether this node, rather than the peer, starts the periodic comparisons
     demanded: bool  # whether an operator requested this comparison
-    only_if_complete: bool = False  # whether the peer's doubted copy was merged before
 
 
 class _Peer:
@@ -86,8 +84,6 @@ class RepairSchedule:
         """The number of operator-requested comparisons that have failed."""
         self.is_unused = False
         """Whether the node is of a new cluster, and has no write yet that a peer could lack."""
-        self.has_old_coordinators = False
-        """Whether some coordinator's release does not report the copies that it skips."""
         self.on_ring(ring)
 
     def on_ring(self, ring: Ring) -> None:
@@ -234,7 +230,7 @@ class RepairSchedule:
             other.is_all_queued = True
         other.retries.reset()
         other.back_ms = now_ms
-        other.resume_ms = now_ms + self._pause_ms(NOTICE_S) if self.has_old_coordinators else NEVER
+        other.resume_ms = NEVER
 
     def _pause_ms(self, pause_s: float) -> int:
         return int(min(pause_s, self._max_pause_s) * 1000)

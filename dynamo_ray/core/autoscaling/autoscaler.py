@@ -29,7 +29,6 @@ from dynamo_ray.core.autoscaling.setting import REPLACE_AFTER_S as REPLACE_AFTER
 from dynamo_ray.core.autoscaling.size import id_of
 from dynamo_ray.core.autoscaling.size import is_left_empty as is_left_empty
 from dynamo_ray.core.membership.drained import record_id
-from dynamo_ray.core.membership.levels import Level, published_level
 from dynamo_ray.core.membership.machines import CORES, Machine
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.plan import plan_rebalance
@@ -85,7 +84,7 @@ AutoscalerEffect = StartNode | StopNode | SetWeight | Publish
 def removal_by_operator(node: Member) -> View:
     """Return a membership update that removes `node` and excludes its machine from autoscaling."""
     # The machine is marked by a second removal, under an id made from its name. A removal suits
-    # this purpose because it is never forgotten, and members of every release pass it on by gossip.
+    # this purpose because it is never forgotten, and all members pass it on by gossip.
     removed_ids = [node.node, id_of(node.machine)] if node.machine else [node.node]
     return View(removals=dict.fromkeys(removed_ids, b""))
 
@@ -458,9 +457,7 @@ class _Round:
         records, earlier_ids, self.kept = self._seen.placement.view.nodes(), self.kept, {}
         for member in filter(self._seen.is_up, self._emptying()):
             emptying, record = self.journal.emptying, records.get(member.node)
-            current_id = (
-                record_id(record) if record and published_level(record) >= Level.DRAINED else b""
-            )
+            current_id = record_id(record) if record else b""
             if not self._is_kept(member):
                 if member.weight:
                     self.effects.append(SetWeight(member.name, 0.0, current_id))
@@ -470,7 +467,6 @@ class _Round:
                 not current_id or current_id != earlier_ids.get(member.node, current_id)
             ):
                 # The drain is cancelled, and the node has its weight and a new membership record.
-                # For a release that cannot compare record ids, the weight alone must suffice.
                 others = {node: weight for node, weight in emptying.items() if node != member.node}
                 self._update(emptying=others, must_balance=True)
                 self._report(f"kept {member.name}, as machine {member.machine} stays")

@@ -10,7 +10,7 @@ from typing import Any
 
 from dynamo_ray.core.membership.ring import Member, NodeId
 
-# The fields that are stored under another name, which coordinators of earlier releases expect.
+# The fields that are stored under another name. Ray keeps the journal of a stopped cluster.
 _STORED_NAMES = {"replacement": "heir"}
 
 

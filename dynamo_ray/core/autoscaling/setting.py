@@ -7,7 +7,7 @@ REPLACE_AFTER_S = 300.0
 
 @dataclass(frozen=True, slots=True)
 class AutoscalingSetting:
-    """The fields have the names of their keys in CLUSTER.json. Earlier releases read the first."""
+    """The fields have the names of their keys in CLUSTER.json."""
 
     follow_machines: float = 0.0
     """The seconds until a lost machine is replaced, if an operator has switched autoscaling on."""

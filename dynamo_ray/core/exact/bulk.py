@@ -86,8 +86,6 @@ class BulkProposer(Proposer):
 
     def __init__(self, me: bytes, acceptor: Acceptor, ring: Ring, page_bytes: int) -> None:
         super().__init__(me, acceptor, ring, page_bytes)
-        self.is_enabled = False
-        """Whether all nodes have the feature level for bulk rounds."""
         self.rules = BulkRules()
         self.on_unvoted: Callable[[Accept], None] | None = None
         """Called for a round that ends without this node's vote. The others may still accept it."""
@@ -120,7 +118,7 @@ class BulkProposer(Proposer):
     ) -> list[Effect]:
         self.now_ms = now_ms
         is_usual = message.keys and not (refused or message.again) and now_ms < expires_ms
-        out = self._begin_bulk(to, message, expires_ms) if self.is_enabled and is_usual else None
+        out = self._begin_bulk(to, message, expires_ms) if is_usual else None
         return super().on_operate(to, message, expires_ms, now_ms, refused) if out is None else out
 
     def on_accept(self, to: ReplyTo, message: Accept, now_ms: int) -> list[Effect]:

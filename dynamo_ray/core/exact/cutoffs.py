@@ -2,9 +2,6 @@
 
 A compaction (compaction.py) stores one Paxos ballot per partition, the *cutoff*. Any absent key
 then counts as deleted at that ballot, so individual tombstones are no longer needed.
-
-Older releases ignore cutoffs, and could revive the deleted keys. So a node compacts only after all
-nodes support cutoffs, and it has marked its data directory so that older releases refuse it.
 """
 
 from collections.abc import Iterable
@@ -38,9 +35,6 @@ class Compactor:
         ring: Ring,
         page_bytes: int,
     ) -> None:
-        self.is_enabled = False
-        """Whether all nodes support cutoffs, and this node's directory has that feature level."""
-        self._is_asked = False
         self._me = me
         self._acceptor = acceptor
         self._proposer = proposer
@@ -48,14 +42,6 @@ class Compactor:
         self._ring = ring
         self._page_bytes = page_bytes
         self._running: dict[int, Compaction] = {}
-
-    @property
-    def is_wanted(self) -> bool:
-        """Whether this node needs tombstone compaction, but has not enabled it yet.
-
-        Normal tombstone removal needs all replicas. Compaction is the fallback while one is down.
-        """
-        return not self.is_enabled and (self._is_asked or bool(self._acceptor.cutoffs))
 
     def on_ring(self, ring: Ring) -> None:
         self._ring = ring
@@ -71,9 +57,8 @@ class Compactor:
     def may_begin(self, partition: int, unreachable: frozenset[bytes]) -> bool:
         if len(self._nodes(partition, unreachable)) <= self._ring.copies // 2:
             return False
-        self._is_asked = True
         is_free = partition not in self._running
-        return self.is_enabled and is_free and self._acceptor.votes_for(partition)
+        return is_free and self._acceptor.votes_for(partition)
 
     def _nodes(self, partition: int, unreachable: frozenset[bytes]) -> list[bytes]:
         owners = self._ring.owners(partition)
@@ -115,9 +100,8 @@ class Compactor:
 
     def on_request(self, to: ReplyTo, request: ListBallots | SetCutoff) -> list[Effect]:
         acceptor, partition, ids = self._acceptor, request.partition, request.acceptor_ids
-        self._is_asked = True
         has_votes = acceptor.votes_for(partition)
-        if not (self.is_enabled and has_votes and has_acceptor_ids(request.cutoff, ids)):
+        if not (has_votes and has_acceptor_ids(request.cutoff, ids)):
             return [Reply(to, CANNOT_COMPACT)]
         # This node may have missed an owner's recovery, and no vote tells it in an idle partition.
         rows = acceptor.merge_acceptor_ids(partition, ids)
@@ -149,7 +133,6 @@ class Compactor:
         return Ballots(keys, ballots, watermark, True)
 
     def _set_cutoff(self, request: SetCutoff) -> list[Row]:
-        assert self.is_enabled, "an earlier release would ignore the cutoff"
         meta = self._acceptor.meta(request.partition)
         # The GC watermark must cover keys that other owners have removed and this one never had.
         watermark = meta.watermark.merged(decode_watermark(request.watermark))

@@ -230,7 +230,7 @@ class Remover:
         in_use = keys.keys() & proposer.running_keys | keys.keys() & self._running.keys()
         for key in sorted(in_use):  # gc.py will offer these keys again
             acceptor.registers.changed[key] = keys.pop(key)
-        if kind is Garbage.EXPIRED and proposer.is_enabled and proposer.quorum == 2:
+        if kind is Garbage.EXPIRED and proposer.quorum == 2:
             tombstones = self.rules.expire(acceptor, keys, proposer.next_ballot(b""), now_ms)
             out += self._begin_expiry(nodes, tombstones)
             if len(tombstones.keys) == len(keys):

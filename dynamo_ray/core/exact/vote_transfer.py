@@ -11,7 +11,6 @@ from dynamo_ray.core.exact.metadata import (
     COMMITTED,
     META_KEY,
     PartitionMeta,
-    Watermark,
     decode_meta,
     encode_voting_as,
 )
@@ -75,10 +74,6 @@ class VoteTransfer:
 
     def on_page_reply(self, page: TransferRegisters, reply: PeerResult) -> bool:
         is_stored = isinstance(reply, RegistersTransferred)
-        if isinstance(reply, Refused) and reply.code == Code.BAD_REQUEST:
-            # A release without exact keys can receive the slot only if no votes were ever cast.
-            meta = self._acceptor.meta(self._partition)
-            is_stored = meta.watermark == Watermark() and not meta.reserved and not page.registers
         self.is_complete = is_stored and bool(page.meta)
         return is_stored
 

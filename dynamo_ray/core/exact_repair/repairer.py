@@ -75,8 +75,7 @@ class Repairer:
         self._schedule = CheckSchedule(me, ring)
         self._reports = Reports(page_bytes)
         self._missed = Misses()
-        self._earlier: frozenset[bytes] = frozenset()  # the nodes whose releases cannot repair
-        self._away: frozenset[bytes] = frozenset()  # those, and the unreachable ones
+        self._away: frozenset[bytes] = frozenset()  # the unreachable nodes
         self._without_votes: set[int] = set()
         self._periodic_ms: int | None = None
         self._has_room = True
@@ -90,9 +89,9 @@ class Repairer:
     def status(self) -> dict[str, int]:
         now_ms = self._runner.now_ms
         unhealed = self.missed_partitions().union(self._acceptor.cutoffs)
-        for node in self._reports.to.keys() - self._earlier:
-            unhealed |= self._reports.to[node].overdue(now_ms)
-        for node in self._away - self._earlier:
+        for misses in self._reports.to.values():
+            unhealed |= misses.overdue(now_ms)
+        for node in self._away:
             unhealed.update(self._shared_with(node))
         return {"unhealed": len(unhealed), "healed": self._learner.healed}
 
@@ -123,17 +122,15 @@ class Repairer:
             return NEXT_TICK
         return self._periodic_ms or NEXT_TICK
 
-    def on_tick(
-        self, now_ms: int, unreachable: frozenset[bytes], earlier: frozenset[bytes], has_room: bool
-    ) -> list[Effect]:
-        """Start the work that is due. The releases of the nodes in `earlier` cannot repair."""
+    def on_tick(self, now_ms: int, unreachable: frozenset[bytes], has_room: bool) -> list[Effect]:
+        """Start the work that is due."""
         for node in sorted(self._runner.unreachable - unreachable):
             for partition in self._shared_with(node):  # this node's rounds have left it out
                 self._reports.to[node].add_partition(partition, now_ms)
         self._runner.unreachable = unreachable = unreachable - {self._me}
         back = self._without_votes - self._acceptor.without_votes
         self._announce(self._owned() if has_room and not self._has_room else sorted(back), now_ms)
-        self._earlier, self._away, self._has_room = earlier, unreachable | earlier, has_room
+        self._away, self._has_room = unreachable, has_room
         self._suspect(sorted(self._acceptor.without_votes - self._without_votes))
         self._without_votes = set(self._acceptor.without_votes)
         if self._periodic_ms is None:

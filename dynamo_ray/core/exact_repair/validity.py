@@ -7,7 +7,7 @@ from dynamo_ray.core.replica.fingerprints import FINGERPRINT, MAX_WIDTH
 
 MALFORMED = Refused(
     Code.BAD_REQUEST,
-    "the request to heal exact keys is malformed; check that the nodes run compatible releases",
+    "the request to heal exact keys is malformed; please report this as a bug",
 )
 
 

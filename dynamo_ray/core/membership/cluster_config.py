@@ -63,7 +63,7 @@ class ClusterConfig:
             "settings": self.settings.to_dict(),
             "members": [{**asdict(one), "node": one.node.hex()} for one in self.members],
             **each,
-            **({"revision": self.revision} if self.revision else {}),  # older releases ignore it
+            "revision": self.revision,
         }
 
 

@@ -132,9 +132,9 @@ class ClusterTime:
         """Begin the probation of a node that is not new. A running node's answer ends it."""
         self.probation_until_s = now_s + min(PROBATION_S, probation_s)
 
-    def on_serving(self, now_s: float, can_compare: bool) -> None:
-        """Note that this node serves. It cannot compare its clock with earlier releases."""
-        self._trusts_own_s = min(self._trusts_own_s, now_s + COMPARE_CLOCK_S * can_compare)
+    def on_serving(self, now_s: float) -> None:
+        """Note that this node serves. If it reads too few clocks, it soon trusts its own."""
+        self._trusts_own_s = min(self._trusts_own_s, now_s + COMPARE_CLOCK_S)
 
     def on_stored(self, offset: float) -> None:
         """Record a past time from this node's disk, which bounds a clock that is not compared."""

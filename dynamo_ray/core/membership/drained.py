@@ -1,16 +1,17 @@
 """The phase that a node publishes, so that others need not wait for it once it is drained.
 
-Earlier releases reject a membership record with further fields, so the phase is in the lowest bits
-of the revision. core/tombstones/emptying.py decides when it changes.
+The phase is in the lowest bits of the revision of the node's membership record.
+core/tombstones/emptying.py decides when it changes.
 """
 
 from dataclasses import replace
 from enum import IntEnum
 
-from dynamo_ray.core.membership.levels import Level, published_level
+from dynamo_ray.core.membership.levels import published_level
 from dynamo_ray.core.membership.membership import MemberRecord, View
 
 PHASES = 4
+PHASES_LEVEL = 15  # in a stored record of a lower feature level, those bits mean nothing
 
 
 class Phase(IntEnum):
@@ -20,7 +21,7 @@ class Phase(IntEnum):
 
 
 def phase_in(record: MemberRecord | None) -> Phase:
-    if record is None or published_level(record) < Level.DRAINED:
+    if record is None or published_level(record) < PHASES_LEVEL:
         return Phase.OPEN
     bits = record.revision % PHASES
     return Phase(bits) if bits >= Phase.CLOSED else Phase.OPEN
@@ -37,7 +38,7 @@ def phase_after(record: MemberRecord | None) -> Phase:
 
 
 def all_know_phases(view: View) -> bool:
-    return all(published_level(one) >= Level.DRAINED for one in view.nodes().values())
+    return all(published_level(one) >= PHASES_LEVEL for one in view.nodes().values())
 
 
 def record_id(record: MemberRecord) -> bytes:

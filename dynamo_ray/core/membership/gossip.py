@@ -16,8 +16,7 @@ The messages are these (server/gossip_driver.py):
 
 A client that asks for changes with VIEW gets a longer digest: 16 bytes for the config, then those
 of the 64 buckets. A member that has recently served the client's view replies with the new entries,
-and any other with the buckets that differ. The config is nil if it is unchanged. Earlier releases
-ignore the request for changes, and send everything.
+and any other with the buckets that differ. The config is nil if it is unchanged.
 """
 
 from collections.abc import Iterable, Iterator, Mapping

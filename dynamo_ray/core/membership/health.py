@@ -1,7 +1,7 @@
 """The one answer to "may the next node be taken down?", computed from the members' statuses.
 
 A cluster is healthy if `problems` finds none. `status`, the live page, the metrics and rolling
-restarts all ask it. A field that an earlier release does not report counts as no problem.
+restarts all ask it. A field that is absent, as at a coordinator, counts as no problem.
 """
 
 from collections import Counter

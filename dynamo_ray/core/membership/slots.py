@@ -22,7 +22,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
-from dynamo_ray.core.membership.drained import Phase, all_know_phases, phase_in
+from dynamo_ray.core.membership.drained import Phase, phase_in
 from dynamo_ray.core.membership.membership import (
     GENERATION_JUMP,
     Slot,
@@ -85,7 +85,7 @@ class Placement:
     @cached_property
     def empty(self) -> frozenset[NodeId]:
         """The unused nodes that have published that they hold nothing (tombstones/emptying.py)."""
-        if not self.unused or not all_know_phases(self.view):
+        if not self.unused:
             return frozenset()
         records = self.view.nodes()
         return frozenset(one for one in self.unused if phase_in(records.get(one)) is Phase.EMPTY)

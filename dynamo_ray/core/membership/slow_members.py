@@ -1,8 +1,7 @@
 """Finds the members that are much slower than the others, and the cause, in their statuses.
 
 A slow member is a warning, and not a problem in the sense of health.py: restarting it may be the
-remedy. A member that does not report a figure, as in an earlier release, is left out of that
-comparison.
+remedy. A member that does not report a figure is left out of that comparison.
 """
 
 from collections import Counter

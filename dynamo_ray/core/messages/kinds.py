@@ -47,8 +47,8 @@
 #   counted, those without a whole copy, two tallies, and the partitions that are behind.
 #
 # The report in BOOKMARKS has the sender's id, its bookmark, the receiver's seen bookmark, all
-# required bookmarks, and the partitions that it vouches for, with -1 - p for each partition p that
-# is behind. A node passes on a MISSED about another node. UNANSWERED says "down" or "silent".
+# required bookmarks, the partitions that it vouches for, and those that are behind.
+# A node passes on a MISSED about another node. UNANSWERED says "down" or "silent".
 VIEW, VIEWED = 30, 31
 STATUS, STATUSED = 32, 33
 # The optional field of STATUS, which selects a part of the status.

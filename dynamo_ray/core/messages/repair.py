@@ -14,33 +14,33 @@ class Confirm:
     An owner confirms a key if its fsynced state matches the key's entry in `digests`. Any other
     node confirms a key if it does not hold it.
 
-    `writers` and `bookmarks` need Level.EARLY_REMOVAL. If a key's entry in `writers` is not None,
-    it holds concatenated writer ids, and the digest may cover only their part of the state.
+    If a key's entry in `writers` is not None, it holds concatenated writer ids, and the digest may
+    cover only their part of the state.
 
-    The last three fields need Level.DRAINED. `records` names membership records that must be the
-    latest at the receiver, and saved. `backups` is a drained sender's record of the backups.
-    `unlisted` names partitions whose keys are left out, because the receiver should hold none.
+    `records` names membership records that must be the latest at the receiver, and saved. `backups`
+    is a drained sender's record of the backups. `unlisted` names partitions whose keys are left
+    out, because the receiver should hold none.
     """
 
     KIND: ClassVar[int] = 13
     keys: Sequence[bytes]
     partitions: Sequence[int]
     digests: Sequence[bytes]
-    writers: Sequence[bytes | None] = ()
+    writers: Sequence[bytes | None]
     bookmarks: Sequence[bytes] = ()
     records: Sequence[bytes] = ()
     backups: bytes = b""
     unlisted: Sequence[int] = ()
 
     @property
-    def is_early_removal(self) -> bool:
-        """Whether this belongs to a round of a leader that has Level.EARLY_REMOVAL."""
-        return bool(self.writers or self.unlisted)
+    def is_for_removal(self) -> bool:
+        """Whether this belongs to a round that removes keys, and not to a drained node."""
+        return bool(self.keys or self.unlisted)
 
     @property
     def needs_bookmarks(self) -> bool:
         """Whether both sides must first save the required bookmarks (rule current-disks)."""
-        return self.is_early_removal or bool(self.backups)
+        return self.is_for_removal or bool(self.backups)
 
 
 @value
@@ -49,7 +49,7 @@ class Reap:
 
     If a key's entry in `writers` is None, the whole key is removed. Otherwise the entry holds
     concatenated writer ids, and only those writers are removed from the key's clock. If the
-    key's entry in `dates_s` is not 0, their entries get that date instead (Level.EARLY_REMOVAL).
+    key's entry in `dates_s` is not 0, their entries get that date instead.
     """
 
     KIND: ClassVar[int] = 14
@@ -145,14 +145,14 @@ class MergeBlock(Merge):
 
 @value
 class RestoreFetch(Fetch):
-    """A fetch that belongs to a restore, and so gives way to clients (Level.BLOCKS)."""
+    """A fetch that belongs to a restore, and so gives way to clients."""
 
     KIND: ClassVar[int] = 108
 
 
 @value
 class RestoreMerge(Merge):
-    """A durable merge that belongs to a restore, and so gives way to clients (Level.BLOCKS)."""
+    """A durable merge that belongs to a restore, and so gives way to clients."""
 
     KIND: ClassVar[int] = 109
 
@@ -225,7 +225,7 @@ class TransferCommitted:
 
 @value
 class Confirmed:
-    """A node's vote on each key. The other fields are set only if the request `is_early_removal`.
+    """A node's vote on each key. `bookmark` is set only if the request `needs_bookmarks`.
 
     `held` are those of the request's `unlisted` partitions for which the node must see the keys.
     """

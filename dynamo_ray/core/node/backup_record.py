@@ -7,7 +7,7 @@ keeps some tombstones for longer, while a missing backup could revive deleted ke
 from collections.abc import Iterable, Mapping
 from math import inf
 
-from dynamo_ray.core.membership.levels import Level, published_level
+from dynamo_ray.core.membership.levels import published_level
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.node.node import Node
@@ -15,6 +15,7 @@ from dynamo_ray.core.tombstones.backed_up import NO_BACKUP, ROUNDING_MS, UNKNOWN
 from dynamo_ray.core.versions.clock import KEY_EPOCH_BYTES, NODE_BYTES, writer_id
 
 LAST_KEY_EPOCH = 256**KEY_EPOCH_BYTES - 1
+RECORDING_LEVEL = 11  # a node whose stored record has a lower feature level recorded no backups
 
 
 class BackupRecord:
@@ -58,25 +59,24 @@ class BackupRecord:
         return {"backups": self.encode().hex(), "forgot_backups": run}
 
     def on_report(self, node: bytes, report: Mapping[str, str]) -> None:
-        self._record.merge(bytes.fromhex(report.get("backups", "")))
+        self._record.merge(bytes.fromhex(report["backups"]))
         if self._record.last_ms == UNKNOWN:
             self._unaware.add(node)
-        if (run := report.get("forgot_backups")) and self._forgetful.get(node) != run:
+        if (run := report["forgot_backups"]) and self._forgetful.get(node) != run:
             self._forgetful[node] = run
             self._record.has_lost_a_part = True
 
-    def on_tick(self, placement: Placement, wall_ms: int, is_mixed: bool, is_dated: bool) -> None:
+    def on_tick(self, placement: Placement, wall_ms: int, is_dated: bool) -> None:
         """Make up for what the record may lack.
 
-        `is_mixed` says that some node runs an earlier release, and `is_dated` that `wall_ms` has
-        been compared with other clocks.
+        `is_dated` says that `wall_ms` has been compared with other clocks.
         """
         nodes = (member.node for member in placement.ring.members)
         others = (node for node in nodes if node != self._me and node not in placement.empty)
         is_lost = self._record.last_ms == UNKNOWN and self._unaware.issuperset(others)
-        if is_mixed or is_lost or self.has_gap:
+        if is_lost or self.has_gap:
             self._record.add(self._writers_so_far(placement.view), wall_ms)
-            self.has_gap = is_mixed or not self._dots.begun or not is_dated
+            self.has_gap = not self._dots.begun or not is_dated
         if self._record.has_lost_a_part:
             self._record.widen(self._writers_so_far(placement.view))
 
@@ -90,7 +90,7 @@ class BackupRecord:
         """Return writer ids that cover all that this node or an earlier process has written."""
         writers = []
         for node, record in view.nodes().items():
-            is_old = published_level(record) < Level.EARLY_REMOVAL
+            is_old = published_level(record) < RECORDING_LEVEL
             writers.append(writer_id(node, record.incarnation, LAST_KEY_EPOCH if is_old else 0))
         if prefix := self._dots.prefix:
             writers.append(writer_id(prefix[:NODE_BYTES], prefix[NODE_BYTES:], self._dots.last[0]))

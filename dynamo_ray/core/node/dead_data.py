@@ -14,7 +14,7 @@ SHORT_GRACES_S = 3600, 300
 def split_of(status: Mapping[str, Any]) -> dict[str, int]:
     """Return the bytes that are `live` and `dead`, and the dead ones that are `kept_for_backups`.
 
-    `status` is a node's report. The result is empty if the node's release does not tell.
+    `status` is a member's report. The result is empty unless that is a node which has answered.
     """
     if "dead_memory" not in status:
         return {}

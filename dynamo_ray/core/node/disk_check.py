@@ -113,7 +113,6 @@ class DiskCheck:
         self._every = frozenset(range(ring.partitions))
         self._has_waited = is_blank
         self._reports: dict[bytes, Report] = {}
-        self._earlier_releases: set[bytes] = set()
         self._to_adopt: dict[bytes, Bookmark] = {}
         self._passed_run = 0  # the run that has passed the check against all nodes
         self._ring = ring
@@ -135,7 +134,7 @@ class DiskCheck:
         """The nodes that may hold a bookmark which this disk has not been compared with."""
         if self._passed_run:
             return frozenset()
-        return self._others - self._reports.keys() - self._earlier_releases
+        return self._others - self._reports.keys()
 
     def on_saved(self, state: Bookmarks) -> None:
         self.saved = state
@@ -189,10 +188,6 @@ class DiskCheck:
         if self._reached_ms is None:
             self._reached_ms = now_ms
 
-    def on_earlier_release(self, node: bytes) -> None:
-        """Record that `node` is reachable, but runs a release without bookmarks."""
-        self._earlier_releases.add(node)
-
     def require(self, bookmarks: Iterable[Bookmark]) -> None:
         """Record that tombstones may be removed because the nodes have reached `bookmarks`."""
         current = (one for one in bookmarks if one.node not in self._gone)
@@ -232,8 +227,7 @@ class DiskCheck:
             self._passed_run = history.last_run
 
     def _has_witness(self) -> bool:
-        has_answer = bool(self._reports or self._earlier_releases)
-        return has_answer or not self.unheard or self._ring.copies == 1
+        return bool(self._reports) or not self.unheard or self._ring.copies == 1
 
     def _judge(self, seen: Bookmark | None, required: Bookmark | None) -> None:
         history = self.state.history

@@ -56,7 +56,6 @@ class ExactKeys:
         settings: Settings,
     ) -> None:
         self._owner = owner
-        self._replica = replica
         self._admission = admission
         self._target = background.target
         # Exact keys go first, because without their votes one more failure stops them.
@@ -129,7 +128,7 @@ class ExactKeys:
         self._admission.is_vote_log_stuck = self._log_wait.is_stuck
         effects = self._owner.on_tick(now_ms, wall_ms, unreachable)
         has_room = self._has_room and not self._log_wait.is_stuck
-        repair = self.repairer.on_tick(now_ms, unreachable, self._replica.without_blocks, has_room)
+        repair = self.repairer.on_tick(now_ms, unreachable, has_room)
         return [*effects, *self._owner.route_local(repair), *self._watches.on_tick(now_ms)]
 
     def on_wake(self, now_ms: int) -> list[Effect]:
@@ -148,7 +147,7 @@ class ExactKeys:
 
 
 class NoExactKeys:
-    """Refuses exact keys until the node votes, which an upgrade can delay (features.py)."""
+    """Stands for the exact keys of a starting node, until it votes."""
 
     repairer = None
     wake_ms = NO_TICK

@@ -9,7 +9,6 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from dynamo_ray.core.membership.health import work_left
-from dynamo_ray.core.membership.levels import Level, published_level
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.core.node.node import Node
@@ -41,10 +40,7 @@ class NodeHealth:
     # ---- missed writes
 
     def on_view(self, view: View) -> None:
-        records = serving(view)
-        levels = map(published_level, records)
-        self._rounds.has_old_coordinators = any(level < Level.BLOCKS for level in levels)
-        coordinators = {record.member for record in records}
+        coordinators = {record.member for record in serving(view)}
         if self._coordinators - coordinators:  # it may have ended before it could report copies
             self._rounds.on_missed(self._node.replica.owned)
         self._coordinators = coordinators

@@ -254,7 +254,7 @@ class Node:
         if not isinstance(to, LocalCaller):
             return [SendReply(to, message)]
         assert not isinstance(message, Frames | AllRefused)
-        if isinstance(to.request, Confirm) and to.request.is_early_removal:
+        if isinstance(to.request, Confirm) and to.request.is_for_removal:
             self.own_confirms += 1
         return self.on_peer(self.replica.node, to.request, message)
 

@@ -75,7 +75,7 @@ class RepairRequests:
                 return answer_comparison(replica, to, message)
             case Confirm():
                 reaper.backed_up.merge(message.backups)
-                return confirm(replica, to, message, reaper.due.grace_ms, reaper.backed_up.encode())
+                return confirm(replica, to, message, reaper.backed_up.encode())
             case Reap():
                 return reap(replica, to, message, reaper.retried_ms)
         return _refuse_unknown(to, message)

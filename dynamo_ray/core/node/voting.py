@@ -10,10 +10,9 @@ from dynamo_ray.core.messages.effects import (
     ReplyTo,
 )
 from dynamo_ray.core.messages.repair import (
-    Copied,
     Copy,
 )
-from dynamo_ray.core.node.exact_pages import PAGE_KEYS, page, peeked_page
+from dynamo_ray.core.node.exact_pages import page, peeked_page
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.settings import Settings
 
@@ -36,10 +35,6 @@ class Voting:
         self._node.begin_exact(owner)
         return records
 
-    def on_incarnation(self, incarnation: bytes) -> None:
-        """Pass on an incarnation that has begun before the voting."""
-        self._node.exact_keys.on_incarnation(incarnation)
-
     def on_log_checked(self, is_lost: bool) -> None:
         self._node.admission.has_lost_vote_log = is_lost
 
@@ -52,12 +47,11 @@ class Voting:
         return is_founded and not (admission.has_lost_vote_log or admission.is_vote_log_stuck)
 
     def page(
-        self, to: ReplyTo, request: Copy, keys: list[bytes] | None, is_new: bool, now_ms: int
+        self, to: ReplyTo, request: Copy, keys: list[bytes] | None, now_ms: int
     ) -> list[Reply]:
         """Answer with a page of a partition's exact keys, or with the values of `keys`."""
         owner = self._node.exact
-        if owner is None:  # the empty page is complete only if the node has never voted
-            return [Reply(to, Copied([], [], PAGE_KEYS, is_new))]
+        assert owner is not None, "a node votes before it listens"
         if keys is not None:
             return peeked_page(owner, to, request.partition, keys, now_ms)
         return page(owner, to, request)

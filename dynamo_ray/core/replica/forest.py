@@ -146,21 +146,6 @@ class MerkleForest:
             self._passes[partition] = self._hash(partition, tree)
         return self._advance(partition)
 
-    def is_up_to_date(self, partition: int) -> bool:
-        """Do one step of refreshing a Merkle tree. Return True if it covers all writes so far."""
-        self._flush_dirty()
-        self._ready.pop(partition, None)
-        if not self.is_ready(partition):
-            return False
-        tree = self._trees.get(partition)
-        return partition not in self._passes and (tree is None or 1 not in tree.stale)
-
-    def changed(self, partition: int) -> int:
-        """Estimate how many keys of the partition have changed since it was last hashed."""
-        self._flush_dirty()
-        tree = self._trees.get(partition)
-        return len(self._maps[partition]) if tree is None else tree.stale.count(1)
-
     def branches(self, partition: int) -> bytes:
         tree = self._trees.get(partition)
         return tree.branches if tree is not None else bytes(WIDTH)

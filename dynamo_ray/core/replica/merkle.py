@@ -1,4 +1,4 @@
-"""The Merkle tree of a partition, by which `verify` and earlier releases find differences.
+"""The Merkle tree of a partition, by which `verify` and full nodes find differences.
 
 The root has 32 branches, each branch has 32 buckets, and keys are assigned to buckets by hash. A
 bucket's digest covers its keys and the digests of their states. A branch's digest covers its

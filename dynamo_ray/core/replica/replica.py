@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from itertools import compress
 
-from dynamo_ray.core.membership.levels import Level, published_level
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.effects import Effect, Persist, Renew, Reply, ReplyTo, Send
@@ -123,8 +122,6 @@ class Replica:
         """The partitions given away whose target has yet to confirm it (rule synced-transfer)."""
         self.transferred_to: dict[int, bytes] = {}
         """The other partitions that were given away, each with its target."""
-        self.without_blocks: frozenset[bytes] = frozenset()
-        """The nodes whose release is from before Level.BLOCKS."""
         self._ring: Ring | None = None
         self._placed_at = 0  # the last log position when the hints were updated for `_ring`
 
@@ -518,10 +515,6 @@ class Replica:
         self.hints.on_ring(placement.ring, self.node, self.maps)
         self._ring = placement.ring
         self._placed_at = self.queue.last
-        records = placement.view.nodes().items()
-        self.without_blocks = frozenset(
-            node for node, record in records if published_level(record) < Level.BLOCKS
-        )
 
     @property
     def is_idle(self) -> bool:

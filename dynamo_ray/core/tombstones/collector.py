@@ -33,13 +33,10 @@ keys under way when the ring changes or the leader restarts. If only some owners
 anti-entropy restores it, and it is removed again later. A leader that cannot write its log gets no
 ticks (node/background.py), so its keys wait too.
 
-Two things stop the rounds for all keys, however old:
-
-    A node is down. The others wait until it is back, removed or replaced. A node that has left is
-        not asked, so it must not deliver its hints (handoff/contact.py). Nor do they wait for a
-        drained node that has published that it is empty (emptying.py).
-    A node runs a release before Level.EARLY_REMOVAL. Only such nodes then lead removals, and this
-        one confirms their keys only after `times.grace_s`.
+A node that is down stops the rounds for all keys, however old. The others wait until it is back,
+removed or replaced. A node that has left is not asked, so it must not deliver its hints
+(handoff/contact.py). Nor do they wait for a drained node that has published that it is empty
+(emptying.py).
 
 The same four steps prune a writer's entry from a live key's vector clock, once none of that
 writer's versions is left. An expired key needs no tombstone and no rounds if all that it replaced
@@ -198,10 +195,6 @@ class Reaper:
 
         # What may be removed now
         self.backed_up = BackedUp()
-        self.is_enabled = False
-        """Whether all nodes have Level.EARLY_REMOVAL. Until then, this node leads no removal."""
-        self.may_omit_keys = False
-        """Whether all nodes have Level.DRAINED. Until then, each gets all keys of a batch."""
         self.due = Due(0, 0, 0, b"")
         """The limits by which the scans tell what is due."""
         self.retried_ms = 0
@@ -210,7 +203,7 @@ class Reaper:
         """The nodes that are known to be empty, each with the id of the record that says so."""
         self._unreachable: frozenset[bytes] = frozenset()
         self._wall_ms = 0
-        self._is_paused = True  # some node is unreachable, or of an earlier release
+        self._is_paused = True  # some node is unreachable
 
         # The removals under way
         self._queue = BatchQueue(self._waits)
@@ -222,7 +215,8 @@ class Reaper:
         """Start again, because confirmations hold only for the ring in which they were given."""
         self._ring = ring
         self._members = [member.node for member in ring.members]
-        self._abandon()
+        self._round = None
+        self._queue.clear()
         self._reaping.clear()
 
     def on_times(self, times: Times) -> None:
@@ -242,7 +236,7 @@ class Reaper:
         waits = self._waits
         self._wall_ms = wall_ms
         self.retried_ms = passed_ms - waits.retry_ms
-        self._replica.expired_ms = passed_ms - waits.ignore_ms if self.is_enabled else 0
+        self._replica.expired_ms = passed_ms - waits.ignore_ms
         grace_ms = passed_ms - waits.grace_ms
         # A key stays while its last put may be retried. The wait between the rounds counts.
         quiet_ms = max(grace_ms, min(passed_ms, self.retried_ms + waits.message_ms))
@@ -250,13 +244,7 @@ class Reaper:
         self.due = Due(passed_ms - waits.drop_ms, quiet_ms, grace_ms, backups)
         self._unreachable = unreachable
         awaited = unreachable.difference(self.empty)
-        self._is_paused = not self.is_enabled or not awaited.isdisjoint(self._members)
-        if not self.is_enabled:
-            self._abandon()
-
-    def _abandon(self) -> None:
-        self._round = None
-        self._queue.clear()
+        self._is_paused = not awaited.isdisjoint(self._members)
 
     # ---- the scans' findings
 
@@ -324,7 +312,7 @@ class Reaper:
 
     def _begin_round(self) -> list[Effect]:
         is_free = self._round is None and not self._reaping
-        if self._is_paused or not (self.is_enabled and is_free and self._queue.ready):
+        if self._is_paused or not (is_free and self._queue.ready):
             return []
         batch = self._queue.ready.popleft()
         left_out = self._unreachable.intersection(self.empty)
@@ -332,8 +320,6 @@ class Reaper:
         records = tuple(sorted(self.empty[node] for node in left_out))
         self._round = current = Round(batch, records)
         every = current.rows.keys()
-        if not self.may_omit_keys:
-            return [current.ask(node, every) for node in asked]
         owned = self._by_owner(every)
         return [current.ask(node, owned[node], every - owned[node]) for node in asked]
 

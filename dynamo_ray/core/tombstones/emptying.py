@@ -12,8 +12,7 @@ Both steps send a `Confirm` without keys. See the rule empty-when-drained in
 docs/internals/invariants.md, and the model specs/tombstones.pml.
 """
 
-from dynamo_ray.core.membership.drained import Phase, all_know_phases, phase_in, record_id
-from dynamo_ray.core.membership.levels import Level, published_level
+from dynamo_ray.core.membership.drained import Phase, phase_in, record_id
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.effects import Effect, Send
@@ -45,7 +44,7 @@ class Emptying:
     def on_placement(self, placement: Placement) -> None:
         self._placement = placement
         record = placement.view.records.get((NODE_ROLE, self._me))
-        is_unused = self._me in placement.unused and all_know_phases(placement.view)
+        is_unused = self._me in placement.unused
         if (record, is_unused) != (self._record, self._is_unused):
             self._record, self._is_unused = record, is_unused
             self._start_again()
@@ -66,7 +65,8 @@ class Emptying:
         self._next_ms = now_ms + AGAIN_MS
         if self._request is None:
             backups = self._backed_up.encode() if self._is_unused else b""
-            self._request = Confirm([], [], [], records=[record_id(self._record)], backups=backups)
+            records = [record_id(self._record)]
+            self._request = Confirm([], [], [], [], records=records, backups=backups)
         due = sorted(awaited - self._asked - unreachable)
         self._asked.update(due)
         return [Send(node, self._request) for node in due]
@@ -81,8 +81,7 @@ class Emptying:
     def _before_open(self) -> set[bytes]:
         records = self._placement.view.nodes()
         owners = records.keys() & set(self._placement.ring.slots) - {self._me}
-        able = {node for node in owners if published_level(records[node]) >= Level.DRAINED}
-        return able - self._confirmed if len(self._confirmed) < self._w else set()
+        return owners - self._confirmed if len(self._confirmed) < self._w else set()
 
     def has_sent(self, request: object) -> bool:
         return request is self._request

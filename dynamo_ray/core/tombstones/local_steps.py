@@ -14,14 +14,13 @@ from dynamo_ray.core.replica.blocks import read_block
 from dynamo_ray.core.replica.hints import owners_in
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.replica.unpersisted import Changes
-from dynamo_ray.core.versions.garbage import is_collectable
 from dynamo_ray.core.versions.pruning import (
     digest_of_writers,
     with_dates,
     without_writers,
     writers_in,
 )
-from dynamo_ray.core.versions.version import decode, digest, hide_expired
+from dynamo_ray.core.versions.version import digest, hide_expired
 
 MAX_BLOCK_BYTES = 2 * 1024 * 1024
 
@@ -50,28 +49,16 @@ def drop(replica: Replica, partition: int, keys: Sequence[bytes], retried_ms: in
     return [replica.record(changes)]
 
 
-def confirm(
-    replica: Replica, to: ReplyTo, message: Confirm, limit_ms: int, backups: bytes
-) -> list[Effect]:
+def confirm(replica: Replica, to: ReplyTo, message: Confirm, backups: bytes) -> list[Effect]:
     """Reply with this node's vote on whether each key in `message` may be garbage-collected.
 
     An owner agrees if its copy of the key equals the sender's. Any other node agrees if it does not
     hold the key. The reply includes `backups`, this node's record of the backups.
-
-    A sender of an earlier release goes by its own clock, so its garbage must also be no newer than
-    the wall time `limit_ms`.
     """
     # The reply waits for an fsync, so that a power loss cannot bring back an older state afterwards
     # (rule durable-release).
-    columns = message.keys, message.partitions, message.digests
-    if message.is_early_removal:
-        held = replica.held_among(message.unlisted)
-        reply = Confirmed(_holds_each(replica, message), backups, held=tuple(held))
-    else:
-        rows = zip(*columns, strict=True)
-        reply = Confirmed(
-            [_holds(replica, *x) and _is_old(replica, *x[:2], limit_ms) for x in rows]
-        )
+    held = replica.held_among(message.unlisted)
+    reply = Confirmed(_holds_each(replica, message), backups, held=tuple(held))
     return [Reply(to, reply, replica.queue.last, durable=True)]
 
 
@@ -94,11 +81,6 @@ def reap(replica: Replica, to: ReplyTo, message: Reap, retried_ms: int) -> list[
         return [Reply(to, Merged())]
     record = replica.record(changes)
     return [record, Reply(to, Merged(), record.position)]
-
-
-def _is_old(replica: Replica, key: bytes, partition: int, limit_ms: int) -> bool:
-    held = replica.maps[partition].get(key)
-    return held is None or is_collectable(decode(held), limit_ms)
 
 
 def _holds_each(replica: Replica, message: Confirm | Reap) -> list[bool]:

@@ -116,9 +116,7 @@ class Sweeper:
                 useful = DEAD_KEY_COST * (len(found.droppable) + leads * len(found.dead))
                 if leads:
                     reaper.add_dead(partition, found.dead)
-                if not reaper.is_enabled:  # earlier releases would copy dropped keys back
-                    found.expired.extend(found.droppable)
-                elif found.droppable:
+                if found.droppable:
                     retried_ms = reaper.retried_ms
                     self._effects += drop(self._replica, partition, found.droppable, retried_ms)
                 self._useful += useful

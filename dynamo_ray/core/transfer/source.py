@@ -130,12 +130,7 @@ class SlotTransfer:
     @property
     def changed(self) -> int:
         """An estimate of the number of keys that have changed since the last comparison."""
-        hashes = self._replica.forest if self._uses_merkle else self._replica.fingerprints
-        return hashes.changed(self.partition)
-
-    @property
-    def _uses_merkle(self) -> bool:
-        return self.request.target in self._replica.without_blocks
+        return self._replica.fingerprints.changed(self.partition)
 
     @property
     def delay_ms(self) -> int:
@@ -247,10 +242,7 @@ class SlotTransfer:
 
     def _may_finish(self) -> bool:
         """Return whether a comparison would now see every write from before the closing."""
-        if not self._replica.queue.is_persisted(self._closed_at or 0):
-            return False
-        # Unlike fingerprints, a Merkle tree may lack the latest writes.
-        return not self._uses_merkle or self._replica.forest.is_up_to_date(self.partition)
+        return self._replica.queue.is_persisted(self._closed_at or 0)
 
     # ---- the Schedule protocol, for `self.sync`
 

@@ -199,18 +199,6 @@ def dead_since_ms(state: State) -> int:
     return max(ends) if ends and all(ends) else 0
 
 
-def is_collectable(state: State, limit_ms: int) -> bool:
-    """Return whether a key's `state` is garbage whatever the backups hold, as of `limit_ms`.
-
-    It is due in two cases:
-    - The key was deleted or had expired by the cutoff (a wall-clock time).
-    - The key is unchanged since the cutoff, and its vector clock has entries that no sibling uses.
-    """
-    if since_ms := dead_since_ms(state):
-        return since_ms <= limit_ms
-    return bool(idle_writers(state)) and last_change_ms(state) <= limit_ms
-
-
 def _end_ms(version: Version) -> int:
     is_delete = version.kind == Kind.TOMBSTONE or version.expiry_ms == DELETED_MS
     return version.wall_ms if is_delete else version.expiry_ms

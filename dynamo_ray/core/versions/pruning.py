@@ -69,8 +69,7 @@ def digest_of_writers(state: bytes, writers: Collection[bytes]) -> bytes:
     versions = tuple(one for one in held.versions if one.dot.writer in writers)
     own = digest(encode(State(entries, versions)))
     if puts := marked_puts(entries):
-        # An owner that has a duplicate still needs its marks. Earlier releases overlook that, and
-        # never arrive at this hash.
+        # An owner that has a duplicate still needs its marks.
         has_duplicate = any(one.put_id in puts for one in held.versions)
         own = blake2b(own + bytes([has_duplicate]), digest_size=len(own)).digest()
     if not relies_on_clock(held):

@@ -39,12 +39,10 @@ class BackupDriver:
     def is_idle(self) -> bool:
         return not self._record.has_gap
 
-    def on_tick(self, now_s: float, is_mixed: bool) -> None:
-        """Update and save the record. `is_mixed` says that some node runs an earlier release."""
+    def on_tick(self, now_s: float) -> None:
+        """Update and save the record."""
         time = self._member.time
-        self._record.on_tick(
-            self._member.placement, time.wall_ms(), is_mixed, time.machine.is_compared
-        )
+        self._record.on_tick(self._member.placement, time.wall_ms(), time.machine.is_compared)
         if now_s >= self._next_s and not self._has_gap_on_disk():
             self._next_s = now_s + SAVE_EVERY_S
             if (

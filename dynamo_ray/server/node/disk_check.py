@@ -7,10 +7,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import compress, count
-from operator import invert
 from typing import Any
 
-from dynamo_ray.core.membership.levels import Level, published_level
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
 from dynamo_ray.core.messages.kinds import BOOKMARKED, BOOKMARKS
 from dynamo_ray.core.messages.messages import Code, Refused
@@ -51,7 +49,7 @@ NOT_SAVED = Refused(
     Code.NOT_READY, "the node has not yet compared and saved the nodes' bookmarks; try again"
 )
 BAD_REPORT = Refused(
-    Code.BAD_REQUEST, "the bookmarks are malformed or not from a member; check the sender's release"
+    Code.BAD_REQUEST, "the bookmarks are malformed or not from a member; check what sent them"
 )
 UNCHECKED = (
     "serves without knowing whether its disk is an old copy, because {}; if it is one, stop the"
@@ -138,7 +136,6 @@ class DiskCheckDriver:
             self._told.pop(node, None)
 
     def on_gossip_done(self, node: bytes) -> None:
-        # Only now is the node's level known: the saved view may be as old as the disk.
         peer = self._member.peers.get(node)
         if peer is not None and peer.connected and self._current.get(node) is not peer.connection:
             self._current[node] = peer.connection
@@ -217,11 +214,9 @@ class DiskCheckDriver:
                 self._member.exchange(node)  # the first exchange may have failed
 
     def _ask(self, node: bytes) -> None:
-        record = self._member.view.nodes().get(node)
-        if record is None or node in self._asking or not self._is_current(node):
+        if node not in self._member.view.nodes():
             return
-        if published_level(record) < Level.EARLY_REMOVAL:
-            self.check.on_earlier_release(node)
+        if node in self._asking or not self._is_current(node):
             return
         report = self.check.report_for(node, self._bookmark())
         self._asking.add(node)
@@ -404,17 +399,16 @@ class _BookmarkingConnection:
 def _encode(report: Report) -> tuple[Any, ...]:
     own, seen = (b"" if one is None else one.to_bytes() for one in (report.own, report.seen))
     required = [one.to_bytes() for one in report.required.values()]
-    # Earlier releases refuse a further field, but ignore numbers that name no partition.
-    return report.node, own, seen, required, sorted([*report.vouched, *map(invert, report.behind)])
+    return report.node, own, seen, required, sorted(report.vouched), sorted(report.behind)
 
 
 def _decode(fields: list[Any]) -> Report | None:
     try:
-        node, own, seen, required, vouched = fields
+        node, own, seen, required, vouched, behind = fields
         own, seen = (decode_bookmark(one) if one else None for one in (own, seen))
         known = latest_of({}, map(decode_bookmark, required))
-        behind = frozenset(~one for one in vouched if one < 0)
-        report = Report(node, own, seen, known, frozenset(x for x in vouched if x >= 0), behind)
-        return report if type(node) is bytes else None
+        report = Report(node, own, seen, known, frozenset(vouched), frozenset(behind))
+        are_numbers = all(type(one) is int for one in (*vouched, *behind))
+        return report if type(node) is bytes and are_numbers else None
     except ValueError, TypeError, struct.error:
         return None

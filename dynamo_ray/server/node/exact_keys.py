@@ -46,7 +46,7 @@ class ExactKeyDriver:
         self.blocks_view_save = False
         """True if the membership view may not be saved until a loss of Paxos votes is on disk."""
 
-    def begin(self, incarnation: bytes) -> None:
+    def begin(self) -> None:
         member, registers = self._member, self._registers
         placement, doubted_partitions = member.placement, registers.doubted
         if self._has_lost_view:
@@ -56,8 +56,6 @@ class ExactKeyDriver:
         )
         self.blocks_view_save = self._has_lost_view and bool(begun)
         member.time.on_update()
-        if incarnation:
-            self._voting.on_incarnation(incarnation)
         self._log.perform(begun)
 
     @property
@@ -83,7 +81,7 @@ class ExactKeyDriver:
         Returns the reply, addressed to `requester`, for the caller to send. With `keys`, the page
         has the values of those.
         """
-        return self._voting.page(requester, request, keys, self._registers.is_new, monotonic_ms())
+        return self._voting.page(requester, request, keys, monotonic_ms())
 
     def on_tick(self) -> None:
         if self._has_marker:

@@ -66,7 +66,7 @@ def check_envelope(connection: Any, kind: int, fields: list[Any]) -> Refused | N
         return Refused(
             Code.BAD_REQUEST,
             f"the node does not support requests of kind {kind}, or the request is malformed;"
-            " check that the sender and the node run compatible releases",
+            " fix the program that sent it",
         )
     return None
 

@@ -72,7 +72,6 @@ from dynamo_ray.server.node.command_driver import Slice, SliceDriver
 from dynamo_ray.server.node.disk_check import CHECKING, DiskCheckDriver
 from dynamo_ray.server.node.exact_keys import ExactKeyDriver
 from dynamo_ray.server.node.fast_path import NodeFastPath
-from dynamo_ray.server.node.feature_gate import NodeFeatureNegotiation
 from dynamo_ray.server.node.file_watch import FileWatch
 from dynamo_ray.server.node.fsync_watch import FsyncWatch
 from dynamo_ray.server.node.health_driver import HealthDriver
@@ -153,7 +152,6 @@ class NodeServer(MemberServer):
 
         # The drivers that deal with other members and with commands.
         is_new_cluster = not self._had_data and not storage.store.doubted
-        self._features = NodeFeatureNegotiation(self, self.log, self.start_voting)
         self._backups = BackupDriver(self, self.log)
         self._commands = SliceDriver(self, CommandQueue[Slice].of(self.node))
         self._bulk = SliceDriver(self, CommandQueue[Slice].without_pauses(self.node))
@@ -281,8 +279,7 @@ class NodeServer(MemberServer):
         if isinstance(asked, Refused):
             reply_to(connection, call, Refused.KIND, to_fields(asked))
             return
-        # Backups of earlier releases do not identify themselves, so other scans do, by a prefix.
-        if kind == COPY and len(fields) < 4 and connection.role != PEER:
+        if kind == COPY and len(fields) < 4:  # only a backup sends no prefix
             connection = BackupConnection(connection, self._backups)
         to = (connection, call)
         if kind not in (LIST, PEEK) or not isinstance(asked, Copy):
@@ -417,7 +414,7 @@ class NodeServer(MemberServer):
             self.announce(replace(self.record, incarnation=incarnation, revision=revision))
 
     def start_voting(self) -> None:
-        self._exact_keys.begin(self.incarnation)
+        self._exact_keys.begin()
 
     def set_config(self, config: ClusterConfig) -> None:
         step = config_bits(config.revision) - config_bits(self.config.revision)
@@ -440,7 +437,7 @@ class NodeServer(MemberServer):
     # ---- ticks
 
     def wake_at(self) -> float:
-        drivers = self.disk_check, self.health, self.housekeeping, self._features, self._backups
+        drivers = self.disk_check, self.health, self.housekeeping, self._backups
         is_idle = all([one.is_idle for one in drivers]) and self._commands.is_idle
         if not (is_idle and self.node.is_view_saved) or self.log.is_syncing or self._unreachable():
             return 0.0
@@ -480,7 +477,6 @@ class NodeServer(MemberServer):
         if now - self.log.synced_at >= self.settings.times.sync_s and self.log.wants_sync:
             self.log.sync()
         self.health.measure_load(now)
-        self._features.on_tick()
         self._publish_phase()
         self._views.on_tick(now)
         self.housekeeping.on_tick(now)
@@ -488,9 +484,8 @@ class NodeServer(MemberServer):
 
     def _prepare_removals(self, unreachable: frozenset[bytes]) -> None:
         now_s = runtime.monotonic()
-        is_mixed = self._features.is_mixed
-        self.time.machine.on_serving(now_s, can_compare=not is_mixed)
-        self._backups.on_tick(now_s, is_mixed)
+        self.time.machine.on_serving(now_s)
+        self._backups.on_tick(now_s)
         self.node.before_tick(self.time.machine, now_s, self.time.wall_ms(), unreachable)
 
     def clock_report(self) -> dict[str, Any]:
@@ -508,7 +503,6 @@ class NodeServer(MemberServer):
         self.node.on_placement(self.placement)
         self.health.on_view()
         self._incoming.on_view()
-        self._features.on_view()
         self.disk_check.on_view()
         if self.disk_check.may_serve and not self._closing:
             self._views.on_view()
@@ -645,8 +639,7 @@ async def _start(
     storage = server.storage
     before = server.view.nodes().get(member.node)
     await server.disk_check.begin()
-    if not storage.is_held_back:
-        server.start_voting()
+    server.start_voting()
     incarnation = await asyncio.to_thread(storage.new_incarnation, wall_ms())
     if incarnation:
         server.begin(incarnation)

@@ -25,7 +25,7 @@ from dynamo_ray.storage import disk as disks
 from dynamo_ray.storage.codec import warm_up
 from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.errors import StorageError, WriteFailedError
-from dynamo_ray.storage.markers import FOLDER, mark_legacy
+from dynamo_ray.storage.markers import FOLDER
 from dynamo_ray.storage.old_copies.backed_up import load_backed_up, save_backed_up
 from dynamo_ray.storage.old_copies.bookmarks import PATH as BOOKMARKS
 from dynamo_ray.storage.old_copies.bookmarks import extent_of, load_bookmarks, save_bookmarks
@@ -220,13 +220,6 @@ class NodeStorage(DurableLog):
         # Rule synced-transfer.
         return self.try_write("identity", "a transfer", self.store.grant, what)
 
-    @property
-    def is_held_back(self) -> bool:
-        return self.store.is_held_back
-
-    def begin_level(self, level: int) -> bool:
-        return self.try_write("identity", "the feature level", self.store.begin_level, level)
-
     def recover_view(self, view: View) -> View:
         known = load_view(self.disk)
         self.had_view = known is not None
@@ -249,7 +242,6 @@ def open_storage(
     """Open a node's data directory and recover its data. Raises StorageError if that fails."""
     warm_up()
     disk = disks.disk_at(Path(data_dir))
-    mark_legacy(disk, first_start)
     options = opening_of(config, member, first_start)
     open_exact = partial(disks.disk_at, Path(data_dir) / FOLDER)
     room = room or RecoveryMemory(lambda: 0)

@@ -15,7 +15,6 @@ from dynamo_ray.server.node.health_driver import HealthDriver
 
 MAX_STARTS = 64
 MAX_COUNTS = 4
-MAX_IMPATIENT_COUNTS = 64  # a client of release 0.10 fails instead of asking again
 MAX_COUNT_S = 1.0  # after which the client gets what has been counted, and asks for the rest
 BUSY = int(Code.OVERLOADED), "too many others count this node's keys; try again later"
 MALFORMED = int(Code.BAD_REQUEST), "a request for usage is malformed; fix the client that sent it"
@@ -33,7 +32,7 @@ class UsageDriver:
     def on_request(self, connection: Any, call: int, fields: list[Any]) -> None:
         if not _is_valid(fields, self._member):
             reply_to(connection, call, Refused.KIND, MALFORMED)
-        elif len(self._counts) >= (MAX_COUNTS if len(fields) > 4 else MAX_IMPATIENT_COUNTS):
+        elif len(self._counts) >= MAX_COUNTS:
             reply_to(connection, call, Refused.KIND, BUSY)
         else:
             self._counts.append((connection, self._slices(connection, call, fields)))
@@ -41,9 +40,8 @@ class UsageDriver:
                 self._bulk.add(self._step)
 
     def _slices(self, connection: Any, call: int, fields: list[Any]) -> Iterator[bool]:
-        prefix, starts, partitions, within_ms, *later = fields
-        # A client of release 0.10 would not turn to an owner that is behind if all of them are.
-        even_if_behind = set(later[0] if later else partitions)
+        prefix, starts, partitions, within_ms, anyway = fields
+        even_if_behind = set(anyway)
         wall_ms, behind = self._member.time.wall_ms(), self._health.missed_partitions()
         count = UsageCount(self._node, prefix, starts, wall_ms, behind)
         ends_at = runtime.monotonic() + min(within_ms / 1000, MAX_COUNT_S)
@@ -69,12 +67,10 @@ class UsageDriver:
 
 def _is_valid(fields: list[Any], member: MemberServer) -> bool:
     match fields:
-        case [bytes(prefix), list(starts), list(partitions), int(), *later]:
-            if later and not (type(later[0]) is list and all(type(one) is int for one in later[0])):
-                return False
+        case [bytes(prefix), list(starts), list(partitions), int(), list(anyway)]:
             most = member.settings.limits.key_bytes + 100  # a start may begin with a namespace
             are_short = all(type(one) is bytes and len(one) <= most for one in (prefix, *starts))
             known = range(member.ring.partitions)
-            are_known = all(type(one) is int and one in known for one in partitions)
+            are_known = all(type(one) is int and one in known for one in (*partitions, *anyway))
             return are_short and are_known and 0 < len(starts) <= MAX_STARTS
     return False

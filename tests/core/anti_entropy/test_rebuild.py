@@ -9,16 +9,14 @@ from dynamo_ray.core.anti_entropy.rebuild import MAX_PARALLEL, PAUSE_MS
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.repair import Copied
 from dynamo_ray.core.node.fast_path import FastPathHooks
-from dynamo_ray.core.replica import pages
 from tests.core.histories import incarnation
 from tests.core.transfers import MEMBERS, A, B, C, D, World, keys, value_of
 
 
-@pytest.fixture(params=["blocks", "earlier release"])
-def rebuilding(request, monkeypatch):
+@pytest.fixture
+def rebuilding(monkeypatch):
     """Return a function that makes a cluster in which A has lost its data."""
     monkeypatch.setattr(responder, "BLOCK_KEYS", 2)
-    monkeypatch.setattr(pages, "COPY_KEYS", 2)
 
     def make(held, w=2, doubted=(), partitions=1):
         owners = (A, *held)
@@ -26,8 +24,6 @@ def rebuilding(request, monkeypatch):
         world = World(ring, {node: [of] * partitions for node, of in held.items()}, w)
         for node in A, *doubted:
             world.nodes[node].replica.doubted = frozenset(range(partitions))
-        if request.param != "blocks":
-            world.use_earlier_release()
         world.nodes[A].background.rounds.next = lambda: None
         return world
 

@@ -106,14 +106,6 @@ def test_partition_is_behind_until_compared_with_each_owner_since_the_last_miss(
     assert of.behind == 0 and of.next() is None
 
 
-def test_comparisons_wait_until_coordinators_of_an_earlier_release_have_noticed_a_return() -> None:
-    of = rounds()
-    of.has_old_coordinators = True
-    of.on_absent(100)
-    assert taken(of, 99 + QUIET_MS) == [] and of.behind == 4
-    assert len(taken(of, 100 + QUIET_MS)) == 8 and of.behind == 0
-
-
 def test_each_node_has_its_own_fixed_order_of_partitions() -> None:
     def order(me: bytes) -> tuple[int, ...]:
         of = RepairSchedule(me, Ring(16, 3, MEMBERS, (A, B, C) * 16), REPAIR_S)

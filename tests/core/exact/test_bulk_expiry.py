@@ -8,6 +8,7 @@ from dynamo_ray.core.exact.content import has_value
 from dynamo_ray.core.messages.exact import Kind, Outcome
 from dynamo_ray.core.messages.paxos import Accept, Accepted, Forget, Vote
 from tests.core.exact.stage import Stage
+from tests.core.exact.world import allow_bulk_rounds
 
 RETENTION_MS, TTL_MS = 3000, 4000
 
@@ -17,10 +18,10 @@ def short_retention(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gc, "ID_RETENTION_MS", RETENTION_MS)
 
 
-def leased(n=3, value=b"lease", ttl_ms=TTL_MS, is_enabled=True, ahead_ms=0) -> Stage:
+def leased(n=3, value=b"lease", ttl_ms=TTL_MS, has_bulk_rounds=True, ahead_ms=0) -> Stage:
     stage = Stage(n)
     for node in stage.nodes:
-        node.owner.proposer.is_enabled = is_enabled
+        allow_bulk_rounds(node.owner, has_bulk_rounds)
     id_ = (stage.wall_ms + ahead_ms).to_bytes(8, "big") + stage.new_id()[8:]
     stage.do(0, Kind.PUT, value, id_=id_, ttl_ms=ttl_ms)
     stage.go(10)
@@ -46,13 +47,13 @@ def is_gone(stage: Stage) -> bool:
 
 
 @pytest.mark.parametrize(
-    "n, is_enabled, first",
+    "n, has_bulk_rounds, first",
     [(2, True, Accept), (3, True, Accept), (4, True, Vote), (3, False, Vote)],
 )
 def test_option_to_expire_keys_without_paxos_prepare_works_for_2_or_3_replicas_but_not_4(
-    n, is_enabled, first
+    n, has_bulk_rounds, first
 ):
-    stage = leased(n, is_enabled=is_enabled)
+    stage = leased(n, has_bulk_rounds=has_bulk_rounds)
     assert requests_within(stage, TTL_MS + 1000) == [first, Forget]
     assert is_gone(stage)
 

@@ -292,16 +292,6 @@ def test_version_numbers_keep_increasing_after_a_compaction(stage) -> None:
     assert stage.history[b"k"][-1][2][3] == 3
 
 
-def test_tombstone_is_kept_if_an_owner_does_not_support_compaction_yet(stage) -> None:
-    stage.nodes[1].owner.compactor.is_enabled = False
-    stage.put(0, b"old")
-    stage.only(0, 1)
-    stage.do(0, Kind.DELETE)
-    stage.go(LONG_MS)
-    assert holders(stage)[:2] == [0, 1] and cutoffs(stage) == []
-    assert stage.nodes[1].owner.compactor.is_wanted
-
-
 class Outages(World):
     """A random run with many deletes, and nodes that are down for longer than tombstones last."""
 

@@ -50,7 +50,7 @@ from dynamo_ray.core.messages.paxos import (
     Voted,
 )
 from tests.core.exact.breaks import BREAKS, BULK_BREAKS
-from tests.core.exact.world import founded
+from tests.core.exact.world import allow_bulk_rounds, founded
 
 FOUNDED = founded(3, 1, 1, 10_000)
 NODES = [member.node for member in FOUNDED.config.members]
@@ -87,7 +87,7 @@ class Node:
         settings = self.placement.config.settings
         self.owner = ExactOwner(self.me, settings, self.placement, [dict(self.disk)])
         self.do(self.owner.begin(self.placement, is_new=is_new))
-        self.owner.proposer.is_enabled = self.has_bulk_rounds
+        allow_bulk_rounds(self.owner, self.has_bulk_rounds)
         self.owner.on_incarnation(b"life %d.%d" % (self.number, self.starts))
 
     def do(self, effects: list[Any]) -> None:

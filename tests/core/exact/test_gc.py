@@ -13,7 +13,7 @@ from dynamo_ray.core.messages.effects import Send, Wake
 from dynamo_ray.core.messages.exact import Kind, Operate
 from dynamo_ray.core.messages.paxos import Accept, Vote
 from tests.core.exact.stage import Stage
-from tests.core.exact.world import founded
+from tests.core.exact.world import allow_bulk_rounds, founded
 
 TTL_MS, EXPIRED_MS = 500, 1000
 
@@ -120,7 +120,7 @@ def test_expiring_two_keys_together_spares_the_one_that_was_rewritten_on_other_r
 def test_gc_keeps_a_tombstone_while_a_client_may_still_retry_the_write(stage, skips_prepare):
     stage.owner._remover.old_before_ms = stage.wall_ms
     stage.write_expired(b"recent")
-    stage.owner.proposer.is_enabled = skips_prepare
+    allow_bulk_rounds(stage.owner, skips_prepare)
     stage.finish(stage.remove(b"a", b"recent"))
     assert not stage.content(b"a")
     assert stage.content(b"recent") and not has_value(stage.content(b"recent"))
@@ -147,7 +147,7 @@ def test_paxos_request_that_expires_keys_of_several_partitions_has_a_valid_ballo
     stage.write_expired(b"b", partition=second)
     stage.write_expired(b"c", partition=second)  # reserves ballots once the ids have settled
     stage.write_expired(b"a", partition=first)
-    stage.owner.proposer.is_enabled = skips_prepare
+    allow_bulk_rounds(stage.owner, skips_prepare)
     stage.owner.proposer._prepared.clear()
     (sent,) = stage.requests(stage.collect())
     assert sorted(sent.keys) == [b"a", b"b", b"c"]

@@ -20,6 +20,7 @@ from unittest.mock import patch
 
 from dynamo_ray.core.client.ids import IdGenerator
 from dynamo_ray.core.exact import content, gc
+from dynamo_ray.core.exact.gc_rules import Tombstones
 from dynamo_ray.core.exact.metadata import META_KEY
 from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.exact.vote_transfer import VoteTransfer
@@ -48,6 +49,16 @@ ID_RETENTION_MS = 400  # retention of ids and tombstones (a minute in production
 EPOCH_MS = 1_000_000  # wall time at the start of a run
 OTHER = Refused(Code.OTHER_EPOCH, "other owners are known here")
 NO_OFFER = Refused(Code.NOT_READY, "no such offer")
+
+
+def allow_bulk_rounds(owner, is_allowed):
+    """Unless allowed, treat every write and expiry as one that needs a Paxos round of its own."""
+    proposer, rules = vars(owner.proposer), vars(owner._remover.rules)
+    proposer.pop("_begin_bulk", None)
+    rules.pop("expire", None)
+    if not is_allowed:
+        proposer["_begin_bulk"] = lambda *_: None
+        rules["expire"] = lambda *_: Tombstones([], [], [], [], [], [])
 
 
 @cache
@@ -98,8 +109,8 @@ class Node(Process):
         settings = self.placement.config.settings
         self.owner = ExactOwner(self.node, settings, self.placement, [dict(of) for of in self.disk])
         self.do(self.owner.begin(self.placement, self.unsure, self.is_new))
-        self.is_new, self.owner.compactor.is_enabled = False, True
-        self.owner.proposer.is_enabled = world.has_bulk_rounds()
+        self.is_new = False
+        allow_bulk_rounds(self.owner, world.has_bulk_rounds())
         self.owner.on_incarnation(world.unique(8))
         self.later(rng.uniform(1, TICK_MS), self.tick)
 

@@ -173,7 +173,7 @@ def test_node_that_starts_beside_a_frozen_one_keeps_the_time_that_a_coordinator_
 
 def test_time_is_known_once_it_is_compared_or_after_five_seconds_of_serving():
     time = member()
-    time.on_serving(100, can_compare=True)
+    time.on_serving(100)
     time.on_told(TRUE + HOUR)
     assert not time.is_known(104.9) and time.is_known(105)
     errors_after(time, 0, 0)

@@ -64,7 +64,7 @@ def test_nobody_is_named_unless_it_stands_out(case: str) -> None:
     assert causes(NOBODY[case]) == {}
 
 
-def test_members_of_earlier_releases_are_left_out() -> None:
+def test_members_without_figures_are_left_out() -> None:
     nodes: Reports = {"n1": {}, "n2": {}, "n3": {"stall_ms": 80.0}, "n4": {"stall_ms": 1.0}}
     pool: Reports = {"c1": {}, "c2": {"slow_s": {"n1": 9.0}}}
     assert [one[:2] for one in slow_members(nodes, pool)] == [("n1", "late"), ("n3", "stalls")]

@@ -111,7 +111,7 @@ MESSAGES: list[Any] = [
     Mint([b"k"], [1], [None], [b"c"], [ID], [0], b"owner"),
     Merge([b"k"], [1], [b"s"], b"owner", True),
     Fetch([b"k"], [1]),
-    Confirm([b"k"], [1], [ID]),
+    Confirm([b"k"], [1], [ID], [None]),
     Reap([b"k", b"l"], [1, 1], [ID, ID], [None, b"w" * 30]),
     Minted([b"s", None], [b"c", None], [0, 3]),
     Merged(),

@@ -26,7 +26,7 @@ MOVED = Ring(3, 1, MEMBERS, (A, C, B))
 """Partition 1 has another owner."""
 ALL = frozenset(range(3))
 NONE: frozenset[int] = frozenset()
-CONFIRM, REAP = Confirm([], [], []), Reap([], [], [], [])
+CONFIRM, REAP = Confirm([], [], [], []), Reap([], [], [], [])
 
 
 def fetch(*partitions: int) -> Fetch:

@@ -146,26 +146,3 @@ def test_merkle_tree_rehashes_only_the_buckets_with_changed_keys(
 
 def test_all_buckets_of_a_new_merkle_tree_are_marked_as_needing_to_be_hashed() -> None:
     assert sum(MerkleTree().take_stale()) == BUCKETS
-
-
-def test_up_to_date_merkle_tree_covers_keys_that_arrived_during_hashing() -> None:
-    """A normal pass covers only the keys present at its start. An exact tree covers all keys."""
-    at = replica(**{f"k{i}": STATE for i in range(10)})
-    at.forest._effort = 1  # start a pass, but do not finish it
-    assert not at.forest.is_ready(0)
-    at.on_merge("to", Merge([b"late"], [0], [LATER]))
-    at.forest.on_tick()
-    at.on_merge("to", Merge([b"later"], [0], [LATER]))
-    assert at.forest.is_up_to_date(0)
-    assert root_of(at.forest.branches(0)) == from_scratch(at.maps[0])
-
-
-def test_merkle_tree_needs_a_second_hashing_pass_if_a_key_changes_during_the_first() -> None:
-    at = replica(**{f"k{i}": STATE for i in range(10)})
-    at.forest._effort = 1  # start a pass, but do not finish it
-    assert not at.forest.is_up_to_date(0)
-    at.on_merge("to", Merge([b"late"], [0], [LATER]))
-    at.forest._effort = COST_PER_TICK
-    assert not at.forest.is_up_to_date(0)
-    assert at.forest.is_up_to_date(0)
-    assert root_of(at.forest.branches(0)) == from_scratch(at.maps[0])

@@ -6,14 +6,10 @@ import pytest
 
 from dynamo_ray.core.anti_entropy.initiator import AntiEntropy
 from dynamo_ray.core.anti_entropy.schedule import RepairSchedule
-from dynamo_ray.core.membership.levels import Level
-from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member, Ring
 from dynamo_ray.core.messages.effects import Fsync, Persist, SendReply, SendToPeer, Wake
-from dynamo_ray.core.messages.encoding import to_fields
 from dynamo_ray.core.messages.messages import Code, Merge, Merged, Refused
 from dynamo_ray.core.messages.repair import Confirm, Confirmed, Reap
-from dynamo_ray.core.node.features import NodeFeatures
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.pace import RateLimiter
 from dynamo_ray.core.replica.replica import Replica
@@ -67,7 +63,6 @@ def node(me: bytes = A, **held: bytes) -> Node:
     no_rounds = RepairSchedule(me, alone, TIMES.repair_s)
     result.background.sync = AntiEntropy(result.replica, no_rounds, RateLimiter(1, 1.0))
     result.on_incarnation(incarnation(1))
-    result.background.reaper.is_enabled = True
     return result
 
 
@@ -115,8 +110,8 @@ def test_second_round_of_tombstone_removal_waits_until_messages_in_flight_have_e
 def test_reaper_skips_live_keys_and_tombstones_within_grace_time() -> None:
     at = node(k=TOMBSTONE, alive=state(version(dot("a", 1), b"v")))
     assert tick(at, 0, LATE - 1, NOBODY) == []
-    (asked,) = set(map(str, questions(tick(at, 1, LATE, NOBODY)).values()))
-    assert "alive" not in asked
+    asked = questions(tick(at, 1, LATE, NOBODY))
+    assert asked[B].keys == asked[C].keys == [b"k"]
 
 
 def test_only_the_first_owner_of_a_partition_starts_tombstone_removal() -> None:
@@ -177,7 +172,7 @@ def test_late_reply_from_an_aborted_round_of_tombstone_removal_is_ignored() -> N
 
 def confirm(at: Node, held: bytes, key: bytes = b"k") -> Any:
     tick(at, 0, LATE, frozenset(RING.owners(0)))
-    out = at.on_request("a", Confirm([key], [0], [digest(held)]), 0, 0, 0)
+    out = at.on_request("a", Confirm([key], [0], [digest(held)], [None]), 0, 0, 0)
     (reply,) = [
         e.message for e in out + at.on_synced(at.replica.queue.last) if isinstance(e, SendReply)
     ]
@@ -206,13 +201,6 @@ def test_non_owner_agrees_to_remove_a_tombstone_only_if_it_lacks_the_key() -> No
     assert confirm(at, TOMBSTONE) == [False]
 
 
-def test_owner_refuses_to_remove_a_tombstone_until_the_grace_period_ends_on_its_own_clock() -> None:
-    at = node(B, k=TOMBSTONE)
-    tick(at, 0, LATE - 1, NOBODY)
-    (reply,) = at.on_request("a", Confirm([b"k"], [0], [digest(TOMBSTONE)]), 0, 0, 0)
-    assert reply.message.same == [False]
-
-
 def test_key_is_not_garbage_collected_if_it_changes_while_peers_are_asked_to_agree() -> None:
     """The key changes at the reaping node, while the others still hold the confirmed state."""
     live = version(dot("a", 5), b"v")
@@ -239,11 +227,12 @@ def test_owner_agrees_to_remove_a_tombstone_only_after_it_has_fsynced_the_tombst
     at = node(B)
     tick(at, 0, LATE, NOBODY)
     at.on_request("co", Merge([b"k"], [0], [TOMBSTONE]), 0, 0, 0)
-    request = Confirm([b"k"], [0], [digest(TOMBSTONE)])
+    request = Confirm([b"k"], [0], [digest(TOMBSTONE)], [None])
     assert at.on_request("a", request, 0, 0, 0) == []
     (reap, fsync) = at.on_appended(1)
     assert reap.to == "co" and fsync == Fsync()
-    assert at.on_synced(1) == [SendReply("a", Confirmed([True]))]
+    backups = at.background.reaper.backed_up.encode()
+    assert at.on_synced(1) == [SendReply("a", Confirmed([True], backups))]
 
 
 def test_request_to_remove_a_tombstone_is_ignored_if_the_key_was_written_again() -> None:
@@ -383,12 +372,6 @@ def test_backup_that_only_another_node_knows_of_stops_an_early_removal(value) ->
     assert answered(at, second) == [] and at.replica.maps[0] == {b"k": held}
 
 
-def test_no_key_is_removed_while_a_node_runs_an_earlier_release() -> None:
-    at = node(k=TOMBSTONE, old=state(version(dot("a", 1), b"v")._replace(expiry_ms=5_000)))
-    at.background.reaper.is_enabled = False
-    assert not questions(tick(at, 0, LATE)) and len(at.replica.maps[0]) == 2
-
-
 def test_node_does_not_reuse_a_vector_clock_id_that_was_pruned_from_the_key() -> None:
     """A backup restores key epoch 1, and 2 is removed from the clock. Neither may mint again."""
     live = version(dot("b", 1), b"v")
@@ -461,7 +444,6 @@ def test_marker_outlasts_the_last_duplicate_that_an_update_can_make(timeout_max_
         mark_of(bytes(16), b"i" * 16),
     )
     reaper = reaping.Reaper(Replica(A, settings, [{}], frozenset({0})), RING, settings)
-    reaper.is_enabled = True
 
     def is_dropped_at(wall_ms):
         reaper.on_time(wall_ms, wall_ms, NOBODY)
@@ -472,12 +454,6 @@ def test_marker_outlasts_the_last_duplicate_that_an_update_can_make(timeout_max_
 
 
 # Nodes that do not own a partition.
-
-
-def leader(**held: bytes) -> Node:
-    at = node(**held)
-    at.background.reaper.may_omit_keys = True
-    return at
 
 
 def round_with(at: Node, stand_in: Node, now_ms: int) -> list[list[bytes]]:
@@ -496,7 +472,7 @@ def round_with(at: Node, stand_in: Node, now_ms: int) -> list[list[bytes]]:
 
 @pytest.mark.parametrize("with_copy", [0, 1], ids=["first round", "second round"])
 def test_stand_in_gets_the_keys_only_if_it_holds_some_of_the_partition(with_copy: int) -> None:
-    at = leader(j=TOMBSTONE, k=TOMBSTONE)
+    at = node(j=TOMBSTONE, k=TOMBSTONE)
     for number in 0, 1:
         if number == with_copy:
             assert round_with(at, node(D, k=TOMBSTONE), number * MESSAGE_MS) == [[], [b"j", b"k"]]
@@ -509,7 +485,7 @@ def test_answer_without_keys_waits_for_the_fsync_and_has_the_record_of_backups()
     at = node(D, k=TOMBSTONE)
     at.background.reaper.backed_up.add([writer("b")], 1_000)
     at.finish(scanner.drop(at.replica, 0, [b"k"], 0))
-    assert at.on_request("a", Confirm([], [], [], unlisted=[0]), 0, 0, 0) == []
+    assert at.on_request("a", Confirm([], [], [], [], unlisted=[0]), 0, 0, 0) == []
     assert at.on_appended(1) == [Fsync()]
     backups = at.background.reaper.backed_up.encode()
     assert at.on_synced(1) == [SendReply("a", Confirmed([], backups))]
@@ -517,14 +493,6 @@ def test_answer_without_keys_waits_for_the_fsync_and_has_the_record_of_backups()
 
 def test_owner_without_keys_still_names_its_partition() -> None:
     assert node(B).held_partitions() == [0] and node(D).held_partitions() == []
-
-
-@pytest.mark.parametrize(("level", "keys"), [(Level.DIGESTS, [b"k"]), (Level.DRAINED, [])])
-def test_keys_are_left_out_only_once_all_nodes_understand_that(level, keys) -> None:
-    at = node(k=TOMBSTONE)
-    NodeFeatures(at, False).on_view(View(), lambda needed: needed <= level)
-    request = questions(tick(at, 0, LATE))[D]
-    assert request.keys == keys and len(to_fields(request)) == (4 if keys else 8)
 
 
 def test_batches_grow_with_the_number_of_nodes(monkeypatch) -> None:
@@ -541,7 +509,6 @@ def test_owner_gets_only_the_keys_of_its_own_partitions() -> None:
     )
     replica = Replica(A, settings, [{b"j": TOMBSTONE}, {b"k": TOMBSTONE}], frozenset({0, 1}))
     reaper = reaping.Reaper(replica, ring, settings)
-    reaper.is_enabled = reaper.may_omit_keys = True
     reaper.on_time(LATE, LATE, NOBODY)
     reaper.add_dead(0, [b"j"])
     reaper.add_dead(1, [b"k"])

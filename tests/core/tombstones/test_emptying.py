@@ -87,7 +87,6 @@ def test_round_without_an_empty_node_is_refused_by_a_node_that_knows_better() ->
     leader = nodes[nodes.placement.ring.owners(0)[0]]
     leader.replica.maps[0][b"key"] = encode(State(clock({bytes(WRITER_BYTES): 1}, []), ()))
     reaper = leader.background.reaper
-    reaper.is_enabled = True
     reaper.on_time(0, 0, frozenset([D]))
     reaper.add_dead(0, [b"key"])
     sent = {one.node: one.message for one in reaper.on_tick(10_000)}

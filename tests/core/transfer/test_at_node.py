@@ -95,7 +95,7 @@ def test_tombstone_removal_is_refused_if_its_sender_does_not_know_a_new_node(kin
     newcomer = MemberRecord(incarnation(1), 0, node_id("e"), NODE_ROLE, "e", "h", 1)
     before, after = known().ring, known().learn(View().with_records([newcomer])).ring
     assert before.epoch_of(0) == after.epoch_of(0)
-    message = kind([b"k"], [0], [bytes(16)], *([[None]] if kind is Reap else []))
+    message = kind([b"k"], [0], [bytes(16)], [None])
     nothing: frozenset[int] = frozenset()
     assert check_epoch(after, nothing, nothing, message, epoch_for(after, message)) is None
     assert check_epoch(after, nothing, nothing, message, epoch_for(before, message)) == OTHER_EPOCH

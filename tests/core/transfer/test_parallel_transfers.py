@@ -25,8 +25,6 @@ from dynamo_ray.core.messages.repair import (
 from dynamo_ray.core.versions.version import siblings
 from tests.core.transfers import CLIENT, MEMBERS, World
 
-pytestmark = pytest.mark.usefixtures("either_release")
-
 NODES = tuple(member.node for member in MEMBERS)
 ASKED = Offer, Compare | CompareLeaves, Enumerate | ListFingerprints, Merge, CommitTransfer
 ANSWERED = Offered, Compared | LeafDigests, Merged, TransferCommitted

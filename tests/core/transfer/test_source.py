@@ -55,8 +55,6 @@ from tests.core.transfers import (
     value_of,
 )
 
-pytestmark = pytest.mark.usefixtures("either_release")
-
 TO_B = {0: transfer_request(B)}
 MANY = keys(3 * BLOCK_KEYS)
 
@@ -147,33 +145,6 @@ def test_transfer_catches_up_on_heavy_concurrent_writes_before_it_blocks_writes(
     at.run()
     assert at.published and compared == [False, False, False, True]
     assert len(at.disks[B][0]) == 20 + 3 * MAX_LAG_KEYS
-
-
-@pytest.mark.parametrize("is_closed", [False, True])
-def test_transfer_source_polls_once_per_tick_while_the_target_builds_its_merkle_tree(
-    monkeypatch: pytest.MonkeyPatch, is_closed: bool
-) -> None:
-    """Asking again immediately would keep both nodes in a busy loop."""
-    at = world(20)
-    at.use_earlier_release()
-    asked: list[int] = []
-
-    def observe(message: Any) -> None:
-        if (
-            isinstance(message, Compare | CompareLeaves)
-            and bool(at.nodes[A].background.source.closed) is is_closed
-        ):
-            patch.setattr(at.nodes[B].replica.forest, "is_ready", lambda partition: False)
-            asked.append(at.now_ms)
-            assert len(asked) == len(set(asked))
-
-    with monkeypatch.context() as patch:
-        at.on_sent = observe
-        at.run(5)
-        assert len(asked) == 5 and not at.published
-    at.on_sent = lambda message: None
-    at.run(3)
-    assert at.published
 
 
 def questions_of(source: World, others: int, asks: bool) -> dict[bool, list[int]]:
@@ -556,20 +527,6 @@ def test_source_whose_log_fails_reopens_the_partition_and_transfers_it_later() -
     at.nodes[A].on_incarnation(incarnation(99))
     at.run(20)
     assert at.owners() == {B}
-
-
-def test_transfer_does_not_commit_until_the_merkle_tree_includes_the_latest_writes(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(World, "is_earlier_release", True)
-    at = written_late(world(0))
-    at.advance(A)
-    with monkeypatch.context() as patch:
-        patch.setattr(at.nodes[A].replica.forest, "is_up_to_date", lambda partition: False)
-        at.run(5)
-        assert step_of(at) == "closing" and "CommitTransfer" not in at.steps
-    at.run(3)
-    assert b"late" in at.disks[B][0] and at.published
 
 
 def test_transfer_is_not_committed_if_the_message_with_its_last_keys_is_lost() -> None:

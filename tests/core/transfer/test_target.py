@@ -198,7 +198,6 @@ def test_transfer_begun_before_the_targets_first_timer_tick_does_not_time_out_at
     assert at.held(B) == keys(3) and at.ask(B, commit(FIRST, token)) == TransferCommitted()
 
 
-@pytest.mark.usefixtures("either_release")
 def test_write_that_the_target_rolls_back_during_the_last_comparison_is_sent_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -253,7 +252,6 @@ def test_offered_partition_is_not_compared_by_a_tree_that_includes_a_deleted_cop
     assert root(trees) == from_scratch(at.held(C))
 
 
-@pytest.mark.usefixtures("either_release")
 def test_repeated_offer_after_a_failed_append_loses_no_acknowledged_write() -> None:
     requests = {0: transfer_request(B), 1: transfer_request(C)}
     at = World(TWO, {A: [keys(3), keys(3, "j")]}, transfer_requests=requests)

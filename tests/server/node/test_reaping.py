@@ -116,7 +116,7 @@ def test_node_gets_a_bookmark_until_it_has_saved_it_and_again_on_a_new_connectio
 
             async def sent(answer: Confirmed | None) -> int:
                 calls = []
-                request = Confirm([], [], [], unlisted=[0])
+                request = Confirm([], [], [], [], unlisted=[0])
                 leader.send_confirm(request, other, lambda *call: calls.append(call), id)
                 await until(lambda: calls)
                 [(request, on_answer)] = calls
