@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import dynamo_ray
 from dynamo_ray.cluster.finding.redirection import check_may_manage
-from dynamo_ray.errors import ClusterNotFoundError
+from dynamo_ray.errors import ClusterNotFoundError, OtherReleaseError
 from dynamo_ray.profiles.files import Profile, existing_ray, load_profile
 from dynamo_ray.profiles.lookup import missing
 from dynamo_ray.profiles.other_machines import is_out_of_reach, other_machine, runs_on
@@ -60,11 +60,15 @@ def _name_at_addresses(choice: Choice) -> str:
 
 
 def _check_token(choice: Choice) -> None:
-    """Check a token at the cluster's members, or if none answers, against its files."""
+    """Check a token at the cluster's members, or if none can be asked, against saved ones."""
     from dynamo_ray.cluster.connecting import by_address, run_in_thread
 
     try:
         run_in_thread(by_address.tokens(connect_args(Target(choice.name, None, choice.token))))
+    except OtherReleaseError:
+        from dynamo_ray.cluster.finding.running import roster_tokens
+
+        choice.check_token(choice.saved_tokens() or roster_tokens(choice.name))
     except ClusterNotFoundError:
         if not (tokens := choice.saved_tokens()):
             raise

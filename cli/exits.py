@@ -94,6 +94,7 @@ def _code_of(error: BaseException) -> Exit | None:
         (errors.LockBusyError, Exit.NOT_MET),
         (errors.LockLostError, Exit.DEGRADED),
         (OtherClusterError, Exit.REFUSED),
+        (errors.OtherReleaseError, Exit.REFUSED),
         (errors.ClusterNotFoundError, Exit.CANNOT_CONNECT),
         (errors.AuthenticationError, Exit.CANNOT_CONNECT),
         (errors.ClusterExistsError, Exit.REFUSED),

@@ -4,8 +4,7 @@ import os
 import shutil
 import tempfile
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
-from importlib.util import module_from_spec, spec_from_file_location
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +13,7 @@ from dynamo_ray.actors.ray_cluster.local_ray import (  # a path that all release
     RAY_SETTINGS,
     start_here,
 )
+from dynamo_ray.actors.ray_cluster.offline_ray import offline
 
 BATCH = 500
 
@@ -32,22 +32,12 @@ def own_ray() -> Iterator[Path]:
     import ray
 
     try:
-        with _offline():
+        with offline():
             start_here()
         yield Path(folder)
     finally:
         ray.shutdown()
         shutil.rmtree(folder, ignore_errors=True)
-
-
-def _offline() -> AbstractContextManager[None]:
-    """Return this checkout's context manager that keeps Ray offline. Older releases lack it."""
-    path = Path(__file__).resolve().parents[2] / "dynamo_ray/actors/ray_cluster/offline_ray.py"
-    spec = spec_from_file_location("offline_ray", path)
-    assert spec is not None and spec.loader is not None
-    spec.loader.exec_module(module := module_from_spec(spec))
-    block: AbstractContextManager[None] = module.offline()
-    return block
 
 
 def five_nodes(name: str, data_dir: Path, **options: Any) -> dynamo_ray.Cluster:

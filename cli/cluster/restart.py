@@ -56,10 +56,7 @@ def confirm_and_restart(
         if plan.changes and plan.members:
             render.log(f"all members of {name} have the new settings")
         elif plan.changes:
-            render.log(
-                f"the nodes of {name} apply this within a second, or when they return;"
-                " those of an earlier release do so once they are upgraded"
-            )
+            render.log(f"the nodes of {name} apply this within a second, or when they return")
     if as_json:
         render.show_result("restart/1", name=name, **asdict(plan))
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from dynamo_ray.core.cluster_state import Act, Record, State
-from dynamo_ray.errors import ClusterNotFoundError, DynamoError
+from dynamo_ray.errors import ClusterNotFoundError, DynamoError, OtherReleaseError
 from dynamo_ray.profiles import stop_marks
 from dynamo_ray.profiles.files import (
     Profile,
@@ -17,7 +17,7 @@ from dynamo_ray.profiles.files import (
     last_record,
     remove_profile,
 )
-from dynamo_ray.profiles.locks import is_held, stopping, under_way
+from dynamo_ray.profiles.locks import stopping, under_way
 from dynamo_ray.profiles.lookup import (
     OtherClusterError,
     data_dir_of,
@@ -38,6 +38,9 @@ from ..options import JSON, NAME, Change, Target
 
 if TYPE_CHECKING:
     from dynamo_ray.cluster.finding.signs import Seen
+
+# After these errors, the roster still names the members, and their actors can be told to stop.
+NO_MEMBER = ClusterNotFoundError, OtherReleaseError
 
 
 def stop(target: Target, change: Change, name: str | None = NAME, as_json: bool = JSON) -> None:
@@ -70,9 +73,9 @@ def stop(target: Target, change: Change, name: str | None = NAME, as_json: bool 
                 raise
             return _stop_stopped(seen, change, as_json)
     elif other_ray(profile):  # refuse another cluster of that name before the user is asked
-        with suppress(ClusterNotFoundError):
+        with suppress(*NO_MEMBER):
             attached_to(name, profile)
-    with suppress(ClusterNotFoundError):  # without a profile, it asks the members
+    with suppress(*NO_MEMBER):  # without a profile, it asks the members
         announce_managed(name, profile)
     for warning in (losses := _lost_files(name, profile)):
         render.log(f"! {warning}", "yellow")
@@ -119,7 +122,6 @@ def _name_to_stop() -> str:
 
 def _check_is_here(name: str, profile: Profile | None) -> None:
     """Refuse a cluster that may run on another machine, whose processes cannot be seen here."""
-    from dynamo_ray.cluster.directory import is_running
     from dynamo_ray.cluster.finding.running import has_ray
 
     if profile and has_ray(profile):
@@ -133,14 +135,6 @@ def _check_is_here(name: str, profile: Profile | None) -> None:
             f"cluster {name!r} ran on machine {host}, and was killed or is paused there; stop it"
             f" there, or take it over with `dynamo-ray start {name}`",
         )
-    # The nodes of release 0.8 have no leases, but their locks may show.
-    if profile and profile.ray.get("started_here") and is_held(profile.data_dir):
-        if not Path(profile.ray.get("temp_dir", "")).exists() and is_running(data_dir_of(name)):
-            raise CommandError(
-                Exit.REFUSED,
-                f"cluster {name!r} runs, but its Ray is not on this machine; stop it on the machine"
-                " that started it",
-            )
 
 
 def _lost_files(name: str, profile: Profile | None) -> list[str]:
@@ -200,6 +194,9 @@ def _find_without_profile(name: str, has_token: bool) -> None:
         if not (ids := roster_ids(name)):
             raise
         return require(name, min(ids))  # no member could check a token
+    except OtherReleaseError:
+        if not (cluster_id := min(roster_ids(name), default="")):
+            raise
     if not (has_token or cluster_id in own_ids(name)):
         raise CommandError(
             Exit.REFUSED,
@@ -217,12 +214,12 @@ def _has_started_since(profile: Profile) -> bool:
 
 
 def _attached_or_silent(name: str, profile: Profile | None) -> Callable[[], None]:
-    """Find the cluster in its Ray, even if no member answers; return the call that stops it."""
+    """Find the cluster in its Ray, even if no member can be asked; return what stops it."""
     from dynamo_ray.cluster.finding.running import end_silent, is_on_roster
 
     try:
         return attached_to(name, profile).stop
-    except ClusterNotFoundError:
+    except NO_MEMBER:
         if not is_on_roster(name, profile):
             raise
         return partial(end_silent, name)

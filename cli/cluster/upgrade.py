@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 WAIT_S = 600.0
 ROLLBACK_ADVICE = "the other members keep serving; to roll back, see docs/operating/upgrading.md"
-# Two development builds can have the same version number and feature level.
+# Two development builds can have the same version number and protocol.
 REBUILT_ADVICE = "; to restart them with another build of this version, add --all"
 OFF = "off"
 WAIT = option(

@@ -37,6 +37,7 @@ class CoordinatorActor(MemberActor):
     """
 
     def __init__(self, spec: MemberSpec, name: str, host: str) -> None:
+        own_actor.check_release(spec)
         # This import is not at the top, because nodes do not need it. It is not in `_open` either,
         # because the package could have been upgraded by then.
         from dynamo_ray.server.coordinator.server import open_coordinator
@@ -71,7 +72,7 @@ class CoordinatorActor(MemberActor):
         """Learn the cluster's members, and return the running server."""
         view = self._view()
         # A coordinator saves nothing, so after a restart it asks the nodes what has changed.
-        if self._is_restart():
+        if self._life.is_restart:
             known = await asyncio.to_thread(rejoining.current_view, self.config.name)
             self._began_stale = known is None
             view = merge_views(view, known or View())

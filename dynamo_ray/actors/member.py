@@ -11,9 +11,9 @@ from functools import partial
 from typing import Any
 
 from dynamo_ray.actors import fleet, member_logs
-from dynamo_ray.actors.fleet.cluster_info import MemberSpec
+from dynamo_ray.actors.fleet.cluster_info import RELEASE, MemberSpec
 from dynamo_ray.actors.hosting import own_actor, rejoining
-from dynamo_ray.actors.hosting.server_thread import REQUEST_S, HostedServer
+from dynamo_ray.actors.hosting.server_thread import REQUEST_S, HostedServer, refusal
 from dynamo_ray.actors.hosting.watchers import Watchers, in_background
 from dynamo_ray.actors.keeper import roster
 from dynamo_ray.actors.keeper.loop import KeeperLoop
@@ -23,6 +23,7 @@ from dynamo_ray.actors.ray_cluster import interpreter
 from dynamo_ray.actors.ray_state import current_secrets, deployment, live_settings
 from dynamo_ray.core.membership.cluster_config import config_from
 from dynamo_ray.core.membership.membership import View, view_from
+from dynamo_ray.core.release import OWN, Release, mismatch
 from dynamo_ray.core.setting_changes import needing_restart
 from dynamo_ray.profiles.restarts import SETTLED_S, CrashHistory
 from dynamo_ray.server.allocator import keep_large_buffers
@@ -60,9 +61,6 @@ class MemberActor:
     Tests also use these classes without Ray. `own_actor.actor_id()` is then empty.
     """
 
-    # Do not rename or remove methods. In a cluster started by release 0.1, Ray holds pickled
-    # references to them, so an upgrade would fail (tests/actors/hosting/test_actor_stub.py).
-
     _role = CLIENT  # the kind of requests that `handle` accepts
     _began_stale = False  # whether it restarted with no newer view than the one in `spec`
     _changes_nodes = False  # whether its keeper can add and replace nodes
@@ -71,7 +69,7 @@ class MemberActor:
     def __init__(self, spec: MemberSpec, name: str, *args: Any) -> None:
         """Start the server in the background. `args` are the actor's arguments after `spec`."""
         self._life = own_actor.life_of(spec)
-        spec, actor_id = {**spec, roster.LIFE: vars(self._life)}, own_actor.actor_id()
+        actor_id = own_actor.actor_id()
         if self._life.entry and not roster.record(self._life, actor_id, [spec, *args]):
             os._exit(0)  # a keeper has restarted a member that was stopped meanwhile
         lower_oom_score()
@@ -100,14 +98,19 @@ class MemberActor:
 
     # ---- Ray calls
 
-    def handle(self, request: bytes) -> bytes:
-        """Serve one request that comes as a Ray call instead of over TCP, and return the reply."""
+    def handle(self, request: bytes, *release: Any) -> bytes:
+        """Serve one request that comes as a Ray call instead of over TCP, and return the reply.
+
+        Such a call has no handshake, so it names the caller's `Release`.
+        """
+        if not OWN.works_with(theirs := Release(*release)):
+            return refusal(request, mismatch(OWN, theirs))
         return self.hosted.handle(request, self._role)
 
     def describe(self, wait_s: float = 0.0) -> dict[str, Any]:
         """Return the member's status, after waiting up to `wait_s` for its start."""
         rotated = {"has_new_secret": True} if self.secrets != self.spec["secrets"] else {}
-        return self.hosted.describe(wait_s) | self._config_status() | rotated
+        return self.hosted.describe(wait_s) | self._config_status() | rotated | {RELEASE: [*OWN]}
 
     def introduce(self) -> MemberSpec:
         """Return an up-to-date spec, with which a caller can connect or create another member."""
@@ -115,7 +118,7 @@ class MemberActor:
         is_current = bool(rows) and not self._began_stale
         current = {"secrets": self.secrets, "view": rows or self.spec["view"]}
         current["deployment_id"] = self.config.deployment_id
-        return {**self.spec, **current, "is_current": is_current}
+        return {**self.spec, **current, "is_current": is_current, RELEASE: [*OWN]}
 
     def learn(self, rows: list[Any]) -> None:
         """Merge a membership view into the member's own."""
@@ -172,9 +175,6 @@ class MemberActor:
     async def _open(self) -> MemberServer:
         """Return the member's running server."""
         raise NotImplementedError
-
-    def _is_restart(self) -> bool:
-        return self._life.is_restart or own_actor.was_restarted_by_ray()
 
     def _view(self) -> View:
         return view_from(self.spec["view"])

@@ -17,7 +17,6 @@ from dynamo_ray.actors.hosting.server_thread import REQUEST_S
 from dynamo_ray.actors.hosting.watchers import in_background
 from dynamo_ray.actors.member import MemberActor
 from dynamo_ray.actors.pods.node import NodeInPod
-from dynamo_ray.actors.ray_cluster import head
 from dynamo_ray.actors.ray_cluster.placement import own_machine
 from dynamo_ray.actors.ray_state import copy_updates
 from dynamo_ray.core.membership.membership import View, merge_views
@@ -54,6 +53,7 @@ class NodeActor(MemberActor):
     _role = PEER
 
     def __init__(self, spec: MemberSpec, member: list[Any], data_dir: str, host: str) -> None:
+        own_actor.check_release(spec)
         # This import is not at the top, because coordinators do not need Arrow. It is not in
         # `_open` either, because the package could have been upgraded by then.
         from dynamo_ray.server.node.server import open_node
@@ -124,7 +124,7 @@ class NodeActor(MemberActor):
         await self._check_may_start()
         saved = read_view(Path(self.data_dir))
         view = self._view()
-        if self._is_restart() and saved is None:
+        if self._life.is_restart and saved is None:
             view = merge_views(view, await self._ask_members_for_view())
         server = await self._open_node(
             self.config,
@@ -138,7 +138,7 @@ class NodeActor(MemberActor):
             self.ports,
         )
         if own_actor.actor_id():
-            if self._is_restart():
+            if self._life.is_restart:
                 self._announce_address(server, saved or view)
             self._watchers.watch_rate_limits(self.config, server.node.on_rate_limits)
         # Only a successful start proves that the directory belongs to this cluster.
@@ -161,10 +161,6 @@ class NodeActor(MemberActor):
 
         The node's new membership record replaces its last one, so it must learn its last weight.
         """
-        # A node without a named machine keeps its data on Ray's head. Earlier releases did not pin
-        # it there, so its disk may look empty only because Ray has restarted it on another machine.
-        if own_actor.actor_id() and not self.member.machine:
-            await asyncio.to_thread(head.check_node_is_there)
         known = await asyncio.to_thread(rejoining.current_view, self.config.name, self.name)
         if known is None:
             raise ConnectionError(
@@ -205,4 +201,4 @@ class NodeActor(MemberActor):
         return {**self.spec, "secrets": self.secrets}
 
     def _is_first_start(self) -> bool:
-        return bool(self.spec["first_start"]) and not self._is_restart()
+        return bool(self.spec["first_start"]) and not self._life.is_restart

@@ -1,8 +1,4 @@
-"""A cluster's data directory: its settings file CLUSTER.json, and the directories of its nodes.
-
-Do not move functions out of this module: Ray tasks import some of them by module path, on machines
-that may have another release installed (tests/system/upgrade/test_entry_points.py).
-"""
+"""A cluster's data directory: its settings file CLUSTER.json, and the directories of its nodes."""
 
 import json
 import logging
@@ -36,7 +32,7 @@ from dynamo_ray.core.membership.membership import View, merge_views, view_from
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import Placement, placed
 from dynamo_ray.core.setting_changes import with_values
-from dynamo_ray.errors import DataDirectoryError, UnavailableError, parts_of, reword
+from dynamo_ray.errors import DataDirectoryError, parts_of, reword
 from dynamo_ray.process.leftovers import is_leftover
 from dynamo_ray.profiles import copies, stop_marks
 from dynamo_ray.profiles.copies import Content
@@ -58,10 +54,9 @@ from dynamo_ray.storage.views import read_view
 
 SIZE_KEYS = ("kept_machines", "max_machines", "avoid_spot")
 SPREADING_KEYS = ("first_machine", "spreading")
-# A second copy of the keys that older releases drop when they rewrite CLUSTER.json. With this name,
-# they still regard the directory as empty after they have deleted the cluster.
+# Releases up to 0.11 kept a second copy of some keys here, because still earlier ones dropped them
+# from CLUSTER.json. Reading merges that copy, and the next write deletes it.
 KEPT_FILE = f".{CONFIG_FILE}.kept"
-KEPT_KEYS = ("spread", "follow_machines", *SIZE_KEYS, *SPREADING_KEYS)
 UNDO_S = 3.0
 _log = logging.getLogger("dynamo_ray.start")
 
@@ -97,21 +92,12 @@ class StoredCluster:
         return sorted({one.machine or self.first_machine for one in self.config.members} - {""})
 
     def placement(self, machines: Iterable[str], do_on: Callable[..., Any]) -> Placement:
-        rows = (self.ask(do_on, machine, views_in, self.folder) for machine in machines)
+        rows = (
+            do_on(machine, views_in, self.folder, self.config.cluster_id) for machine in machines
+        )
         found = placed(self.config, reduce(merge_views, map(view_from, rows), View()))
         nodes = (replace(m, machine=m.machine or self.first_machine) for m in found.ring.members)
         return replace(found, ring=replace(found.ring, members=tuple(nodes)))
-
-    def ask(
-        self, do_on: Callable[..., Any], machine: str, function: Callable[..., Any], where: Any
-    ) -> Any:
-        """Call `function(where, cluster id)` on `machine`, without the id in an older release."""
-        try:
-            return do_on(machine, function, where, self.config.cluster_id)
-        except UnavailableError as error:
-            if not isinstance(getattr(error.__cause__, "cause", None), TypeError):
-                raise
-            return do_on(machine, function, where)
 
 
 def views_in(folder: Path, cluster_id: bytes = b"") -> list[Any]:
@@ -185,10 +171,6 @@ def keep_redis_port(folder: Path, cluster_id: bytes, port: int | None) -> bool:
     return _keep(folder, cluster_id, redis_port=port)
 
 
-def keep_following(folder: Path, cluster_id: bytes, replace_after_s: float) -> bool:
-    return _keep(folder, cluster_id, follow_machines=replace_after_s, kept_machines=0)
-
-
 def keep_machines(folder: Path, cluster_id: bytes, setting: Mapping[str, Any]) -> bool:
     return _keep(folder, cluster_id, **setting)
 
@@ -214,11 +196,9 @@ def save_anywhere(folders: Iterable[Path], keep: Callable[..., bool], *args: Any
             return ""
         do_on_each = actors.placement.do_on_each
         found = [one for one in (here, *do_on_each(saved_after, folder, keep, *args)) if one]
-        # The machine with the file may have an older release, which knows only `keep`.
-        is_saved = any(one.is_file for one in found) or any(do_on_each(keep, folder, *args))
         if found and (last := latest(found)).has_machines:
             update_copies(folder, last.content, max(last.version + 1, began_ms))
-        if found or is_saved:
+        if found:
             return ""
     return why
 
@@ -238,7 +218,7 @@ class Saved:
 
 
 def latest(found: Iterable[Saved]) -> Saved:
-    # The file wins a tie, because a person or an older release may have changed it since.
+    # The file wins a tie, because a person may have changed it since.
     return max(found, key=lambda one: (one.version, one.is_file, one.content.get("revision", 0)))
 
 
@@ -397,7 +377,8 @@ def _set_aside_unused(cluster: StoredCluster, do_on: Callable[..., Any]) -> list
     folders: dict[str, list[Path]] = {}
     for member in cluster.config.members:
         folders.setdefault(member.machine, []).append(cluster.folder.absolute() / member.name)
-    if any(cluster.ask(do_on, machine, are_kept, nodes) for machine, nodes in folders.items()):
+    own = cluster.config.cluster_id
+    if any(do_on(machine, are_kept, nodes, own) for machine, nodes in folders.items()):
         return None
     places = []
     for machine, nodes in folders.items():
@@ -420,15 +401,15 @@ def record_files(folder: Path) -> list[Path]:
     return [*left, *filter(os.path.lexists, (folder / name for name in names))]
 
 
-def are_kept(nodes: Sequence[Path], cluster_id: bytes = b"") -> bool:
+def are_kept(nodes: Sequence[Path], cluster_id: bytes) -> bool:
     """Return whether any of these directories is another cluster's, is in use, or has data.
 
     The cluster's other nodes beside them count too, because they may have taken over all data.
     """
     own = data_id(cluster_id)
-    if cluster_id and any(cluster_of(n) != own for n in nodes if (n / IDENTITY).exists()):
+    if any(cluster_of(n) != own for n in nodes if (n / IDENTITY).exists()):
         return True
-    beside = (n for n in node_folders(nodes[0].parent) if not cluster_id or cluster_of(n) == own)
+    beside = (n for n in node_folders(nodes[0].parent) if cluster_of(n) == own)
     every = sorted({*nodes, *beside})
     return _are_in_use(every) or any(map(has_records, every))
 
@@ -493,7 +474,6 @@ def holds_other_files(folder: Path) -> bool:
 
 
 def _content(cluster: StoredCluster) -> Content:
-    # New fields come last; older releases ignore them.
     return {
         **cluster.config.to_dict(),
         "secrets": [secret.hex() for secret in cluster.secrets],
@@ -508,10 +488,9 @@ def write_stored(cluster: StoredCluster, overwrite: bool = True) -> bool:
     content, path = _content(cluster), cluster.folder / CONFIG_FILE
     with _writing(path):
         is_written = write_private(path, json.dumps(content, indent=1), overwrite)
-        kept = {key: content[key] for key in KEPT_KEYS if key in content}
-        copy = cluster.folder / KEPT_FILE
-        if is_written and (kept or copy.exists()):
-            write_private(copy, json.dumps({cluster.config.cluster_id.hex(): kept}))
+        if is_written and (kept := cluster.folder / KEPT_FILE).exists():
+            sync_folder(cluster.folder)  # or a power cut could keep the deletion without the write
+            kept.unlink(missing_ok=True)
         sync_folder(cluster.folder)
     return is_written
 

@@ -112,7 +112,7 @@ class Cluster(NodeChanges, ClusterAddOns):
         secret. Clients that found the cluster by name or through a handle follow by themselves.
         After an interruption, repeat the call. See docs/operating/security.md.
 
-        Raises TimeoutError if a member is not up, and BadRequestError if its release is too old.
+        Raises TimeoutError if a member is not up.
         """
         check_may_manage()
         with acting_on(self.config):

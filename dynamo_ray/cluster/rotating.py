@@ -101,11 +101,6 @@ def _wait_for_members(config: ClusterConfig, secrets: list[bytes]) -> list[dict[
     ids, deadline = [token_id(client_token(one)) for one in secrets], time.monotonic() + MEMBERS_S
     while True:
         reports = secret_reports.collect(config.name)
-        if old := [name for name, one in reports.items() if one.get("is_too_old")]:
-            raise BadRequestError(
-                f"the release of {', '.join(old)} cannot change the secret while it runs; run"
-                " `dynamo-ray upgrade` first"
-            )
         if not (late := [name for name, one in reports.items() if one.get("token_ids") != ids]):
             return [*reports.values()]
         if time.monotonic() > deadline:

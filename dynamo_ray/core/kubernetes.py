@@ -13,6 +13,8 @@ from collections.abc import Mapping, Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
+from dynamo_ray.core.release import Release
+
 JOIN_S = 60.0
 
 
@@ -42,7 +44,7 @@ class Values(NamedTuple):
 class Image(NamedTuple):
     """The software in a container, and the Ray token that it was given.
 
-    level       the feature level of its dynamo_ray
+    level       the protocol of its dynamo_ray
     ray_token   a short checksum of Ray's token, or "" if it has none
     """
 
@@ -51,6 +53,10 @@ class Image(NamedTuple):
     version: str
     level: int
     ray_token: str = ""
+
+    @property
+    def release(self) -> Release:
+        return Release(self.version, self.level)
 
 
 class Pods(NamedTuple):
@@ -65,7 +71,7 @@ class Report(NamedTuple):
 
     image     that of the head's pod
     pods      the pods that have a node; empty until the store has been created
-    level     the feature level that the nodes' data directories need
+    level     the highest protocol that all nodes have had, which their data may need
     digest    that of the values which the head had read when it counted `pods`
     problem   why the store does not match its values yet, or ""
     """
@@ -91,8 +97,6 @@ def refusal(
             f"r={values.r}, w={values.w}, n={values.n} and replicas={values.replicas} do not fit"
             " together; choose r and w up to n, and n up to replicas"
         )
-    if values.encrypt == "secret" and _numbers(image.python) < (3, 13):
-        return f"encryption needs Python 3.13, but the image has {image.python}; use a newer base"
     reinstall = f"run `helm uninstall {name} --wait`, which keeps all data, and install again"
     if report is None or not report.pods:
         # Nothing tells which pods hold data. Nor could an upgrade mend a first install: it waits
@@ -103,6 +107,11 @@ def refusal(
         return (
             f"the image has Ray {image.ray} and Python {image.python}, which cannot join pods with"
             f" Ray {report.image.ray} and Python {report.image.python}; {reinstall}"
+        )
+    if pods is not None and not image.release.works_with(report.image.release):
+        return (
+            f"the image has dynamo-ray {image.version}, which cannot join pods with"
+            f" {report.image.version}; {reinstall}, and give all client programs the new release"
         )
     if pods is not None and image.ray_token != report.image.ray_token:
         return f"the Secret with Ray's token is gone or has changed; put it back, or {reinstall}"
@@ -116,7 +125,7 @@ def refusal(
         )
     if image.level < report.level:
         return (
-            f"the store's data needs feature level {report.level}, but dynamo-ray {image.version}"
+            f"the store's data needs protocol {report.level}, but dynamo-ray {image.version}"
             f" in the image has only {image.level}; use a newer image{afresh}"
         )
     if pods is None and (left_out := surplus(name, values, report.pods)):
@@ -144,10 +153,6 @@ def awaited(name: str, values: Values, pods: Pods, report: Report | None, is_app
 def surplus(name: str, values: Values, pods: Sequence[str]) -> list[str]:
     """Return those of `pods` that Kubernetes deletes under `values`."""
     return sorted({*pods} - {*values.pods(name)})
-
-
-def _numbers(version: str) -> tuple[int, ...]:
-    return tuple(map(int, version.split(".")[:2]))
 
 
 def may_be_absent(with_data: int, waited_s: float) -> int:

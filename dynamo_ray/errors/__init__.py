@@ -358,6 +358,10 @@ class AuthenticationError(DynamoError, ConnectionError):
     """The token or the secret does not belong to this cluster."""
 
 
+class OtherReleaseError(AuthenticationError):
+    """The cluster runs a release of dynamo_ray that cannot work with this program's."""
+
+
 class DataDirectoryError(DynamoError, ValueError):
     """A data directory is unusable: damaged, in use, in a newer format, or another cluster's."""
 

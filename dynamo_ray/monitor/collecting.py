@@ -21,7 +21,11 @@ from dynamo_ray.admin.status import (
     silent_status,
     status_from,
 )
-from dynamo_ray.client.transport.own_faults import lack_of_descriptors, refused_token
+from dynamo_ray.client.transport.own_faults import (
+    lack_of_descriptors,
+    refused_release,
+    refused_token,
+)
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord
 from dynamo_ray.core.membership.slots import Placement
@@ -68,7 +72,7 @@ class Collector:
         outcomes = [one.problem for one in direct if one.problem or one.connection]
         # A session that can look up its new token knows best when to give up.
         refusal = self._session.own_fault() if self._session.renew else refused_token(outcomes)
-        if fault := lack_of_descriptors(outcomes) or refusal:
+        if fault := lack_of_descriptors(outcomes) or refused_release(outcomes) or refusal:
             raise fault
         answers = {name: member.answer() for name, member in members.items()}
         if self._is_outside:

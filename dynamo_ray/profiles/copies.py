@@ -19,7 +19,6 @@ from dynamo_ray.core.secret_shares import masked, secret_id, share_of
 from dynamo_ray.profiles.files import CONFIG_FILE, sync_folder, write_private
 from dynamo_ray.ray_adapter import ray_internals
 
-# With this name, older releases regard a directory that has nothing else as empty.
 COPY_FILE = f".{CONFIG_FILE}.copy"
 Content = dict[str, Any]
 _NO_TOKEN = os.urandom(32)

@@ -323,8 +323,6 @@ def _save(kind: str, profile: Profile) -> Path:
             if profile.mount:
                 stopped = asdict(_without_members(profile, {}))
                 write_private(_path(STOPPED, profile.name), json.dumps(stopped, indent=1))
-            # Clients of the first release reject unknown fields.
-            del written["mount"], written["is_unfinished"], written["is_deleted"]
         write_private(path, json.dumps(written, indent=1))
     except OSError as error:
         if kind == FOUND or error.errno not in NO_SPACE or not _save_in_place(path, profile):

@@ -140,7 +140,7 @@ def holder_of(name: str) -> StartStopLock | None:
 
 def under_way() -> dict[str, StartStopLock]:
     found = {}
-    # A lock file contains no name right after it is locked, or if an older release holds it.
+    # A lock file contains no name right after it is locked.
     with suppress(OSError):
         for path in (home() / "starting").iterdir():
             if (holder := _holder(path)) and NAME_PATTERN.fullmatch(holder.name):
@@ -179,7 +179,7 @@ def _remove_unlocked() -> None:
 
 
 def _read_holder(file: TextIO, name: str, path: Path) -> StartStopLock:
-    # Older releases wrote only the process id.
+    # The file is empty right after it is locked.
     file.seek(0)
     process, *rest = file.read().split() or ["?"]
     holders = leases.holders(path.parent, path.name)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from dynamo_ray.profiles.files import CONFIG_FILE, sync_folder, write_private
 
-FILE = f".{CONFIG_FILE}.stopped"  # earlier releases take no file of such a name for data
+FILE = f".{CONFIG_FILE}.stopped"
 
 
 def write(folder: Path) -> bool:

@@ -2,16 +2,11 @@
 
 A copy has its original's ids, keys and remembered addresses, and may look the same in every file.
 So a cluster also has a *deployment id*, which is in no file: the Ray cluster in which it runs keeps
-it (actors/ray_state/deployment.py). Members of earlier releases have none.
+it (actors/ray_state/deployment.py). Members that run without Ray, as in tests, have none.
 
 The first member makes the id, which outlasts restarts of members, of Ray's head and of the cluster.
 A client moves to another deployment only after LOYAL_S without a connection to its own. A
 coordinator in a client never moves, because it would bring its view along; it is replaced.
-
-A member uses a node without an id only if its view has that node's incarnation or a later one,
-which it learns by gossip or through Ray. `start` refuses while such a process answers at a
-remembered address. Incoming connections without an id are admitted, because older clients use the
-members' key too.
 """
 
 from collections.abc import Callable, Iterable

@@ -42,8 +42,8 @@ class RefusalCode(StrEnum):
     WRONG_TOKEN = "wrong token"
     WRONG_ROLE = "wrong role"
     OTHER_CLUSTER = "other cluster"
-    NEWER_PROTOCOL = "newer protocol"
-    OLDER_PROTOCOL = "older protocol"
+    OTHER_PROTOCOL = "other protocol"
+    NEWER_PROTOCOL = "newer protocol"  # from a server that does not name its release
     IMPOSTOR = "impostor"
     BUSY = "busy"
     ENCRYPTED = "encrypted"

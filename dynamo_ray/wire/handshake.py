@@ -2,9 +2,10 @@
 
 It consists of four messages. The server may send REFUSAL (code, message) instead of either reply.
 
-    client: HELLO      protocol versions, role, key id, nonce, cluster id, feature flags, deployment
-    server: CHALLENGE  chosen protocol version, nonce
-    client: PROOF      MAC, monotonic time, frame size limit
+    client: HELLO      protocol, frame size limit, role, key id, nonce, cluster id, deployment,
+                       version of its release
+    server: CHALLENGE  protocol, nonce
+    client: PROOF      MAC, monotonic time
     server: WELCOME    MAC, cluster id, server id, incarnation, monotonic time, frame size limit,
                        deployment
 
@@ -17,24 +18,19 @@ HELLO with authenticated instructions for reconnecting (wire/tls/encryption.py).
 is unauthenticated and can only end the attempt. Its message is truncated and stripped of control
 characters before it is shown.
 
-The role is `peer`, `client` or `reader` (wire/keys.py). HELLO has three flags before the deployment
-id and one after it, all 1. They say that the sender understands these replies:
+The server refuses a client whose protocol does not work with its own (core/release.py). Every
+release must be able to read that refusal and the HELLO before it, so their fields never move.
 
-- the REFUSAL that demands TLS;
-- a GetDone with `degraded` per key;
-- a PutDone with `unfinished` and `ages_ms`;
-- a PutDone with `degraded`.
-
-A call through Ray has no handshake. It shows the second and third flag by a call id above 2^32, and
-the fourth by one above 2^48. The deployment id is empty or absent if the sender has none, and the
-server refuses another than its own with the code `other cluster`. Each side uses the other's
-monotonic time to compute the deadlines of its requests.
+The role is `peer`, `client` or `reader` (wire/keys.py). The deployment id is empty if the sender
+has none, and the server refuses another than its own with the code `other cluster`. Each side uses
+the other's monotonic time to compute the deadlines of its requests.
 """
 
 import hmac
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from dynamo_ray.core.release import OWN, Release, mismatch
 from dynamo_ray.wire.errors import EncryptedError, RefusalCode, RefusedError
 from dynamo_ray.wire.frames import (
     HEADER_BYTES,
@@ -46,13 +42,9 @@ from dynamo_ray.wire.frames import (
 from dynamo_ray.wire.keys import CLIENT, PEER, READER, Credentials, key_id
 
 HELLO, CHALLENGE, PROOF, WELCOME, REFUSAL = 1, 2, 3, 4, 5
-VERSIONS = (2, 2)  # the oldest and the newest protocol version that this side supports
 NONCE_BYTES = 32
-_REFUSAL_CHARS = 300
-_IS_ENCRYPTED = (
-    "the cluster's connections are encrypted, which this program's release of dynamo_ray does not"
-    " support; install the release that the cluster uses"
-)
+_REFUSAL_CHARS, _VERSION_CHARS = 300, 32
+_IS_ENCRYPTED = "the cluster's connections are encrypted; connect again with TLS"
 
 
 @dataclass(frozen=True)
@@ -75,7 +67,7 @@ class Login:
 class Welcome:
     identity: Identity
     remote_ms: int  # the other side's monotonic clock when it sent this
-    version: int
+    protocol: int
     max_frame_bytes: int  # the longest payload that the other side accepts
     login: Login = field(default=Login(), compare=False)
 
@@ -86,13 +78,9 @@ class ClientInfo:
 
     role: str
     remote_ms: int
-    version: int
+    protocol: int
     max_frame_bytes: int
-    knows_tls: bool = True
-    supports_rows: bool = True
     login: Login = field(default=Login(), compare=False)
-    finishes_puts: bool = True
-    knows_degraded_puts: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,19 +118,18 @@ class ConnectingHandshake:
         nonce: bytes,
         *,
         max_frame_bytes: int = MAX_FRAME_BYTES,
-        versions: tuple[int, int] = VERSIONS,
+        release: Release = OWN,
     ) -> None:
         assert len(nonce) == NONCE_BYTES
         self.outcome: Welcome | RefusedError | None = None
         self.channel = b""  # must be set before the first answer arrives
         self._credentials = credentials
         self._nonce = nonce
-        self._max_frame_bytes = max_frame_bytes
-        self._versions = versions
+        self._release = release
         identifier = key_id(credentials.key)
         self.hello: Message = [
-            0, HELLO, *versions, credentials.role, identifier, nonce, credentials.cluster_id,
-            1, 1, 1, credentials.deployment_id, 1,
+            0, HELLO, release.protocol, max_frame_bytes, credentials.role, identifier, nonce,
+            credentials.cluster_id, credentials.deployment_id, release.version,
         ]  # fmt: skip
         self._challenge: Message | None = None
         self._proof: Message = []
@@ -170,6 +157,8 @@ class ConnectingHandshake:
     def _refused(self, message: Message) -> RefusedError:
         """Convert the server's refusal message to an exception."""
         refused, more = _parse_refusal(message), message[4:]
+        if refused.code is RefusalCode.NEWER_PROTOCOL:
+            return RefusedError(RefusalCode.OTHER_PROTOCOL, mismatch(Release(), self._release))
         if refused.code is not RefusalCode.ENCRYPTED or len(more) < 3:
             return refused
         how, authority, mac = _fields([0, REFUSAL, *more], str, bytes, bytes)
@@ -179,22 +168,21 @@ class ConnectingHandshake:
         return EncryptedError(refused.sentence, how, authority)
 
     def _prove(self, challenge: Message, now_ms: int) -> Message:
-        version, nonce = _fields(challenge, int, bytes)
-        oldest, newest = self._versions
-        if not oldest <= version <= newest:
-            raise _malformed(f"the server chose protocol {version}; expected {oldest} to {newest}")
+        protocol, nonce = _fields(challenge, int, bytes)
+        if not self._release.works_with(Release(protocol=protocol)):
+            raise _malformed(f"the server speaks protocol {protocol}, and should have refused ours")
         if nonce == self._nonce or len(nonce) != NONCE_BYTES:
             raise _impostor("the server's handshake nonce is a copy of ours or has the wrong size")
         self._challenge = challenge
-        fields = [now_ms, self._max_frame_bytes]
+        fields = [now_ms]
         channel = _channel_binding(self.channel)
         mac = _mac(self._credentials.key, b"connecting", self.hello, challenge, fields, *channel)
         self._proof = [0, PROOF, mac, *fields]
         return self._proof
 
     def _on_welcome(self, message: Message) -> Welcome:
-        mac, cluster_id, server_id, incarnation, remote_ms, max_frame_bytes = _fields(
-            message, bytes, bytes, bytes, bytes, int, int
+        mac, cluster_id, server_id, incarnation, remote_ms, max_frame_bytes, deployment = _fields(
+            message, bytes, bytes, bytes, bytes, int, int, bytes
         )
         assert self._challenge is not None
         key, fields = self._credentials.key, message[3:]
@@ -203,7 +191,7 @@ class ConnectingHandshake:
             raise _impostor("the other side could not prove that it holds the cluster's secret")
         if self._credentials.cluster_id not in (None, cluster_id):
             raise _other_cluster()
-        identity = Identity(cluster_id, server_id, incarnation, _deployment_at(message, 8))
+        identity = Identity(cluster_id, server_id, incarnation, deployment)
         if self._credentials.accepts and not self._credentials.accepts(identity):
             raise _other_deployment()
         max_frame_bytes = max(max_frame_bytes, PREAUTH_FRAME_BYTES)
@@ -225,7 +213,7 @@ class AcceptingHandshake:
         nonce: bytes,
         *,
         max_frame_bytes: int = MAX_FRAME_BYTES,
-        versions: tuple[int, int] = VERSIONS,
+        release: Release = OWN,
     ) -> None:
         assert len(nonce) == NONCE_BYTES
         self.outcome: ClientInfo | RefusedError | None = None
@@ -233,7 +221,7 @@ class AcceptingHandshake:
         self._valid_keys = valid_keys
         self._nonce = nonce
         self._max_frame_bytes = max_frame_bytes
-        self._versions = versions
+        self._release = release
         self.secured = PLAINTEXT  # must be set before the first message arrives
         self._role, self._key = "", b""
         self._hello: Message | None = None
@@ -248,7 +236,7 @@ class AcceptingHandshake:
         except RefusedError as refused:
             self.outcome = refused
             error = refusal(refused.code, refused.sentence)
-            if isinstance(refused, EncryptedError) and message[8:9] == [1]:
+            if isinstance(refused, EncryptedError):
                 redirection = [refused.how, refused.authority]
                 error += [*redirection, _mac(self._key, b"encrypted", message, redirection)]
             return error
@@ -261,15 +249,15 @@ class AcceptingHandshake:
         raise _malformed(f"the client sent an unexpected handshake message of kind {message[1]}")
 
     def _on_hello(self, hello: Message) -> Message:
-        oldest, newest, role, identifier, nonce, cluster_id = _fields(
+        protocol, _, role, identifier, nonce, cluster_id = _fields(
             hello, int, int, str, bytes, bytes, (bytes, type(None))
         )
-        version = self._chosen_version(oldest, newest)
         if cluster_id not in (None, self._identity.cluster_id):
             raise _other_cluster()
         self._role, self._key = self._valid_keys.get(identifier, ("", b""))
         if not self._key:
             raise _unknown_key()
+        self._check_release(protocol, hello[9:10])
         if role != self._role:
             reason = f"the token or secret is not valid for the requested role {role[:16]!r}"
             raise RefusedError(RefusalCode.WRONG_ROLE, reason)
@@ -281,24 +269,21 @@ class AcceptingHandshake:
         if role not in self.secured.admits:
             reason = "members of this cluster need a certificate, but none was presented"
             raise RefusedError(RefusalCode.CERTIFICATE, reason)
-        if len({_deployment_at(hello, 11), self._identity.deployment_id} - {b""}) > 1:
+        (deployment,) = _fields(hello[6:], bytes)
+        if len({deployment, self._identity.deployment_id} - {b""}) > 1:
             raise _other_deployment()
         self._hello = hello
-        self._challenge = [0, CHALLENGE, version, self._nonce]
+        self._challenge = [0, CHALLENGE, self._release.protocol, self._nonce]
         return self._challenge
 
-    def _chosen_version(self, oldest: int, newest: int) -> int:
-        our_oldest, our_newest = self._versions
-        if oldest > our_newest:
-            reason = f"the client needs protocol {oldest} or newer; the server has {our_newest}"
-            raise RefusedError(RefusalCode.NEWER_PROTOCOL, reason)
-        if newest < our_oldest:
-            reason = f"the client's protocol {newest} is too old; the server needs {our_oldest}"
-            raise RefusedError(RefusalCode.OLDER_PROTOCOL, reason)
-        return min(newest, our_newest)
+    def _check_release(self, protocol: int, named: Message) -> None:
+        versions = [_printable(one, _VERSION_CHARS) for one in named if isinstance(one, str)]
+        theirs = Release(versions[0], protocol) if versions else Release(protocol=protocol)
+        if not self._release.works_with(theirs):
+            raise RefusedError(RefusalCode.OTHER_PROTOCOL, mismatch(self._release, theirs))
 
     def _on_proof(self, proof: Message, now_ms: int) -> Message:
-        mac, remote_ms, max_frame_bytes = _fields(proof, bytes, int, int)
+        mac, remote_ms = _fields(proof, bytes, int)
         assert self._hello is not None
         if key_id(self._key) not in self._valid_keys:  # it was revoked after the HELLO
             raise _unknown_key()
@@ -307,21 +292,12 @@ class AcceptingHandshake:
         if not hmac.compare_digest(mac, expected):
             reason = "authentication failed: the key is wrong, or the message was altered"
             raise RefusedError(RefusalCode.WRONG_TOKEN, reason)
-        max_frame_bytes = max(max_frame_bytes, PREAUTH_FRAME_BYTES)
-        self.outcome = ClientInfo(
-            self._role,
-            remote_ms,
-            self._challenge[2],
-            max_frame_bytes,
-            self._hello[8:9] == [1],
-            self._hello[9:10] == [1],
-            Login(self._key, mac),
-            finishes_puts=self._hello[10:11] == [1],
-            knows_degraded_puts=self._hello[12:13] == [1],
-        )
+        protocol, max_frame_bytes = self._hello[2], max(self._hello[3], PREAUTH_FRAME_BYTES)
+        login = Login(self._key, mac)
+        self.outcome = ClientInfo(self._role, remote_ms, protocol, max_frame_bytes, login)
         ids = self._identity
         fields = [ids.cluster_id, ids.server_id, ids.incarnation, now_ms, self._max_frame_bytes]
-        fields += _optional(ids.deployment_id)
+        fields.append(ids.deployment_id)
         mac = _mac(self._key, b"accepting", self._hello, self._challenge, proof, fields)
         return [0, WELCOME, mac, *fields]
 
@@ -349,15 +325,6 @@ def _fields(message: Message, *types: type | tuple[type, ...]) -> Message:
     return fields
 
 
-def _optional(last_field: bytes) -> list[bytes]:
-    return [last_field] if last_field else []
-
-
-def _deployment_at(message: Message, index: int) -> bytes:
-    """Return the deployment id in a message, or b"" if its sender has none."""
-    return next((one for one in message[index : index + 1] if isinstance(one, bytes)), b"")
-
-
 def _check_flat(message: Message) -> None:
     # A list could be nested too deeply to be re-encoded for the MAC.
     if any(isinstance(one, list) for one in message):
@@ -367,8 +334,13 @@ def _check_flat(message: Message) -> None:
 def _parse_refusal(message: Message) -> RefusedError:
     code, reason = _fields(message, str, str)
     known = RefusalCode(code) if code in tuple(RefusalCode) else RefusalCode.OTHER
-    printable = "".join(char if char.isprintable() else "?" for char in reason[:_REFUSAL_CHARS])
-    return RefusedError(known, f"the handshake was refused by the other side: {printable}")
+    if known is not RefusalCode.OTHER_PROTOCOL:
+        reason = f"the handshake was refused by the other side: {reason[:_REFUSAL_CHARS]}"
+    return RefusedError(known, _printable(reason, 2 * _REFUSAL_CHARS))
+
+
+def _printable(text: str, most: int) -> str:
+    return "".join(char if char.isprintable() else "?" for char in text[:most])
 
 
 def _malformed(reason: str) -> RefusedError:

@@ -250,7 +250,8 @@ class Peer(Channel):
 
     def _warn_of(self, error: WireError) -> None:
         is_repeat = str(error) == str(self.problem)
-        if isinstance(error, RefusedError) and error.code is RefusalCode.CERTIFICATE:
+        codes = RefusalCode.CERTIFICATE, RefusalCode.OTHER_PROTOCOL  # only an operator can help
+        if isinstance(error, RefusedError) and error.code in codes:
             if self.credentials.role == PEER and not is_repeat:
                 _log.warning("%s", error)
 

@@ -60,6 +60,6 @@ def test_cluster_from_a_full_placement_group_outlives_it_and_the_death_of_all_it
             assert ask(name, lambda: os.nice(0)) == os.nice(0)
         assert task_niceness == min(19, os.nice(0) + 15)
 
-        for name in ACTORS[:2]:  # as `stop` of an earlier release does
+        for name in ACTORS[:2]:
             ray.kill(ray.get_actor(name, "dynamo_ray"))
         wait(lambda: not names(), 60, "the keeper actor's end", 0.1)

@@ -24,11 +24,7 @@ class Actors:
     def __init__(self, hang: set[str]) -> None:
         members = tuple(Member(os.urandom(8), name) for name in MEMBERS[fleet.NODE])
         config = ClusterConfig(os.urandom(16), "carts", Settings(), members)
-        self.introduction = {
-            "charter": config.to_dict(),
-            "view": View().to_rows(),
-            "secrets": [b""],
-        }
+        self.introduction = fleet.ClusterInfo(config, View(), [b""]).member_spec()
         self.hang, self.asked = hang, list[str]()
         self.exceptions = SimpleNamespace(RayError=OSError)
         self.now = 0.0  # the virtual time, which only waiting moves

@@ -4,16 +4,19 @@ import asyncio
 import math
 from unittest.mock import Mock
 
+import msgpack
 import pytest
 
 from dynamo_ray.actors import fleet, members
-from dynamo_ray.actors.hosting import own_actor
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.drained import record_id
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
+from dynamo_ray.core.messages.kinds import STATUS, STATUSED
+from dynamo_ray.core.messages.messages import Refused
+from dynamo_ray.core.release import OWN, PROTOCOL
 from dynamo_ray.core.settings import Settings
-from dynamo_ray.errors import UnavailableError
+from dynamo_ray.errors import OtherReleaseError, UnavailableError
 from dynamo_ray.storage.errors import InUseElsewhereError
 from dynamo_ray.storage.views import read_view
 
@@ -27,7 +30,6 @@ def actor(monkeypatch, tmp_path):
     """A running node that `fleet` finds, and that does not save its view periodically."""
     config = ClusterConfig(bytes(16), "c", Settings(n=1, r=1, w=1, partitions=8), (NODE,))
     spec = {**fleet.ClusterInfo(config, View(), [bytes(32)]).member_spec(), "first_start": True}
-    monkeypatch.setattr(own_actor, "was_restarted_by_ray", lambda: False)  # it would start Ray
     monkeypatch.setattr("gc.freeze", lambda: None)
     monkeypatch.setattr("gc.set_threshold", lambda *given: None)
     node = members.NodeActor(spec, fleet.cluster_info.row_of(NODE), str(tmp_path), "127.0.0.1")
@@ -82,3 +84,26 @@ def test_cluster_on_one_machine_ends_once_another_has_taken_over_its_directory(
     )
     node.stop()
     assert fleet.stopping.end_all.called == (is_restart and not machine and sibling != "up")
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("release", [(), ("0.99.0", PROTOCOL + 2)])
+def test_ray_call_of_another_protocol_is_refused_with_both_releases(actor, release):
+    request = msgpack.packb((7, STATUS))
+    assert msgpack.unpackb(actor.handle(request, *OWN))[:2] == [7, STATUSED]
+    call, kind, _, reason = msgpack.unpackb(actor.handle(request, *release))
+    assert (call, kind) == (7, Refused.KIND)
+    assert OWN.version in reason and (release[0] if release else "0.11") in reason
+
+
+@pytest.mark.parametrize("release", [None, ["0.99.0", PROTOCOL + 2]])
+def test_member_of_a_cluster_with_another_protocol_touches_no_file(tmp_path, release):
+    config = ClusterConfig(bytes(16), "c", Settings(n=1, r=1, w=1, partitions=8), (NODE,))
+    spec = {**fleet.ClusterInfo(config, View(), [bytes(32)]).member_spec(), "first_start": True}
+    del spec["release"]  # as in release 0.11
+    spec |= {"release": release} if release else {}
+    with pytest.raises(OtherReleaseError, match=OWN.version):
+        members.NodeActor(spec, fleet.cluster_info.row_of(NODE), str(tmp_path / "n1"), "127.0.0.1")
+    with pytest.raises(OtherReleaseError, match=OWN.version):
+        members.CoordinatorActor(spec, "c1", "127.0.0.1")
+    assert not (tmp_path / "n1").exists()

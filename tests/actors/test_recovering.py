@@ -10,17 +10,18 @@ import pytest
 from ray import exceptions
 
 from dynamo_ray.actors import fleet
-from dynamo_ray.actors.hosting import own_actor
 from dynamo_ray.actors.members import NodeActor
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
+from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
+from dynamo_ray.core.release import OWN
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import UnavailableError
 from dynamo_ray.process import runtime
 from dynamo_ray.server.node import server
 from dynamo_ray.server.node.recovery_progress import RecoveryProgress, describe_recovery
 
-UP = {"state": "up"}
+UP = {"state": "up", "release": [*OWN]}
 
 
 def reading(size: int) -> dict[str, Any]:
@@ -95,9 +96,9 @@ def test_start_waits_for_nodes_that_come_up_one_by_one(ray: FakeRay) -> None:
 def test_node_with_full_disk_counts_as_started(
     ray: FakeRay, caplog: pytest.LogCaptureFixture
 ) -> None:
-    full = FakeNode({"state": "read-only"})
+    full = FakeNode({**UP, "state": "read-only"})
     described = fleet.polling.wait_until_up({"n2": full, "n1": full, "n3": FakeNode(UP)}, 5.0)
-    assert described["n1"] == {"state": "read-only"}
+    assert described["n1"] == {**UP, "state": "read-only"}
     assert caplog.messages == ["n1, n2: the disk is full, so only reads are served"]
 
 
@@ -123,14 +124,8 @@ def test_recovering_actor_reports_its_progress(
         raise OSError("enough")
 
     monkeypatch.setattr(server, "open_node", open_slowly)
-    monkeypatch.setattr(own_actor, "was_restarted_by_ray", lambda: False)
     config = ClusterConfig(bytes(16), "c", Settings(n=1, r=1, w=1), (Member(bytes(8), "n1", ""),))
-    spec = {
-        "charter": config.to_dict(),
-        "secrets": [bytes(32)],
-        "view": [],
-        "first_start": True,
-    }
+    spec = {**fleet.ClusterInfo(config, View(), [bytes(32)]).member_spec(), "first_start": True}
     actor = NodeActor(
         spec, fleet.cluster_info.row_of(config.members[0]), str(tmp_path), "127.0.0.1"
     )
@@ -166,3 +161,9 @@ def test_recovery_progress_is_logged_at_intervals(
         "seconds": 25.0,
         "records_per_s": 204,
     }
+
+
+def test_start_fails_if_a_machine_still_has_the_last_release(ray):
+    nodes = {"n1": FakeNode(UP), "n2": FakeNode({"state": "up"})}
+    with pytest.raises(UnavailableError, match=f"n2: .* 0.11 .* install {OWN.version} there"):
+        fleet.polling.wait_until_up(nodes, 5.0)

@@ -82,7 +82,7 @@ def test_two_keepers_restart_a_member_once_and_its_records_do_not_pile_up(ray):
             fleet.creating.restart(seen)
     assert len(ray.records) == 4 and len(ray.store) == 2
     assert ray.options["max_restarts"] == 0 and ray.args[1] == "old"
-    assert not ray.args[0]["first_start"], "an empty disk must count as lost data"
+    assert ray.args[0]["life"]["is_restart"], "an empty disk must count as lost data"
 
 
 @pytest.mark.parametrize("has_arguments", [False, True])

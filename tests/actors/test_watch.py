@@ -16,7 +16,7 @@ def test_held_calls_end_apart_but_at_few_moments(monkeypatch, members, together)
     remote, ray = Mock(), Mock()
     actor = SimpleNamespace(__ray_call__=Mock(remote=remote))
     monkeypatch.setattr(watch, "named_actor", lambda name: actor)
-    ray.get.return_value, ray.wait.return_value = ("ray node", "", True), (["answered"], [])
+    ray.get.return_value, ray.wait.return_value = ("ray node", ""), (["answered"], [])
     monkeypatch.setattr(watch, "ray", ray)
     monkeypatch.setattr(watch, "ray_internals", Mock())
     monkeypatch.setattr(watch, "time", Mock(monotonic=lambda: 100.0))
@@ -29,27 +29,19 @@ def test_held_calls_end_apart_but_at_few_moments(monkeypatch, members, together)
     assert all(b - a > 0.5 for a, b in pairwise(sorted(holds_s)))
 
 
-class Threaded:
-    def describe(self): ...
-
-
-class Asynchronous(Threaded):
-    async def _open(self): ...
-
-
-@pytest.mark.parametrize(("kind", "slept_s", "calls"), [(Threaded, 15, 2), (Asynchronous, 0, 1)])
-def test_no_call_is_held_at_an_actor_that_it_would_block(monkeypatch, kind, slept_s, calls):
+def test_answered_call_is_followed_by_one_held_call(monkeypatch):
     remote, ray, sleep = Mock(), Mock(), Mock()
     monkeypatch.setattr(briefing, "ray", ray)
     monkeypatch.setattr(briefing, "time", Mock(sleep=sleep))
-    ray.get.return_value, ray.wait.return_value = briefing.hold(kind(), 15), (["answered"], [])
-    sleep.assert_called_once_with(slept_s)
+    stub = SimpleNamespace(member=None, problem="it cannot start")
+    ray.get.return_value, ray.wait.return_value = briefing.hold(stub, 15), (["answered"], [])
+    sleep.assert_called_once_with(15)
     actor = SimpleNamespace(__ray_call__=Mock(remote=remote))
     monkeypatch.setattr(watch, "named_actor", lambda name: actor)
     monkeypatch.setattr(watch, "ray", ray)
     monkeypatch.setattr(watch, "ray_internals", Mock())
     watcher = watch.Watch()
     watcher.watch({"n1": "its actor"})
-    assert watcher.actors()["n1"].answers and remote.call_count == calls
+    assert watcher.actors()["n1"].answers and watcher.problems() == {"n1": "it cannot start"}
     watcher.watch({"n1": "its actor"})
     assert remote.call_count == 2

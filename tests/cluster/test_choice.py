@@ -84,7 +84,6 @@ def test_tasks_of_a_dataset_get_the_given_token(carts):
     arguments = pickle.loads(pickle.dumps(arguments_for_tasks("carts", None, WRONG)))
     with pytest.raises(AuthenticationError):
         connecting.client_of(arguments)
-    assert len(arguments.__getstate__()) == 8, "release 0.7 cannot unpickle more"
 
 
 @pytest.mark.extended

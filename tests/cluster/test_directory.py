@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from ray.exceptions import RayTaskError
 
 from dynamo_ray.cluster import directory as founding
 from dynamo_ray.cluster.deleting import delete_cluster
@@ -525,18 +524,6 @@ def test_rollback_of_a_failed_start_keeps_the_node_directory_of_another_cluster(
     assert (tmp_path / "n2" / identities.PATH).exists()
 
 
-def do_on_earlier_release(machine: str, act: Any, where: Any, *more: Any) -> Any:
-    if more:
-        failed = RayTaskError(act.__name__, "", TypeError("too many arguments"))
-        raise UnavailableError(1, 0, "a Ray task failed") from failed
-    return act(where)
-
-
-def test_failed_start_is_rolled_back_on_a_machine_with_an_earlier_release(tmp_path: Path) -> None:
-    undo(create_or_read(tmp_path, "carts", arguments()), do_on_earlier_release)
-    assert read_stored(tmp_path) is None
-
-
 def test_silent_machine_is_not_asked_again_without_the_cluster_id(tmp_path: Path) -> None:
     def do_on(machine: str, act: Any, where: Any, *more: Any) -> Any:
         assert more
@@ -557,7 +544,6 @@ def test_start_ignores_the_view_in_a_node_directory_of_another_cluster(tmp_path:
         return {one.name for one in stored.placement([""], do_on).view.nodes().values()}
 
     assert added(do_here) == {"known-to-n1"}
-    assert "known-to-n1" in added(do_on_earlier_release)
 
 
 def test_listen_address_of_another_machine_is_refused() -> None:

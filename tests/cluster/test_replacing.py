@@ -2,6 +2,7 @@
 
 import warnings
 from dataclasses import replace
+from itertools import product
 
 import pytest
 
@@ -11,11 +12,12 @@ from dynamo_ray.actors.upgrading.release_check import installed
 from dynamo_ray.cluster import node_changes
 from dynamo_ray.cluster.node_changes import NodeChanges, Transfers
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
-from dynamo_ray.core.membership.levels import FIRST_REVISION, LATEST
+from dynamo_ray.core.membership.levels import FIRST_REVISION
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, Slot, View
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import placed
+from dynamo_ray.core.release import PROTOCOL
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import BadRequestError
 
@@ -38,7 +40,7 @@ class Fake(NodeChanges):
             ClusterConfig(b"c" * 16, "carts", Settings(partitions=64), members), View()
         )
         self.config, self.moved = self.known.config, 0
-        self.installed = {"installed": "0.6.0", "installed_level": LATEST}
+        self.installed = {"installed": "0.6.0", "installed_level": PROTOCOL}
         patch.setattr(fleet.lookup, "locate", lambda name: None)
         patch.setattr(
             "dynamo_ray.actors.ray_cluster.presence.machines_for_node", lambda *_: machines[1:]
@@ -159,11 +161,12 @@ def test_no_node_starts_on_a_machine_with_an_earlier_release(monkeypatch) -> Non
         b"i" * 16, FIRST_REVISION, b"\2" * 8, NODE_ROLE, "n2", "h", 1, machine="m2"
     )
     cluster.known = cluster.known.learn(View().with_records([record]))
-    cluster.installed["installed_level"] = LATEST - 1
-    for change in (cluster.add_node, lambda: cluster.replace_node("n1")):
-        with pytest.raises(BadRequestError, match=r"has dynamo-ray 0\.6\.0 .* install"):
+    changes = cluster.add_node, lambda: cluster.replace_node("n1")
+    for change, protocol in product(changes, (0, PROTOCOL - 1, PROTOCOL + 2)):
+        cluster.installed["installed_level"] = protocol
+        with pytest.raises(BadRequestError, match=r"has dynamo-ray 0\.6\.0, .* install"):
             change()
-    cluster.installed["installed_level"] = LATEST
+    cluster.installed["installed_level"] = PROTOCOL
     cluster.replace_node("n1")
 
 

@@ -9,10 +9,11 @@ import pytest
 from dynamo_ray.actors import disk_names
 from dynamo_ray.actors.ray_cluster import placement
 from dynamo_ray.cluster import directory
-from dynamo_ray.cluster.changing import spread_checks, spreading, upgrading
+from dynamo_ray.cluster.changing import spread_checks, spreading
 from dynamo_ray.cluster.starting import preparing
 from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.core.membership.machines import MACHINE, RAY_MARKET, Disk, RayNode
+from dynamo_ray.core.release import OWN
 from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.errors import DynamoError
 
@@ -28,7 +29,7 @@ class FakeRay:
         self.nodes = [RayNode("h", {}, "h", True, disk_names.inspect(folder))]
         self.nodes += [RayNode(one, {}, one, False, Disk("", one)) for one in "abc"]
         self.named: list[Any] = []
-        version, level = upgrading.RELEASE
+        version, level = OWN
         self.answers: dict[str, Any] = {
             "installed": {"installed": version, "installed_level": level},
             "node_folders": [],

@@ -15,6 +15,7 @@ from dynamo_ray.core.kubernetes import (
     next_step,
     refusal,
 )
+from dynamo_ray.core.release import OWN
 
 VALUES = Values(3, 3, 2, 2, "written", "50%", "off", "off")
 IMAGE = Image("2.61.0", "3.13.1", "0.11.0", 14)
@@ -27,7 +28,7 @@ REPORT, RUNNING = Report(IMAGE, PODS[:3], 3, 2, 14), Pods(3)
     [
         (VALUES._replace(replicas=2), IMAGE, None, None, "n up to replicas"),
         (VALUES._replace(r=4), IMAGE, None, None, "r and w up to n"),
-        (VALUES._replace(encrypt="secret"), IMAGE._replace(python="3.12.9"), None, None, "3.13"),
+        (VALUES, IMAGE._replace(version="0.12.0", level=16), REPORT, RUNNING, "helm uninstall"),
         (VALUES, IMAGE._replace(ray="2.62.0"), REPORT, RUNNING, "helm uninstall carts"),
         (VALUES, IMAGE._replace(python="3.14.0"), REPORT, RUNNING, "helm uninstall carts"),
         (VALUES._replace(w=3), IMAGE, REPORT, RUNNING, "restore a backup"),
@@ -105,3 +106,13 @@ def test_memory_limit_waits_for_the_new_pods_unless_a_node_is_full():
 def test_only_a_known_store_starts_without_one_of_its_pods_and_only_after_a_minute():
     assert may_be_absent(3, 60) == 1
     assert not (may_be_absent(3, 59) or may_be_absent(0, 3600) or may_be_absent(2, 3600))
+
+
+def test_release_that_cannot_join_the_pods_is_refused_by_name_but_installs_on_their_disks():
+    old = Report(IMAGE._replace(level=15), PODS[:3], 3, 2, 15)  # as 0.11.0 reports
+    new = IMAGE._replace(version=OWN.version, level=OWN.protocol)
+    why = refusal("carts", VALUES, new, old, RUNNING)
+    assert "0.11.0" in why and OWN.version in why and "helm uninstall carts --wait" in why
+    assert not refusal("carts", VALUES, new, old, None)
+    following = new._replace(version="later", level=OWN.protocol + 1)
+    assert not refusal("carts", VALUES, following, old._replace(image=new), RUNNING)

@@ -42,6 +42,7 @@ ALL: list[tuple[DynamoError, type[Exception], bool, dict[str, object]]] = [
     (errors.ClusterExistsError("one"), ValueError, False, {}),
     (errors.ReadOnlyTokenError("no"), ValueError, False, {}),
     (errors.AuthenticationError("no"), ConnectionError, False, {}),
+    (errors.OtherReleaseError("no"), errors.AuthenticationError, False, {}),
     (errors.RestoreStoppedError(2, 1, ["n2"]), errors.UnavailableError, True, {"alive": 1}),
     (errors.StepFailedError("no"), errors.UnavailableError, True, {"required": 1, "alive": 0}),
     (errors.UnsafeChangeError([7], 2), DynamoError, False, {"partitions": (7,), "least": 2}),

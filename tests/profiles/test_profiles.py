@@ -102,12 +102,6 @@ def test_data_directory_falls_back_to_the_last_used_one(tmp_path: Path, at_home:
     assert data_dir_of("carts") == tmp_path / "elsewhere", "also if the default holds a cluster"
 
 
-def test_saved_profile_has_no_field_that_earlier_releases_would_reject(tmp_path: Path) -> None:
-    """A profile has no new fields, because earlier releases refuse unknown ones."""
-    path = save_profile(Profile("carts", "0011", ["127.0.0.1:7400"], "drc1.x", str(tmp_path)))
-    assert json.loads(path.read_text()).keys() == json.loads(OF_BEFORE).keys()
-
-
 @pytest.mark.parametrize("way", ["disk", "link"])
 def test_start_is_refused_while_disk_of_cluster_is_not_mounted(
     tmp_path: Path, at_home: Path, monkeypatch: pytest.MonkeyPatch, way: str

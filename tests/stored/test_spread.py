@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from dynamo_ray.actors import disk_names
-from dynamo_ray.cluster.directory import do_here, keep_following, keep_redis_port, read_stored
+from dynamo_ray.cluster.directory import do_here, keep_machines, keep_redis_port, read_stored
 from dynamo_ray.cluster.starting.preparing import absent_nodes
 from dynamo_ray.core.autoscaling.autoscaler import is_left_empty
 from dynamo_ray.core.settings import SettingsError
@@ -67,27 +67,27 @@ def test_golden_file_of_a_partly_deleted_cluster_is_readable() -> None:
 
 
 @pytest.mark.parametrize("setting", [120, 60, 0])
-def test_new_settings_survive_when_an_older_release_rewrites_the_cluster_file_without_them(
-    tmp_path: Path, setting: int
-) -> None:
+def test_second_copy_of_the_settings_is_merged_once_and_then_deleted(tmp_path, setting):
+    """Release 0.6 dropped keys from CLUSTER.json, so later ones kept a second copy of them."""
     folder = shutil.copytree(Path(__file__).parent / "spread_deleting", tmp_path / "data")
-    before = read_stored(folder)
-    assert before and keep_following(folder, before.config.cluster_id, setting)
     content = json.loads((folder / "CLUSTER.json").read_text())
     known = {key: content[key] for key in content.keys() - {"spread", "follow_machines"}}
     (folder / "CLUSTER.json").write_text(json.dumps(known))
+    kept = {content["cluster_id"]: {"spread": True, "follow_machines": 90, "max_machines": 7}}
+    (folder / ".CLUSTER.json.kept").write_text(json.dumps(kept))
+    before = read_stored(folder)
+    assert (before.spread, before.follow_machines, before.max_machines) == (True, 90, 7)
+    assert keep_machines(folder, before.config.cluster_id, {"follow_machines": setting})
     after = read_stored(folder)
-    assert after and (after.spread, after.follow_machines) == (True, setting)
-
-
-def test_cluster_from_before_the_limit_of_machines_goes_on_taking_all_of_them(folder: Path) -> None:
-    stored = read_stored(folder)
-    assert stored and (stored.autoscaling.limit, stored.autoscaling.avoid_spot) == (0, False)
+    assert (after.spread, after.follow_machines, after.max_machines) == (True, setting, 7)
+    assert not (folder / ".CLUSTER.json.kept").exists()
 
 
 def test_stored_number_of_machines_is_kept_until_following_is_switched_off(tmp_path: Path) -> None:
     folder = shutil.copytree(Path(__file__).parent / "kept_machines", tmp_path / "data")
     stored = read_stored(folder)
     assert (stored.autoscaling.replace_after_s, stored.autoscaling.limit) == (300, 4)
-    assert stored.avoid_spot and keep_following(folder, stored.config.cluster_id, 0)
+    assert stored.avoid_spot and keep_machines(
+        folder, stored.config.cluster_id, {"kept_machines": 0}
+    )
     assert not read_stored(folder).autoscaling.replace_after_s

@@ -230,7 +230,7 @@ class Pair:
     def __init__(self, handler: Any, options: Options) -> None:
         self.now = 1000.0
         clock = lambda: self.now  # noqa: E731
-        met = {"remote_ms": 5_000, "version": 1, "max_frame_bytes": options.max_frame_bytes}
+        met = {"remote_ms": 5_000, "protocol": 1, "max_frame_bytes": options.max_frame_bytes}
         self.closed: list[str] = []
         self.near = Connection(
             Welcome(IDENTITY, **met), "peer", lambda *_: None, options=options, clock=clock,

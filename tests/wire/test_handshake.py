@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dynamo_ray.core.release import PROTOCOL, VERSION, Release
 from dynamo_ray.wire import handshake as module
 from dynamo_ray.wire.errors import FrameError, RefusalCode, RefusedError
 from dynamo_ray.wire.frames import PREAUTH_FRAME_BYTES, PREAUTH_LIST_ITEMS, FrameReader, pack
@@ -33,7 +34,6 @@ from dynamo_ray.wire.keys import (
 SECRET, OTHER = b"s" * 32, b"o" * 32
 IDENTITY = Identity(b"cluster-16-bytes", b"node-8-b", b"incarnation-14")
 NEAR_MS, FAR_MS = 111_111, 222_222
-CURRENT_VERSION = module.VERSIONS[1]
 HELLO, CHALLENGE, PROOF, WELCOME = range(4)  # in the order in which they are sent
 
 
@@ -86,16 +86,8 @@ def code(machine: ConnectingHandshake | AcceptingHandshake) -> RefusalCode:
 def test_successful_handshake_gives_each_side_the_others_details(credentials: Any) -> None:
     one, other = near(credentials, max_frame_bytes=10_000), far(max_frame_bytes=20_000)
     assert len(exchange(one, other)) == 4
-    assert one.outcome == Welcome(IDENTITY, FAR_MS, CURRENT_VERSION, 20_000)
-    assert other.outcome == ClientInfo(credentials.role, NEAR_MS, CURRENT_VERSION, 10_000)
-
-
-def test_older_client_is_recognised_by_missing_hello_fields() -> None:
-    one, other = near(peer_credentials(SECRET)), far()
-    del one.hello[9:]
-    exchange(one, other)
-    assert isinstance(other.outcome, ClientInfo)
-    assert other.outcome.knows_tls and not other.outcome.supports_rows
+    assert one.outcome == Welcome(IDENTITY, FAR_MS, PROTOCOL, 20_000)
+    assert other.outcome == ClientInfo(credentials.role, NEAR_MS, PROTOCOL, 10_000)
 
 
 def test_handshake_with_a_wrong_cluster_secret_is_refused() -> None:
@@ -141,6 +133,7 @@ def test_server_without_the_key_is_refused_as_impostor() -> None:
         IDENTITY.incarnation,
         FAR_MS,
         1 << 20,
+        b"",
     ]
     assert one.on_message(forged, NEAR_MS) is None
     assert code(one) is RefusalCode.IMPOSTOR
@@ -164,14 +157,14 @@ def test_replayed_server_handshake_is_refused() -> None:
 
 def test_reflected_nonce_is_refused() -> None:
     one = near(nonce=b"n" * 32)
-    assert one.on_message([0, module.CHALLENGE, CURRENT_VERSION, b"n" * 32], NEAR_MS) is None
+    assert one.on_message([0, module.CHALLENGE, PROTOCOL, b"n" * 32], NEAR_MS) is None
     assert code(one) is RefusalCode.IMPOSTOR
 
 
 def test_reflected_proof_is_refused() -> None:
     """Each side's MAC includes its own label, so an echo of the client's MAC is not valid."""
     one = near()
-    proof = one.on_message([0, module.CHALLENGE, CURRENT_VERSION, b"f" * 32], NEAR_MS)
+    proof = one.on_message([0, module.CHALLENGE, PROTOCOL, b"f" * 32], NEAR_MS)
     assert proof is not None
     echo = [
         0,
@@ -182,6 +175,7 @@ def test_reflected_proof_is_refused() -> None:
         IDENTITY.incarnation,
         FAR_MS,
         1 << 20,
+        b"",
     ]
     one.on_message(echo, NEAR_MS)
     assert code(one) is RefusalCode.IMPOSTOR
@@ -206,9 +200,9 @@ def test_macs_match_the_documented_formula() -> None:
     assert welcome[2] == mac(b"accepting", hello, challenge, proof, welcome[3:])
 
 
-def test_a_version_that_was_not_offered_is_refused() -> None:
-    for version in (0, 3, 2**40):
-        one = near(versions=(1, 2))
+def test_server_that_accepts_with_a_distant_protocol_is_refused() -> None:
+    for version in (0, PROTOCOL - 2, PROTOCOL + 2, 2**40):
+        one = near()
         assert one.on_message([0, module.CHALLENGE, version, b"f" * 32], NEAR_MS) is None
         assert code(one) is RefusalCode.MALFORMED
 
@@ -243,30 +237,49 @@ def test_another_cluster_is_refused_by_the_client() -> None:
     assert code(expected) is RefusalCode.OTHER_CLUSTER
 
 
-def test_handshake_selects_the_newest_common_version() -> None:
-    one, other = near(versions=(1, 3)), far(versions=(2, 5))
+@pytest.mark.parametrize("protocol", [19, 20, 21])
+def test_a_release_works_with_itself_and_its_two_neighbours(protocol):
+    one, other = near(release=Release("a", protocol)), far(release=Release("b", 20))
     exchange(one, other)
-    assert isinstance(one.outcome, Welcome) and isinstance(other.outcome, ClientInfo)
-    assert one.outcome.version == other.outcome.version == 3
+    assert (one.outcome.protocol, other.outcome.protocol) == (20, protocol)
 
 
-def test_handshake_without_a_common_version_is_refused() -> None:
-    one, other = near(versions=(2, 3)), far(versions=(1, 1))
+@pytest.mark.parametrize(
+    ("client", "steps"),
+    [(Release("0.13.0", 18), "install 0.15.0"), (Release("0.17.0", 22), "`dynamo-ray stop`")],
+)
+def test_another_protocol_is_refused_with_both_releases_and_the_steps(client, steps):
+    one, other = near(release=client), far(release=Release("0.15.0", 20))
+    assert len(exchange(one, other)) == 2
+    assert code(one) is code(other) is RefusalCode.OTHER_PROTOCOL
+    assert all(words in str(one.outcome) for words in (client.version, "0.15.0", steps))
+
+
+def test_hello_and_refusal_of_release_0_11_give_errors_with_both_releases():
+    key = key_id(peer_credentials(SECRET).key)
+    hello = [0, 1, 2, 2, PEER, key, b"n" * 32, None, 1, 1, 1, b"", 1]
+    *_, refused = far().on_message(hello, FAR_MS)
+    assert len(refused) <= 300, "0.11 shows no more"
+    one = near()
+    one.on_message([0, 5, "newer protocol", "the client needs protocol 17 or newer"], NEAR_MS)
+    assert code(one) is RefusalCode.OTHER_PROTOCOL and "`dynamo-ray stop`" in str(one.outcome)
+    assert all("0.11" in text and VERSION in text for text in (refused, str(one.outcome)))
+
+
+def test_server_names_its_release_to_no_stranger():
+    one, other = near(peer_credentials(OTHER), release=Release("0.1.0", 1)), far()
     exchange(one, other)
-    assert code(one) is code(other) is RefusalCode.NEWER_PROTOCOL
-    one, other = near(versions=(1, 1)), far(versions=(2, 3))
-    exchange(one, other)
-    assert code(one) is code(other) is RefusalCode.OLDER_PROTOCOL
+    assert code(one) is RefusalCode.WRONG_TOKEN and VERSION not in str(one.outcome)
 
 
-@pytest.mark.parametrize("where, field", [(HELLO, 3), (CHALLENGE, 2)])
+@pytest.mark.parametrize("where, field", [(HELLO, 2), (CHALLENGE, 2)])
 def test_protocol_downgrade_by_a_third_party_is_refused(where: int, field: int) -> None:
     def downgrade(step: int, message: list[Any]) -> list[Any]:
         if step == where:
-            message[field] = 1
+            message[field] = PROTOCOL - 1
         return message
 
-    one, other = near(versions=(1, 2)), far(versions=(1, 2))
+    one, other = near(), far()
     exchange(one, other, downgrade)
     assert code(other) is RefusalCode.WRONG_TOKEN
     assert not isinstance(one.outcome, Welcome)
@@ -290,11 +303,11 @@ def test_tampered_handshake_either_fails_or_ends_with_the_untampered_result(
     exchange(one, other, change)
     assert isinstance(one.outcome, RefusedError) or one.outcome in (
         None,
-        Welcome(IDENTITY, FAR_MS, CURRENT_VERSION, 20_000),
+        Welcome(IDENTITY, FAR_MS, PROTOCOL, 20_000),
     )
     assert isinstance(other.outcome, RefusedError) or other.outcome in (
         None,
-        ClientInfo(PEER, NEAR_MS, CURRENT_VERSION, 10_000),
+        ClientInfo(PEER, NEAR_MS, PROTOCOL, 10_000),
     )
 
 
@@ -398,5 +411,5 @@ def test_short_nonce_is_refused() -> None:
     exchange(one, other)
     assert code(other) is RefusalCode.MALFORMED
     one = near()
-    one.on_message([0, module.CHALLENGE, CURRENT_VERSION, b"short"], 0)
+    one.on_message([0, module.CHALLENGE, PROTOCOL, b"short"], 0)
     assert code(one) is RefusalCode.IMPOSTOR

@@ -2,7 +2,7 @@
 
     python -m benchmarks beside_release OLD [NEW] [--minutes 15]
 
-OLD and NEW are commits or tags from 0.8.0 on. Both are installed as wheels with the same
+OLD and NEW are commits or tags from 0.11.0 on. Both are installed as wheels with the same
 dependencies. They take turns for as many rounds as fit into `--minutes`, from four to twelve, and
 only one runs at a time.
 

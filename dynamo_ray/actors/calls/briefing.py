@@ -1,12 +1,11 @@
 """Builds a member's short status, which is cheap to poll as it does not grow with the cluster.
 
 The status omits the parts of the membership view that the caller already has. The functions are
-pickled by value, so that they also run in members of older releases.
+pickled by value, so that they also run in members of the previous release.
 """
 
 from __future__ import annotations
 
-import inspect
 import sys
 import time
 from hashlib import blake2b
@@ -16,6 +15,8 @@ from zlib import crc32
 import msgpack
 import ray
 from ray import cloudpickle
+
+from dynamo_ray.process.polling import announce_change
 
 FIELDS = (
     *("state", "problem", "pid", "data_dir", "version", "suspected"),
@@ -50,20 +51,18 @@ def brief(actor: Any, known: list[bytes], is_detailed: bool = False) -> dict[str
     return answer
 
 
-def hold(actor: Any, seconds: float) -> tuple[str, str, bool]:
-    """Wait, then return the actor's Ray node, why it does not serve, and whether it could wait."""
-    # Ray runs an actor with an `async def`, as before 0.7.0, in one thread: no call would pass.
-    may_wait = not inspect.getmembers(type(actor), inspect.iscoroutinefunction)
-    time.sleep(seconds if may_wait else 0)
-    problem = getattr(actor, "problem", "")
-    if hosted := getattr(getattr(actor, "member", None), "hosted", None):
+def hold(actor: Any, seconds: float) -> tuple[str, str]:
+    """Wait, then return the actor's Ray node, and why it does not serve."""
+    time.sleep(seconds)
+    problem = actor.problem
+    if hosted := getattr(actor.member, "hosted", None):  # the keeper actor has no server
         problem = hosted.problem or (hosted.server is None and hosted.describe(0.2).get("problem"))
-    return ray.get_runtime_context().get_node_id(), problem or "", may_wait
+    return ray.get_runtime_context().get_node_id(), problem or ""
 
 
 def reread_settings(actor: Any) -> None:
-    """End the member's pauses between polls. Those of earlier releases are short anyway."""
-    getattr(sys.modules.get("dynamo_ray.process.polling"), "announce_change", lambda: None)()
+    """End the member's pauses between polls."""
+    announce_change()
 
 
 def learn_before(actor: Any, view_rows: list[Any], deadline: float) -> None:

@@ -21,6 +21,7 @@ from dynamo_ray.core.coordination.activity import ClientName
 from dynamo_ray.core.membership.membership import MemberRecord
 from dynamo_ray.core.messages.kinds import NAME
 from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.core.release import OWN
 from dynamo_ray.errors import ClusterNotFoundError
 from dynamo_ray.process.worker_thread import in_daemon_thread
 from dynamo_ray.wire.calls import RAY_CALL_BITS, Channel, OnFailure, OnReply
@@ -134,7 +135,7 @@ class RayChannel(Channel):
     ) -> None:
         try:
             answer = await asyncio.wait_for(
-                asyncio.wrap_future(handle.handle.remote(request).future()), timeout_s
+                asyncio.wrap_future(handle.handle.remote(request, *OWN).future()), timeout_s
             )
         except TimeoutError:
             on_failure(Failure.TIMED_OUT)

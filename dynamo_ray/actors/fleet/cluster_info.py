@@ -13,10 +13,13 @@ from dynamo_ray.core.membership.membership import View, view_from
 from dynamo_ray.core.membership.pool import default_pool, serving
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import placed
+from dynamo_ray.core.release import OWN, Release, mismatch
+from dynamo_ray.errors import OtherReleaseError
 from dynamo_ray.wire.keys import client_token
 
 MemberSpec = dict[str, Any]
 """The first argument of a member's actor. Ray keeps it across upgrades, so its keys must stay."""
+RELEASE = "release"  # the key under which a spec or a member's status names its author's release
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +39,7 @@ class ClusterInfo:
     def member_spec(self) -> MemberSpec:
         """Return the first argument of a new member's actor."""
         return {
+            RELEASE: [*OWN],
             "charter": self.config.to_dict(),
             "secrets": self.secrets,
             "view": self.view.to_rows(),
@@ -65,11 +69,21 @@ class ClusterInfo:
 
 
 def info_from(spec: Mapping[str, Any]) -> ClusterInfo:
-    """Build a ClusterInfo from the member spec of any release."""
+    """Build a ClusterInfo from a member spec."""
     config, view = config_from(spec["charter"]), view_from(spec["view"])
     config = replace(config, deployment_id=spec.get("deployment_id", b""))
-    rest = (spec.get(name, "") for name in ("node_memory", "encrypt", "spread_dir", "ports"))
+    rest = (spec[name] for name in ("node_memory", "encrypt", "spread_dir", "ports"))
     return ClusterInfo(config, view, spec["secrets"], *rest)
+
+
+def release_in(spec_or_status: Mapping[str, Any]) -> Release:
+    return Release(*spec_or_status.get(RELEASE, ()))
+
+
+def check_cluster_release(release: Release, who: str = "this program") -> None:
+    """Raise OtherReleaseError unless this process can work with a cluster that runs `release`."""
+    if not OWN.works_with(release):
+        raise OtherReleaseError(mismatch(release, OWN, who))
 
 
 def known_machines(info: ClusterInfo) -> list[Machine]:

@@ -109,10 +109,6 @@ def restart(ended: roster.Ended) -> None:
 
 def _start(entry: roster.Entry, life: roster.Life, spec: Mapping[str, Any], *rest: Any) -> Any:
     """Create an actor for a roster entry, and record it. Returns None if its name is taken."""
-    # An earlier release does not read `life`, so after a downgrade only `first_start=False` tells
-    # the node that this is a restart.
-    if life.is_restart:
-        spec = {**spec, "first_start": False}
     args = {**spec, roster.LIFE: vars(life)}, *rest
     options = scheduling.member(entry.actor_name, placement.or_waiting(life.where))
     environment = life.environment

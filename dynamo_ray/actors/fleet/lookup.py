@@ -16,9 +16,11 @@ from dynamo_ray.actors.fleet.cluster_info import ClusterInfo
 from dynamo_ray.actors.fleet.registry import COORDINATOR, NODE
 from dynamo_ray.actors.keeper import roster
 from dynamo_ray.actors.ray_cluster import attaching, scheduling
+from dynamo_ray.actors.ray_state import current_secrets
 from dynamo_ray.core.cluster_state import InRay, State, refusal
 from dynamo_ray.errors import ClusterNotFoundError
 from dynamo_ray.profiles.lookup import SilentClusterError
+from dynamo_ray.wire.keys import client_token
 
 # For this long, the members of an interrupted `start` count as remains, which the next `start`
 # ends. After that, clients may have come to depend on them, unless there is no coordinator.
@@ -28,7 +30,8 @@ RETRY_S = 300.0
 def locate(cluster: str, first: Collection[str] = ()) -> ClusterInfo:
     """Return a cluster's config, view and secrets, as reported by the first member to answer.
 
-    The members named in `first` are asked before the others.
+    The members named in `first` are asked before the others. Raises OtherReleaseError if that
+    member's release cannot work with this one.
     """
     members = [
         (role, name)
@@ -53,8 +56,10 @@ def locate(cluster: str, first: Collection[str] = ()) -> ClusterInfo:
         done, calls = ray.wait(calls, timeout=wait_s) if calls else ([], [])
         for call in done:
             with contextlib.suppress(ray.exceptions.RayError):
-                info = cluster_info.info_from(result_of(call))
-                identity.check(cluster, [info.config.cluster_id.hex()])
+                spec = result_of(call)
+                identity.check(cluster, [spec["charter"]["cluster_id"]])
+                cluster_info.check_cluster_release(cluster_info.release_in(spec))
+                info = cluster_info.info_from(spec)
                 # While a cluster moves from one machine to several, only the members that have
                 # restarted know `spread_dir`. So an answer without it is used only as a last
                 # resort.
@@ -126,8 +131,20 @@ def why_down(cluster: str) -> dict[str, str]:
 
 def ids_on_roster(cluster: str) -> set[str]:
     """Return a set with the hex id of the cluster that has this name on the roster, if any."""
-    found = next(filter(None, map(roster.arguments, roster.entries(cluster))), None)
-    return {cluster_info.info_from(found[0]).config.cluster_id.hex()} if found else set()
+    return {spec["charter"]["cluster_id"]} if (spec := _spec_on_roster(cluster)) else set()
+
+
+def tokens_on_roster(cluster: str) -> list[str]:
+    """Return the client tokens of the cluster that has this name on the roster."""
+    if not (spec := _spec_on_roster(cluster)):
+        return []
+    secrets = current_secrets.read(bytes.fromhex(spec["charter"]["cluster_id"]))
+    return [*map(client_token, secrets or spec["secrets"])]
+
+
+def _spec_on_roster(cluster: str) -> cluster_info.MemberSpec | None:
+    """Return a member's spec undecoded, because `stop` must also read that of another release."""
+    return next((args[0] for args in map(roster.arguments, roster.entries(cluster)) if args), None)
 
 
 def check_identity(cluster: str) -> None:
@@ -137,6 +154,3 @@ def check_identity(cluster: str) -> None:
     """
     if ids := ids_on_roster(cluster):
         identity.check(cluster, ids)
-    elif registry.actor_names(cluster):  # the members of the first releases are on no roster
-        with contextlib.suppress(SilentClusterError):
-            locate(cluster)

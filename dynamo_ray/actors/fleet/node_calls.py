@@ -12,10 +12,11 @@ from dynamo_ray.actors.fleet import creating, lookup, polling, registry, stoppin
 from dynamo_ray.actors.fleet.registry import NODE
 from dynamo_ray.actors.ray_cluster import placement
 from dynamo_ray.actors.upgrading.release_check import installed
-from dynamo_ray.core.membership.levels import published_level
+from dynamo_ray.core.membership.levels import all_speak
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import placed
+from dynamo_ray.core.release import OWN, Release
 from dynamo_ray.errors import (
     BadRequestError,
     ClusterExistsError,
@@ -61,7 +62,7 @@ def join(
 def dir_for_new_node(
     cluster: str, machine: str, view: View, statuses: Mapping[str, Mapping[str, Any]]
 ) -> Path:
-    """Return the data directory for a new node. Raises if the release on `machine` is too old."""
+    """Return the data directory for a new node. Raises if `machine` has the wrong release."""
     if not (folders := polling.data_dirs(statuses)):
         raise StepFailedError(
             "cannot choose a directory for the new node, because no storage node of cluster"
@@ -73,30 +74,30 @@ def dir_for_new_node(
 
 
 def check_release(machine: str, view: View) -> None:
-    """Raise BadRequestError if the dynamo-ray installed on `machine` is too old for the cluster."""
-    needed = min(map(published_level, view.nodes().values()), default=0)
+    """Raise BadRequestError if the dynamo-ray installed on `machine` cannot join the cluster."""
     found = placement.do_on(machine, installed, None, is_slow=True)  # it starts a second process
-    if found.get("installed_level", needed) < needed:
+    theirs = Release(found["installed"], found.get("installed_level", 0))
+    # Once all members speak a protocol, they may use its new messages.
+    if theirs.version and (not OWN.works_with(theirs) or all_speak(theirs.protocol + 1, view)):
         raise BadRequestError(
-            f"machine {machine!r} has dynamo-ray {found['installed']} with feature level"
-            f" {found['installed_level']}, but the cluster uses level {needed}; install the"
-            " cluster's release there first"
+            f"machine {machine!r} has dynamo-ray {theirs.version}, which cannot join the cluster's"
+            f" members; install their release there first, as `dynamo-ray upgrade --dry-run` shows"
         )
 
 
 def set_weight(cluster: str, node: str, weight: float, if_record: bytes = b"") -> None:
     """Set a node's weight in the ring. Raises UnavailableError unless the node has saved it."""
-    given = (weight, if_record) if if_record else (weight,)  # older releases take only a weight
     try:
         is_saved = ray.get(
-            registry.find(cluster, NODE, node).weigh.remote(*given), timeout=timeouts.CALL_S
+            registry.find(cluster, NODE, node).weigh.remote(weight, if_record),
+            timeout=timeouts.CALL_S,
         )
     except (ray.exceptions.RayError, TimeoutError) as error:
         raise StepFailedError(
             f"cannot set the weight of node {node!r} in cluster {cluster!r}, because the node does"
             " not answer; check its state with `dynamo-ray status`",
         ) from error
-    if is_saved is False:  # older releases return None
+    if not is_saved:
         raise StepFailedError(
             f"node {node!r} of cluster {cluster!r} uses its new weight but could not save it, so a"
             " restart would undo it; check its disk with `dynamo-ray status`, and try again",

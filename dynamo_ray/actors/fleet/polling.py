@@ -13,9 +13,11 @@ import ray
 from dynamo_ray.actors.calls import briefing
 from dynamo_ray.actors.calls.replies import replies
 from dynamo_ray.actors.fleet import timeouts
+from dynamo_ray.actors.fleet.cluster_info import release_in
 from dynamo_ray.actors.ray_cluster import log_filter
 from dynamo_ray.core.membership.health import grouped_advice
 from dynamo_ray.core.membership.membership import View, merge_views, view_from
+from dynamo_ray.core.release import OWN
 from dynamo_ray.errors import StepFailedError
 from dynamo_ray.server.node.recovery_progress import describe_recovery
 
@@ -107,6 +109,12 @@ def wait_until_up(handles: dict[str, Any], timeout_s: float = START_S) -> dict[s
         for name, status in described.items()
         if status["state"] not in SERVING
     }
+    for name, status in described.items():
+        if name not in failed and not OWN.works_with(theirs := release_in(status)):
+            failed[name] = (
+                f"its machine has dynamo_ray {theirs.version}, which cannot work with this"
+                f" program's {OWN.version}, so install {OWN.version} there"
+            )
     if failed:
         reasons = "; ".join(f"{name}: {why}" for name, why in sorted(failed.items()))
         why = f"{reasons}; fix that, and try again"

@@ -17,7 +17,6 @@ import traceback
 from collections.abc import Callable
 from typing import Any
 
-import ray
 from ray import cloudpickle
 
 PAUSE_S = 10.0
@@ -28,7 +27,6 @@ KEEPER = "dynamo_ray.actors.keeper.loop"
 COMMON_METHODS = ("describe", "introduce", "learn", "handle", "reading", "pid", "stop")
 
 
-# Earlier releases expect Ray to restart an actor with a class named `Lasting`; avoid that name.
 class Stub:
     _module = MEMBERS
 
@@ -44,10 +42,6 @@ class Stub:
         except BaseException as error:
             traceback.print_exc()
             self.problem = f"{type(error).__name__}: {error}"
-            if self._module == KEEPER and getattr(error, "name", "") == KEEPER.rpartition(".")[0]:
-                # An earlier release is installed, whose `stop` would not end this actor.
-                time.sleep(PAUSE_S)
-                ray.kill(ray.get_runtime_context().current_actor)
             threading.Thread(target=_exit_later, daemon=True).start()
 
 

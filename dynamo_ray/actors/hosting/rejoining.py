@@ -52,7 +52,7 @@ def current_view(cluster: str, me: str = "") -> View | None:
         nodes = ask(fleet.NODE)
         calls = nodes | (ask(fleet.COORDINATOR) if me else {})
         answers = replies({one: call for one, call in calls.items() if call is not None}, ANSWER_S)
-        is_current = any(one.get("is_current", True) for one in answers.values())
+        is_current = any(one["is_current"] for one in answers.values())
         if is_current or nodes.keys() <= answers.keys():
             return fleet.polling.merged(View(), answers.values())
     return None

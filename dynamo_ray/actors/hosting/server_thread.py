@@ -132,6 +132,12 @@ class HostedServer:
             self._thread.join(5.0)
 
 
+def refusal(request: bytes, reason: str) -> bytes:
+    """Return the reply to a request that must not be served."""
+    call = msgpack.unpackb(request)[0]
+    return bytes(msgpack.packb((call, Refused.KIND, int(Code.BAD_REQUEST), reason)))
+
+
 class _Caller:
     """A substitute for a TCP connection, used for a request that arrived as a Ray call."""
 

@@ -9,7 +9,6 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
 from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -62,7 +61,6 @@ class KeeperLoop:
     `_server` is set once the member serves, and `_changer` if it is a coordinator that can add and
     replace nodes. `_entries`, `_names` (of the actors, by member) and `_ended` are from the last
     look at the roster. `_problems` has the last error of each kind of step, to log it only once.
-    `_unmoved` can recreate the members of an earlier release that were killed for a move.
     """
 
     def __init__(self, cluster: str, cluster_id: bytes, me: str, stopping: threading.Event) -> None:
@@ -77,7 +75,6 @@ class KeeperLoop:
         self._names: dict[str, str] = {}
         self._ended: dict[Death, roster.Ended] = {}
         self._look_at = self._news_at = -inf
-        self._unmoved: dict[str, Callable[[], None]] = {}
         self._slow_steps: dict[str, threading.Thread] = {}
         self._problems: dict[str, str] = {}
         self.notices: list[str] = []
@@ -129,9 +126,6 @@ class KeeperLoop:
             seen, time.monotonic(), time.time(), failures
         )
         is_saved = journal is not None and self._write(journal)
-        for member, recreate in [*self._unmoved.items()]:
-            if member in self._names or not self._entries or self._try("recreate", recreate):
-                del self._unmoved[member]
         for action in actions:
             if not self._stopping.is_set():
                 self._try(type(action).__name__, self._perform, action)
@@ -160,7 +154,7 @@ class KeeperLoop:
         if not (is_turn or leads):
             return None
         self._look(is_watching=leads or not self._me)
-        if not self._entries:  # the cluster has stopped, or all members are of an earlier release
+        if not self._entries:  # the cluster has stopped
             if not self._me:
                 fleet.stopping.end_own_actor()
             return Observation()
@@ -178,9 +172,7 @@ class KeeperLoop:
         return Observation([*self._ended], has_actor, survey, is_autoscaling, autoscaling)
 
     def _coordinators(self) -> set[str]:
-        """Return the coordinators that serve and have a keeper, which earlier releases lack."""
-        names = {one.name for one in serving(self._server.view)} if self._server else set()
-        return names - (self._names.keys() - {self._me, *(one.member for one in self._entries)})
+        return {one.name for one in serving(self._server.view)} if self._server else set()
 
     def _leads(self) -> bool:
         if self._me and self._server is None:
@@ -198,7 +190,6 @@ class KeeperLoop:
         self._look_at = time.monotonic() + random.uniform(
             0, 2 * POLL_S * len(self._entries) / LOOKERS
         )
-        # Another actor may have the name by now, such as one of an earlier release.
         alive = self._names.keys() - self._watch.died
         absent = (one for one in self._entries if one.member not in alive)
         self._ended = {one.death: one for one in map(roster.ended, absent) if one}
@@ -289,26 +280,17 @@ class KeeperLoop:
             fleet.announcing.publish(cluster, view)
 
     def _move(self, move: repairs.Move) -> None:
+        if not (entries := [one for one in self._entries if one.member == move.member]):
+            return  # a command is stopping it
         _log.warning("restarting %s on the Ray node of machine %s", move.member, move.machine)
-        entries = [one for one in self._entries if one.member == move.member]
-        role = entries[0].role if entries else self._names[move.member].split("/")[1]
         where = placement.pinned(move.machine)
-        if role == COORDINATOR:
+        if entries[0].role == COORDINATOR:
             machines = fleet.cluster_info.known_machines(self._current_info())
             where = placement.preferred([m.name for m in machines].index(move.machine), machines)
         if any(one.actor == move.actor for one in self._ended):
             return roster.note_move(entries[0], move.actor, where)
         handle = self._watch.handle_of(move.member)
-        if not entries:  # it runs an earlier release; what it needs is found before it is killed
-            info, nodes = fleet.lookup.survey(self._cluster)
-            folder = Path(info.spread_dir or min(fleet.polling.data_dirs(nodes)))
-            self._unmoved[move.member] = partial(
-                fleet.creating.recreate, info, role, move.member, folder
-            )
         if move.is_serving:
             ray.wait([handle.leave.remote(pool.LEAVE_S)], timeout=pool.LEAVE_S + pool.ANSWER_S)
         fleet.creating.kill_to_restart(entries, handle, where)
         self._news_at = time.monotonic()
-        if not entries:
-            self._unmoved[move.member]()  # if this fails, later rounds try again
-            del self._unmoved[move.member]

@@ -2,6 +2,7 @@
 
     CLUSTER/ROLE/MEMBER/ENTRY         the arguments of the member's actors
     CLUSTER/ROLE/MEMBER/ENTRY/ACTOR   a `Life`: how that actor was started
+    CLUSTER/ROLE/MEMBER/ENTRY/ran/    the release that last ran the member, after an upgrade
     CLUSTER/start-JOB                 while a `start` in that job of Ray is creating the members
     CLUSTER/adding-MEMBER             an `Addition`, until its `node add` has ended by itself
     CLUSTER/restarting-MEMBER         while a rolling restart replaces a coordinator's entry
@@ -9,7 +10,6 @@
 
 ENTRY is random, and new whenever the member gets new arguments. A keeper adds no entry when it
 restarts a member, so one that was paused cannot bring back what a command has ended or changed.
-An actor that an earlier release has created enters itself, with its own id as ENTRY.
 Ray keeps the arguments of actors in the same place, so nobody gains access to secrets by this.
 """
 
@@ -24,6 +24,7 @@ import msgpack
 from dynamo_ray.actors.ray_cluster import scheduling
 from dynamo_ray.core.keeper.observation import Death
 from dynamo_ray.core.keeper.restarts import failures_after
+from dynamo_ray.core.release import OWN, Release
 from dynamo_ray.errors import UnavailableError
 from dynamo_ray.ray_adapter import ray_internals
 
@@ -43,7 +44,7 @@ class Life:
     failures: int = 0  # as in Death
     cause: str = ""  # why the actor before it ended, if Ray knows more than that it did
     is_moved: bool = False  # whether it was ended so that the next one starts at `where`
-    entered_ms: int = 0  # the Unix time of its entry, or 0 if an earlier release has made that
+    entered_ms: int = 0  # the Unix time of its entry
 
 
 def life_from(data: Mapping[str, Any]) -> Life:
@@ -61,10 +62,6 @@ class Entry(NamedTuple):
     @property
     def actor_name(self) -> str:
         return f"{self.cluster}/{self.role}/{self.member}"
-
-    @property
-    def is_restarted_by_ray(self) -> bool:
-        return self.id in self.actors
 
     @property
     def key(self) -> str:
@@ -111,6 +108,15 @@ def record(life: Life, actor: str, args: Sequence[Any]) -> bool:
         forget(life.entry)
         return False
     return True
+
+
+def last_release(life: Life) -> Release | None:
+    """Return the release that last ran a member, or None if it was that of its entry."""
+    return Release(*found) if (found := _get(f"{life.entry}/ran/")) else None
+
+
+def note_release(life: Life) -> None:
+    _put(f"{life.entry}/ran/", [*OWN], overwrite=True)
 
 
 def arguments(entry: Entry) -> list[Any] | None:
@@ -214,9 +220,7 @@ def restarting(cluster: str) -> set[str]:
 
 
 def _has_ended(job: str) -> bool:
-    with suppress(UnavailableError):  # through `ray://`, to an earlier release
-        return scheduling.in_ray(ray_internals.has_job_ended, job)
-    return False
+    return scheduling.in_ray(ray_internals.has_job_ended, job)
 
 
 def forget(prefix: str, but: str = "") -> None:

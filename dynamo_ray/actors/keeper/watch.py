@@ -90,7 +90,7 @@ class Watch:
     def _on_reply(self, member: str) -> None:
         one = self._actors[member]
         try:
-            one.ray_node, one.problem, may_wait = ray.get(one.call, timeout=LATE_S)
+            one.ray_node, one.problem = ray.get(one.call, timeout=LATE_S)
         except ray.exceptions.RayError, TimeoutError:
             one.call, one.ray_node, one.problem = None, "", ""
             if not self._has_paused:
@@ -100,9 +100,7 @@ class Watch:
                 del self._actors[member]
                 self.died.add(member)
         else:
-            one.call = None  # an actor that cannot hold a call is asked once in each round
-            if may_wait:
-                one.ask()
+            one.ask()
 
     def handle_of(self, member: str) -> Any:
         return self._actors[member].handle

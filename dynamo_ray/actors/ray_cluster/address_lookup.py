@@ -18,7 +18,12 @@ import msgpack
 
 from dynamo_ray.actors.ray_cluster.ray_selection import attach_to_ray_of, is_chosen
 from dynamo_ray.core.cluster_state import InRay
-from dynamo_ray.errors import AuthenticationError, ClusterNotFoundError, DynamoError
+from dynamo_ray.errors import (
+    AuthenticationError,
+    ClusterNotFoundError,
+    DynamoError,
+    OtherReleaseError,
+)
 from dynamo_ray.process import subprocesses
 from dynamo_ray.profiles.files import Profile, existing_ray, load_profile, update_profile
 from dynamo_ray.profiles.lookup import SilentClusterError, similar
@@ -103,6 +108,8 @@ def ask(cluster: str, ray_address: str) -> dict[str, Any]:
     """
     result = _call(cluster, ray_address)
     if "problem" in result:
+        if result["has_other_release"]:
+            raise OtherReleaseError(result["problem"])
         if result["refused"]:
             raise AuthenticationError(result["problem"])
         kind = SilentClusterError if result.get("has_actors") else ClusterNotFoundError
@@ -125,8 +132,7 @@ def _call(cluster: str, ray_address: str) -> dict[str, Any]:
             f"could not look up cluster {cluster!r} in the Ray cluster at {ray_address}"
             f" ({problem}); connect by address and token instead"
         )
-    # A subprocess of an older release does not say which Ray cluster has answered.
-    return {"ray_address": ray_address, **msgpack.unpackb(output, raw=False)}
+    return dict(msgpack.unpackb(output, raw=False))
 
 
 def answer(cluster: str, ray_address: str) -> None:
@@ -146,6 +152,7 @@ def answer(cluster: str, ray_address: str) -> None:
     except DynamoError as error:
         result = {"problem": str(error), "refused": isinstance(error, AuthenticationError)}
         result |= {"has_actors": found is not InRay.NOTHING, "ids": [*ids]}
+        result["has_other_release"] = isinstance(error, OtherReleaseError)
     with output:
         output.write(
             msgpack.packb(result | {"ray_address": reached, "has_remains": found is InRay.REMAINS})

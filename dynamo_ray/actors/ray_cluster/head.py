@@ -4,7 +4,6 @@ import ray
 
 from dynamo_ray.actors.ports import bind_error
 from dynamo_ray.actors.ray_cluster.scheduling import HEAD
-from dynamo_ray.errors import DataDirectoryError
 from dynamo_ray.ray_adapter import ray_internals
 
 
@@ -33,12 +32,3 @@ def joinable_address() -> str:
     """Return the head's address, or "" if Ray is on loopback or ends with this process."""
     address = min(_addresses(only_head=True) - {"127.0.0.1", "::1"}, default="")
     return "" if not address or ray_internals.started_ray() else address
-
-
-def check_node_is_there() -> None:
-    """Raise DataDirectoryError unless the calling node runs on Ray's head, which has its data."""
-    if has_workers() and not is_here():
-        raise DataDirectoryError(
-            "the node's data is on Ray's head, but Ray restarted it on another machine; stop the"
-            " cluster and start it again, which ties its members to the head"
-        )

@@ -1,7 +1,7 @@
 """Keeps a cluster's deployment id (wire/deployments.py) in Ray's key-value store.
 
-The first member that asks makes the id. So it also reaches members that an earlier release has
-created, and it lasts as long as the Ray cluster, in which a name runs only once at a time.
+The first member that asks makes the id. It lasts as long as the Ray cluster, in which a name runs
+only once at a time.
 """
 
 import os

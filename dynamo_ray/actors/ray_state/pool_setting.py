@@ -1,8 +1,4 @@
-"""A flag in Ray's key-value store: whether a running cluster keeps one coordinator per node.
-
-Clusters started by older releases lack the flag. Their number of coordinators is never adjusted
-automatically, because an operator may have chosen that number.
-"""
+"""A flag in Ray's key-value store: whether a running cluster keeps one coordinator per node."""
 
 from dynamo_ray.ray_adapter import ray_internals
 

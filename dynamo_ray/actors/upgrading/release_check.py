@@ -1,7 +1,7 @@
 """Functions that an upgrade runs inside a member's process, to check its release and environment.
 
-The member may run an older release that lacks this file. So the functions are pickled by value, and
-may use only what release 0.1 had. Each takes the member's actor as its first argument.
+The member may run the previous release, so the functions are pickled by value. Each takes the
+member's actor as its first argument.
 """
 
 from __future__ import annotations
@@ -19,20 +19,18 @@ from ray import cloudpickle
 # Enough for a very busy machine; usually it takes a second.
 LOAD_S = 180.0
 _PATHS = "import json, sys; sys.path[:] = json.loads(sys.argv[1]);"
-# The feature level is the LATEST of this module. The earliest releases lack it.
-_LEVELS = "dynamo_ray.core.membership.levels"
+_RELEASE = "dynamo_ray.core.release"
 # Import everything that a member loads, to notice a half-finished installation.
 _IMPORT_CODE = (
-    " import dynamo_ray, dynamo_ray.actors.members;"
-    " from dynamo_ray.server.node.server import open_node;"  # a module once, now a lazy package
-    " from dynamo_ray.server.coordinator.server import open_coordinator;"
-    f" print(dynamo_ray.__version__, int(getattr(sys.modules.get({_LEVELS!r}), 'LATEST', 0)))"
+    " import dynamo_ray.actors.members, dynamo_ray.server.node.server,"
+    f" dynamo_ray.server.coordinator.server, {_RELEASE} as release;"
+    " print(release.VERSION, getattr(release, 'PROTOCOL', 0))"
 )
 _PREFLIGHT_CODE = " from dynamo_ray.actors.tls_preflight import answer; answer()"
 
 
 def running(actor: Any, label: str) -> dict[str, Any]:
-    """Return the release, protocol feature level, machine name and encryption mode of `actor`.
+    """Return the release, protocol, machine name and encryption mode of `actor`.
 
     Must run in that Ray actor's process. The machine name is read from the Ray node label `label`.
     """
@@ -41,7 +39,7 @@ def running(actor: Any, label: str) -> dict[str, Any]:
     encrypt = os.environ.get("DYNAMO_RAY_ENCRYPT", "")
     return {
         "runs": version,
-        "level": int(getattr(sys.modules.get(_LEVELS), "LATEST", 0)),
+        "level": getattr(sys.modules.get(_RELEASE), "PROTOCOL", 0),
         "machine": machine,
         "encrypt": encrypt,
     }
@@ -53,7 +51,7 @@ def environment(actor: Any) -> dict[str, Any]:
 
 
 def installed(actor: Any) -> dict[str, Any]:
-    """Return the release and protocol feature level that the member would run after a restart."""
+    """Return the release and protocol that the member would run after a restart."""
     output, problem = _run_python(_IMPORT_CODE)
     if output and not problem:
         *_, version, level = output.split()
@@ -70,15 +68,6 @@ def tried(actor: Any, encrypt: str, host: str, others: dict[str, str]) -> dict[s
     arguments = {"encrypt": encrypt, "host": host, "others": others}
     output, problem = _run_python(_PREFLIGHT_CODE, json.dumps(arguments))
     return {"problem": problem, "authority": ""} if problem else dict(json.loads(output))
-
-
-def old_clients(actor: Any) -> dict[str, list[str]]:
-    server = getattr(actor, "member", actor).hosted.server
-    connections = () if server is None else tuple(server.listener.connections)
-    old = [
-        one for one in connections if one.role == "client" and not getattr(one, "knows_tls", True)
-    ]
-    return {"hosts": sorted({str(one.address[0]) for one in old})}
 
 
 def _run_python(code: str, stdin: str = "") -> tuple[str, str]:

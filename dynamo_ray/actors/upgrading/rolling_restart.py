@@ -2,9 +2,8 @@
 
 Usually a member is stopped and a keeper restarts it. It gets a new entry on the roster if:
 
-- the old actor no longer exists,
-- the settings, the secret or the encryption mode change, as these are the actor's arguments, or
-- an earlier release has created the actor, with other options for Ray.
+- the old actor no longer exists, or
+- the settings, the secret or the encryption mode change, as these are the actor's arguments.
 """
 
 import threading
@@ -46,9 +45,6 @@ ANSWER_S = 5.0
 # Extra time for a live member to report its release, which is slow on a busy machine.
 BUSY_S = 15.0
 STOP_S = 20.0
-# Clients of earlier releases with transport="ray" look for a coordinator's new actor only if they
-# have seen it leave, and they look every 5 s.
-FORGET_S = 6.0
 # How long to wait for the upgrade lock, which Ray releases shortly after its holder is killed.
 ALONE_S = 5.0
 SILENT = "it did not answer"
@@ -63,7 +59,7 @@ class ObservedCluster:
     moving: int  # the number of slots being moved
     described: dict[str, dict[str, Any]]
     members: tuple[MemberState, ...]
-    lasting: frozenset[str]  # the members that keepers restart, unlike those of earlier releases
+    on_roster: frozenset[str]  # the members that keepers restart
     substitute: str = ""  # the state of the temporary coordinator, which is not in `members`
     configs: dict[str, ClusterConfig] = field(default_factory=dict)  # of members that report theirs
 
@@ -119,13 +115,11 @@ def observe(cluster: str) -> ObservedCluster:
                 settings = with_values(settings_from(own["settings"]), rates)
                 configs[name] = replace(place.config, settings=settings, revision=own["revision"])
             members.append(MemberState(name, role, state, installed="", **runs))
-    lasting = frozenset(
-        one.member for one in roster.entries(cluster) if not one.is_restarted_by_ray
-    )
+    on_roster = frozenset(one.member for one in roster.entries(cluster))
     moving = len(slots.under_way)
     newest = max([place.config, *configs.values()], key=lambda one: one.revision)
     place, ordered = replace(place, config=newest), in_order(members)
-    return ObservedCluster(place, moving, described, ordered, lasting, substitute, configs)
+    return ObservedCluster(place, moving, described, ordered, on_roster, substitute, configs)
 
 
 def with_installed(observed: ObservedCluster) -> tuple[MemberState, ...]:
@@ -155,15 +149,6 @@ def encryption_problems(observed: ObservedCluster, encrypt: str) -> dict[str, st
     silent = {"problem": SILENT}
     problems = [(at[0], results.get(at, silent)["problem"]) for at in places.values() if at[0]]
     return {machine: problem for machine, problem in problems if problem}
-
-
-def old_clients(observed: ObservedCluster) -> list[str]:
-    calls = {
-        name: _run_at(handle, release_check.old_clients)
-        for name, handle in fleet.registry.members(observed.place.config.name).items()
-        if observed.described.get(name, {}).get("state") == "up"
-    }
-    return sorted({host for one in replies(calls, ANSWER_S).values() for host in one["hosts"]})
 
 
 def _run_at(actor: Any, function: Callable[..., Any], *args: Any) -> Any:
@@ -250,9 +235,8 @@ def restart(observed: ObservedCluster, member: MemberState, encrypt: str) -> Non
         place = replace(place, environment=own.get(0))
         closing = handle.leave.remote(pool.LEAVE_S) if is_coordinator else handle.stop.remote()
         ray.wait([closing], timeout=STOP_S)
-        if is_coordinator and member.name not in observed.lasting:
-            time.sleep(FORGET_S)
-        is_same = member.name in observed.lasting - observed.outdated and member.encrypt == encrypt
+        is_kept = member.name in observed.on_roster - observed.outdated
+        is_same = is_kept and member.encrypt == encrypt
         if is_same and not observed.described[member.name].get("has_new_secret"):
             entries = (one for one in roster.entries(cluster) if one.member == member.name)
             return fleet.creating.kill_to_restart(entries, handle, None)
@@ -270,7 +254,7 @@ def frozen(observed: ObservedCluster, names: Collection[str]) -> list[str]:
     """Return those of the members `names` that have a process, which answers nobody."""
     named = (one for one in observed.members if one.name in names)
     found = frozen_among(named, observed.described)
-    return [name for name in found if name in observed.lasting and _process_of(observed, name)]
+    return [name for name in found if name in observed.on_roster and _process_of(observed, name)]
 
 
 def _process_of(observed: ObservedCluster, name: str) -> tuple[Any, str, int] | None:

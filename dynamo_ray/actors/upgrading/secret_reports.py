@@ -11,12 +11,8 @@ ANSWER_S = 5.0
 def collect(cluster: str) -> dict[str, dict[str, Any]]:
     """Return each member's report, which is empty if the member is not up."""
 
-    # A nested function is pickled by value, so that it also runs in an earlier release.
     def report(actor: Any) -> Any:
-        member = getattr(actor, "member", actor)  # see actor_stub.py
-        if hasattr(member, "_secret_report"):
-            return member._secret_report()
-        return {} if member is None else {"is_too_old": True}
+        return actor.member._secret_report() if actor.member else {}  # see actor_stub.py
 
     calls = {
         name: one.__ray_call__.remote(report)

@@ -1,9 +1,9 @@
-"""Tells a client's own faults, a revoked token or a lack of descriptors, from an outage."""
+"""Tells a client's own faults, such as a revoked token or another release, from an outage."""
 
 from collections.abc import Collection
 
 from dynamo_ray.core.client.token_refusal import is_refused
-from dynamo_ray.errors import AuthenticationError, DynamoError, UnavailableError
+from dynamo_ray.errors import AuthenticationError, DynamoError, OtherReleaseError, UnavailableError
 from dynamo_ray.wire.errors import NoDescriptorError, RefusalCode, RefusedError, WireError
 
 REFUSED = (
@@ -26,7 +26,19 @@ def refused_token(outcomes: Outcomes) -> DynamoError | None:
     return AuthenticationError(REFUSED)
 
 
+def refused_release(outcomes: Outcomes) -> DynamoError | None:
+    refusals = (one for one in outcomes if isinstance(one, RefusedError))
+    reasons = [one.sentence for one in refusals if one.code is RefusalCode.OTHER_PROTOCOL]
+    if None in outcomes or not is_refused(len(reasons), len(outcomes)):
+        return None
+    return OtherReleaseError(reasons[0])
+
+
 def raise_own_fault(outcomes: Outcomes) -> None:
     """Raise an error if it is this client's fault that connections have failed."""
-    if error := lack_of_descriptors(outcomes) or refused_token(outcomes):
+    if (
+        error := lack_of_descriptors(outcomes)
+        or refused_token(outcomes)
+        or refused_release(outcomes)
+    ):
         raise error

@@ -5,7 +5,7 @@ from collections.abc import Callable, Collection, Iterable
 
 from dynamo_ray.core.client.patience import Sign
 from dynamo_ray.core.membership.membership import MemberRecord
-from dynamo_ray.errors import AuthenticationError
+from dynamo_ray.errors import AuthenticationError, OtherReleaseError
 from dynamo_ray.process import runtime
 from dynamo_ray.wire.errors import BusyError, RefusalCode, RefusedError
 from dynamo_ray.wire.open_files import AT_LIMIT
@@ -56,12 +56,14 @@ class Seeds:
         return taken
 
     def raise_if_refused(self) -> None:
-        """Raise AuthenticationError if any address rejected this client's credentials."""
+        """Raise AuthenticationError if any address rejected this client's token or release."""
         # Call this only after all have failed. One rejection alone proves nothing, because an
         # outdated address may now belong to another cluster.
         for peer in self.peers:
             problem = peer.problem
             if isinstance(problem, RefusedError) and problem.code is not RefusalCode.BUSY:
+                if problem.code is RefusalCode.OTHER_PROTOCOL:
+                    raise OtherReleaseError(problem.sentence) from problem
                 raise AuthenticationError(_refusal(problem, peer.address)) from problem
 
     def close(self) -> None:

@@ -22,6 +22,7 @@ from dynamo_ray.client.transport.own_faults import (
     REFUSED,
     Outcomes,
     lack_of_descriptors,
+    refused_release,
     refused_token,
 )
 from dynamo_ray.client.transport.redialling import Redialling
@@ -191,7 +192,8 @@ class Session:
         else:
             lookups = ["token", *["addresses"] * bool(self._find)] if self.renew else []
             outcomes, is_final = _outcomes(self._peers()), self._refusal.is_final(lookups)
-        return lack_of_descriptors(outcomes) or (refused_token(outcomes) if is_final else None)
+        fault = lack_of_descriptors(outcomes) or refused_release(outcomes)
+        return fault or (refused_token(outcomes) if is_final else None)
 
     def explained(self, error: DynamoError) -> DynamoError:
         """Return the error to raise for a failed request: that of `own_fault`, or else `error`."""

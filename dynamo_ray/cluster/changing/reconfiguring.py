@@ -28,6 +28,7 @@ from dynamo_ray.cluster.directory import (
 from dynamo_ray.cluster.starting.start_arguments import check_memory
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.rolling import GONE, INTERRUPTED, group_limit, outage_of
+from dynamo_ray.core.release import OWN
 from dynamo_ray.core.setting_changes import (
     NODE_MEMORY,
     changed,
@@ -251,7 +252,7 @@ def _without_machine(observed: ObservedCluster) -> list[str]:
 
 def _check_release(observed: ObservedCluster) -> None:
     members = observed.members
-    if other := [o.name for o in members if o.runs and (o.runs, o.level) != upgrading.RELEASE]:
+    if other := [o.name for o in members if o.runs and (o.runs, o.level) != OWN]:
         raise BadRequestError(
             f"the release of {', '.join(other)} differs from that of this program; run"
             " `dynamo-ray upgrade` first"

@@ -134,7 +134,7 @@ class _Rollout(upgrading.Rollout):
         named = {one.name for one in fleet.cluster_info.known_machines(place)} | {self._first.name}
         untied = {one.name for one in records if one.machine not in named}
         # They need new entries on the roster, or they would restart with the old arguments.
-        return replace(observed, place=place, lasting=observed.lasting - untied), untied
+        return replace(observed, place=place, on_roster=observed.on_roster - untied), untied
 
 
 def _move(

@@ -13,10 +13,9 @@ from typing import TYPE_CHECKING
 from dynamo_ray import actors
 from dynamo_ray.actors.ray_cluster.signal_shield import uninterrupted
 from dynamo_ray.cluster.add_ons import PORTS
-from dynamo_ray.cluster.directory import keep_all, keep_encryption, save_anywhere
+from dynamo_ray.cluster.directory import keep_encryption, save_anywhere
 from dynamo_ray.cluster.starting.start_arguments import OFF, check_encrypt, encryption_mode
 from dynamo_ray.core.membership.health import Problem
-from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.membership.membership import NODE_ROLE
 from dynamo_ray.core.membership.rolling import (
     INTERRUPTED,
@@ -33,19 +32,15 @@ from dynamo_ray.core.membership.rolling import (
     sole_blockers,
     with_other_level,
     with_other_tls,
-    without_tls,
 )
-from dynamo_ray.core.release import VERSION
+from dynamo_ray.core.release import OWN, PROTOCOL, VERSION, Release
 from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.errors import BadRequestError, StepFailedError, steps
 from dynamo_ray.profiles.files import CONFIG_FILE, save_addresses
-from dynamo_ray.wire.tls.encryption import SECRET
 
 if TYPE_CHECKING:
     from dynamo_ray.actors.upgrading.rolling_restart import ObservedCluster
 
-# Builds with the same version number may differ in their features, so the level is compared too.
-RELEASE = VERSION, int(LATEST)
 POLL_S = 0.3
 # How long to wait for transient problems to clear before the first restart.
 SETTLE_S = 20.0
@@ -53,10 +48,6 @@ SETTLE_S = 20.0
 DETECT_S = 8.0
 # How long a restarted member may go without answering or making progress in its recovery.
 RESTART_S = 180.0
-CANNOT_USE_TLS = (
-    "programs with a release of dynamo_ray before 0.4 cannot use TLS, and will be refused{};"
-    " upgrade these programs first"
-)
 _log = logging.getLogger("dynamo_ray.upgrade")
 
 
@@ -85,7 +76,8 @@ def plan(cluster: str, everybody: bool = False, encrypt: str | None = None) -> U
 
     With `everybody`, the plan also restarts members that are up to date. `encrypt` is the new
     encryption mode; None or "" means no change. Raises BadRequestError if the release is missing on
-    a machine, and SettingsError if a machine cannot use the encryption mode.
+    a machine, OtherReleaseError if a member runs neither this release nor the previous one, and
+    SettingsError if a machine cannot use the encryption mode.
     """
     if encrypt is not None:
         check_encrypt(encrypt)
@@ -96,21 +88,14 @@ def plan(cluster: str, everybody: bool = False, encrypt: str | None = None) -> U
     if encrypt:
         _check_encrypted(observed, encrypt)
     waiting = _turns(members, encrypt, _forced(observed, everybody))
-    expected = list(risks_of(observed, waiting))
-    if encrypt and not all(one.encrypt for one in members):
-        hosts = actors.rolling_restart.old_clients(observed)
-        connected = f": some are connected now, from {', '.join(hosts)}" if hosts else ""
-        expected.append(CANNOT_USE_TLS.format(connected))
-        if encrypt == SECRET:
-            expected.append("`secret` needs Python 3.13, so programs on older ones will be refused")
     blockers = tuple(one.text for one in _blockers(observed))
     ends = (TEMP_COORDINATOR,) if observed.substitute else ()
-    return Upgrade(VERSION, members, waiting, blockers, tuple(expected), encrypt, ends)
+    return Upgrade(VERSION, members, waiting, blockers, risks_of(observed, waiting), encrypt, ends)
 
 
 def _forced(observed: ObservedCluster, everybody: bool) -> set[str]:
     """Return the members that restart even if they run this release."""
-    return {one.name for one in observed.members if everybody or one.name not in observed.lasting}
+    return {one.name for one in observed.members if everybody}
 
 
 def _blockers(observed: ObservedCluster) -> list[Problem]:
@@ -130,7 +115,7 @@ def _turns(
     members: tuple[MemberState, ...], encrypt: str | None, also: set[str]
 ) -> tuple[str, ...]:
     otherwise = set() if encrypt is None else with_other_tls(members, encrypt)
-    return restart_order(members, VERSION, also | otherwise | with_other_level(members, LATEST))
+    return restart_order(members, VERSION, also | otherwise | with_other_level(members, PROTOCOL))
 
 
 def _group(
@@ -145,12 +130,15 @@ def _is_group(observed: ObservedCluster, names: tuple[str, ...]) -> bool:
 
 
 def check_installed(members: tuple[MemberState, ...]) -> None:
+    """Raise an error unless each member can restart with this release, beside the others."""
     problems: dict[str, str] = {}
     for one in members:
-        if one.machine and (one.installed, one.installed_level) != RELEASE:
-            found = release_name(one.installed, one.installed_level, RELEASE)
+        if one.level:  # the lookup of the cluster has asked only one member
+            actors.fleet.cluster_info.check_cluster_release(Release(one.runs, one.level))
+        if one.machine and (one.installed, one.installed_level) != OWN:
+            found = release_name(one.installed, one.installed_level, OWN)
             if found != one.installed:
-                found += f" instead of level {LATEST:d}"
+                found += f" instead of protocol {PROTOCOL}"
             problems.setdefault(one.machine, f"found {found}" if found else one.problem)
     if problems:
         raise BadRequestError(
@@ -163,12 +151,6 @@ def _check_encrypted(observed: ObservedCluster, encrypt: str) -> None:
     """Raise an error if any member or machine cannot use the encryption mode `encrypt`."""
     for add_on in PORTS:
         add_on.check_encryption(observed.place.config.cluster_id, encrypt)
-    if old := without_tls(observed.members):
-        raise BadRequestError(
-            f"members {', '.join(old)} cannot use TLS yet, because their release is too old; first"
-            f" run `dynamo-ray upgrade` without --encrypt to bring them to {VERSION}, then run"
-            " this command again"
-        )
     problems = actors.rolling_restart.encryption_problems(observed, encrypt)
     if len(problems) == 1 == len({one.machine for one in observed.members if one.machine}):
         raise SettingsError(*problems.values())
@@ -186,7 +168,7 @@ def _by_machine(problems: dict[str, str]) -> str:
 def execute(
     cluster: str, timeout_s: float, everybody: bool = False, encrypt: str | None = None
 ) -> None:
-    """Restart the members whose release, protocol level or TLS mode is outdated, in turn.
+    """Restart the members whose release, protocol or TLS mode is outdated, in turn.
 
     With `everybody`, restart all members. Raises UnavailableError if the upgrade cannot begin, and
     TimeoutError if a member does not come back or the cluster does not become healthy in time.
@@ -244,10 +226,6 @@ class Rollout:
             actors.rolling_restart.restart_keeper_actor(self._cluster)
         config = observed.place.config
         save_addresses(config.name, config.cluster_id, observed.place.addresses)
-        if observed.place.has_machines:  # nodes of earlier releases kept no copy of CLUSTER.json
-            save_anywhere(
-                {*actors.fleet.polling.data_dirs(observed.described)}, keep_all, config.cluster_id
-            )
 
     def restart_if_frozen(self, name: str) -> None:
         """Kill a member if it serves nobody, whatever the cluster's health. Await its return."""
@@ -338,7 +316,7 @@ class Rollout:
             status = actors.rolling_restart.describe(self._cluster, member)
             is_new = status["state"] == "up" and status["pid"] != old_pid
             runs = status.get("runs"), status.get("level")
-            if is_new and runs == RELEASE and status.get("encrypt") == encrypt:
+            if is_new and runs == OWN and status.get("encrypt") == encrypt:
                 return
             now = time.monotonic()
             if status.get("recovery") != recovery:

@@ -39,6 +39,7 @@ from dynamo_ray.errors import (
     ClusterBusyError,
     ClusterNotFoundError,
     DynamoError,
+    OtherReleaseError,
     parts_of,
 )
 from dynamo_ray.process import green
@@ -126,9 +127,9 @@ async def connect_first(
     is_tls_error = isinstance(refusal, RefusedError) and refusal.code is RefusalCode.CERTIFICATE
     if arguments.name and given_token and getattr(refusal, "code", None) is RefusalCode.WRONG_TOKEN:
         raise wrong_token(arguments.name, given_token) from problem
-    # A cluster that is busy, or that refuses connections at its limit on open files, is evidently
-    # running. So these errors get none of the advice below.
-    if isinstance(problem, ClusterBusyError) or AT_LIMIT in str(problem):
+    # A cluster that is busy, has another release, or refuses connections at its limit on open
+    # files, is evidently running. So these errors get none of the advice below.
+    if isinstance(problem, ClusterBusyError | OtherReleaseError) or AT_LIMIT in str(problem):
         raise problem
     if (origin := arguments.origin) and not is_tls_error:
         saved = next(load_all(origin[0]), None)

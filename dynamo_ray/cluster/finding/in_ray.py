@@ -1,13 +1,12 @@
 """Decides whether the cluster of a profile still runs, when its addresses may have changed."""
 
-from contextlib import suppress
 from dataclasses import replace
 
 from dynamo_ray.actors.ray_cluster import address_lookup
 from dynamo_ray.cluster.connecting import ConnectArguments, admin_session, run_in_thread
 from dynamo_ray.cluster.finding.signs import Seen
 from dynamo_ray.core.cluster_state import InRay
-from dynamo_ray.errors import DynamoError
+from dynamo_ray.errors import DynamoError, OtherReleaseError
 from dynamo_ray.profiles.files import Profile
 from dynamo_ray.profiles.locks import is_held
 
@@ -19,12 +18,23 @@ ANSWER_S = 2.0
 
 async def answers(profile: Profile, timeout_s: float) -> bool:
     """Return whether a member answers at a saved address. An open port may be another program's."""
+    return isinstance(await _problem_at(profile, timeout_s), OtherReleaseError | None)
+
+
+def check_release(profile: Profile) -> None:
+    """Raise OtherReleaseError if the members at the saved addresses refuse this release."""
+    if isinstance(problem := run_in_thread(_problem_at(profile, ANSWER_S)), OtherReleaseError):
+        raise problem
+
+
+async def _problem_at(profile: Profile, timeout_s: float) -> DynamoError | None:
     address, defaults = ",".join(profile.addresses), (("timeout_s", timeout_s),)
     arguments = ConnectArguments(address=address, token=profile.token, defaults=defaults)
-    with suppress(DynamoError):
+    try:
         async with admin_session(arguments):
-            return True
-    return False
+            return None
+    except DynamoError as error:
+        return error
 
 
 def has_members(profile: Profile) -> bool:

@@ -15,7 +15,7 @@ import os
 import secrets
 import socket
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -30,8 +30,7 @@ from dynamo_ray.core.membership.membership import View, view_from
 from dynamo_ray.errors import ClusterExistsError, DataDirectoryError
 from dynamo_ray.profiles.files import CONFIG_FILE, data_dirs_of, load_profile
 from dynamo_ray.storage.ownership import LOCK
-from dynamo_ray.wire.errors import WireError
-from dynamo_ray.wire.handshake import Identity
+from dynamo_ray.wire.errors import RefusalCode, RefusedError, WireError
 from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import SECRET_BYTES, client_credentials, client_token
 
@@ -68,8 +67,9 @@ def keep_apart(
         _separate(stored, original, dry_run)
         return True
     view = stored.placement(machines, do_on).view
-    for address, identity in run_in_thread(_answering(stored, view)).items():
-        if not (is_at_home and identity.deployment_id):
+    # Another release cannot prove which cluster it is, which matters only to a possible copy.
+    for address in run_in_thread(_answering(stored, view, or_other_release=not is_at_home)):
+        if not is_at_home:
             raise _runs_elsewhere(stored, f"with a member at {address}")
         # Either may be the original, so neither may keep the other from starting.
         _log.warning(
@@ -180,20 +180,23 @@ def _separate(copy: StoredCluster, original: Path, dry_run: bool) -> None:
     )
 
 
-async def _answering(stored: StoredCluster, view: View) -> dict[str, Identity]:
-    """Return the members that answer at the addresses in `view`, and have the cluster's secret."""
+async def _answering(stored: StoredCluster, view: View, or_other_release: bool) -> list[str]:
+    """Return the addresses in `view` at which a member with the cluster's secret answers."""
     credentials = client_credentials(client_token(stored.secrets[0]), stored.config.cluster_id)
-    found: dict[str, Identity] = {}
+    found = []
 
     async def ask(host: str, port: int) -> None:
-        with suppress(WireError), closing(await connect(host, port, credentials)) as connection:
-            if connection.welcome is not None:
-                found[f"{host}:{port}"] = connection.welcome.identity
+        try:
+            (await connect(host, port, credentials)).close()
+        except WireError as error:
+            code = error.code if isinstance(error, RefusedError) else None
+            if not (or_other_release and code is RefusalCode.OTHER_PROTOCOL):
+                return
+        found.append(f"{host}:{port}")
 
     records = [*view.nodes().values(), *view.coordinators()][:ASKED_MEMBERS]
     await asyncio.gather(*(ask(one.host, one.port) for one in records))
-    # Members without a deployment id come first.
-    return dict(sorted(found.items(), key=lambda one: (one[1].deployment_id, one[0])))
+    return sorted(found)
 
 
 def _runs_elsewhere(stored: StoredCluster, where: str) -> ClusterExistsError:

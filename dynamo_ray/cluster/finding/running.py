@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from dynamo_ray import actors
-from dynamo_ray.actors.ray_cluster import local_ray, ray_processes, temporary_files
+from dynamo_ray.actors.ray_cluster import local_ray, ray_processes, ray_selection, temporary_files
 from dynamo_ray.actors.ray_cluster.process_state import is_connected as is_connected
 from dynamo_ray.actors.ray_cluster.process_state import parents_ray
 from dynamo_ray.admin.status import NodeStatus, is_local
@@ -132,6 +132,12 @@ def roster_ids(name: str) -> set[str]:
     return actors.fleet.lookup.ids_on_roster(name) if is_connected() else set()
 
 
+def roster_tokens(name: str) -> list[str]:
+    """Return the client tokens of a cluster, from its Ray, which this process then joins."""
+    ray_selection.attach_to_ray_of(name, None)
+    return actors.fleet.lookup.tokens_on_roster(name)
+
+
 def is_on_roster(name: str, profile: Profile | None) -> bool:
     """Return whether keepers in this process's Ray would restart the members of this cluster."""
     ids = roster_ids(name)
@@ -139,7 +145,7 @@ def is_on_roster(name: str, profile: Profile | None) -> bool:
 
 
 def end_silent(name: str) -> None:
-    """Stop a cluster of which no member answers, so that none comes back later."""
+    """Stop a cluster of which no member can be asked, so that none comes back later."""
     actors.fleet.lookup.check_identity(name)
     actors.fleet.stopping.end_all(name)
 

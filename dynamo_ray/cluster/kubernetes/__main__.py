@@ -1,7 +1,7 @@
 """The entry point of the chart's containers: `python -m dynamo_ray.cluster.kubernetes ROLE …`.
 
 A `name` is that of the Helm release, and also the cluster's. This is no public interface: a chart
-works with the images of its own release and later ones.
+works with the images of its own release and the next.
 """
 
 import logging

@@ -21,7 +21,8 @@ from dynamo_ray.cluster.kubernetes import state
 from dynamo_ray.cluster.kubernetes.api import Api, ApiError, Object
 from dynamo_ray.cluster.kubernetes.ray_start import ray_start
 from dynamo_ray.cluster.kubernetes.steps import Steps
-from dynamo_ray.core.kubernetes import Report, Seen, Step, Values, next_step
+from dynamo_ray.core.kubernetes import Image, Report, Seen, Step, Values, next_step
+from dynamo_ray.core.release import Release
 from dynamo_ray.errors import DynamoError
 from dynamo_ray.profiles import files
 from dynamo_ray.wire.keys import read_only_token
@@ -37,11 +38,7 @@ def main(name: str, ports: str, *ray_options: str) -> None:
     """Run until Ray's head exits. `ports` is the range in which the members listen."""
     image = state.own_image()
     _make_private(DISK / name / files.CONFIG_FILE, *files.home().glob("*/*.json"))
-    # Another Ray or Python cannot use this one's records. It begins afresh, and starts the store.
-    gcs = DISK / f"gcs-{image.ray}-{image.python}"
-    for other in DISK.glob("gcs-*"):
-        if other != gcs:
-            shutil.rmtree(other)
+    gcs = _folder_for_gcs(image)
     ray = subprocess.Popen(
         ray_start(
             "--head", "--num-cpus=0", "--include-dashboard=false", "--no-monitor", *ray_options
@@ -52,6 +49,23 @@ def main(name: str, ports: str, *ray_options: str) -> None:
     loop = Reconciler(Api(), name, Steps(name, DISK / name, ports))
     threading.Thread(target=loop.run, daemon=True).start()
     sys.exit(ray.wait())
+
+
+def _folder_for_gcs(image: Image) -> Path:
+    """Return the folder of Ray's records, with those of the last head if this one can use them.
+
+    With another Ray or Python, or a release that cannot restart the recorded members, the head
+    begins afresh, and starts the store.
+    """
+    prefix = f"gcs-{image.ray}-{image.python}-"
+    gcs = DISK / f"{prefix}{image.level}"
+    for other in {*DISK.glob("gcs-*")} - {gcs}:
+        protocol = other.name.removeprefix(prefix)
+        if protocol.isdecimal() and image.release.works_with(Release(protocol=int(protocol))):
+            other.rename(gcs)
+        else:
+            shutil.rmtree(other)
+    return gcs
 
 
 def _make_private(*paths: Path) -> None:
@@ -162,7 +176,7 @@ class Reconciler:
         pods = sorted({node.machine for node in status.nodes})
         digest = known.values.digest if known.values else ""
         report = report._replace(pods=pods, n=status.n, w=status.w, digest=digest)
-        # Nodes raise their feature level once all of them run the same release.
+        # Nodes may write new formats once all of them run the same release.
         if all(node.version == self._image.version for node in status.nodes):
             report = report._replace(level=max(report.level, self._image.level))
         return report

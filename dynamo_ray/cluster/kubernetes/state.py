@@ -19,7 +19,6 @@ from typing import Any, NamedTuple
 from dynamo_ray.cluster.kubernetes.api import Api
 from dynamo_ray.core import release
 from dynamo_ray.core.kubernetes import Image, Report, Values
-from dynamo_ray.core.membership.levels import LATEST
 
 APPLYING, FAILED = "applying", "failed"
 DIGEST, DISKS = "dynamo-ray/values", "dynamo-ray/disks"  # annotations of the storage pods' set
@@ -36,7 +35,7 @@ def own_image() -> Image:
     """Return what this container runs."""
     token = os.environ.get("RAY_AUTH_TOKEN", "")
     checksum = token and str(zlib.crc32(token.encode()) % 2**16)  # too short to reveal the token
-    return Image(version("ray"), platform.python_version(), release.VERSION, int(LATEST), checksum)
+    return Image(version("ray"), platform.python_version(), *release.OWN, checksum)
 
 
 def values_from(text: str) -> Values:

@@ -340,6 +340,8 @@ def plan_running(request: Request, attach: Callable[[], Cluster]) -> Plan:
     preparing.check_same_host(name, request.host, (profile or attach()).addresses)
     plan = Plan(request, "running already", is_running=True)
     if arguments.is_empty and request.state is State.RUNNING:  # also while Ray's head is lost
+        if profile:
+            in_ray.check_release(profile)
         return plan
     cluster = attach()
     if arguments.is_empty:

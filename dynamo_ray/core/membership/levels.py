@@ -15,6 +15,7 @@ from enum import IntEnum
 
 from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.core.membership.ring import NodeId
+from dynamo_ray.core.release import PROTOCOL
 
 REVISIONS = 1 << 32
 CONFIG_UNIT = 1 << 20  # bits 20 to 31 of a node's revision number hold its config's revision
@@ -55,13 +56,19 @@ class Level(IntEnum):
     """Nodes name the partitions that they hold, or publish being empty (since release 0.9)."""
 
 
-LATEST = max(Level)
-FIRST_REVISION = LATEST * REVISIONS
+LATEST = PROTOCOL
+FIRST_REVISION = PROTOCOL * REVISIONS
 """The initial revision of a membership record. Its upper 32 bits hold this release's level."""
 
 
 def published_level(record: MemberRecord) -> int:
     return record.revision // REVISIONS
+
+
+def all_speak(protocol: int, view: View) -> bool:
+    """Return whether all members speak `protocol`, so that its new messages may be sent."""
+    published = (published_level(one) for one in view.records.values() if one.host)
+    return min(published, default=0) >= protocol
 
 
 def config_bits(config_revision: int) -> int:

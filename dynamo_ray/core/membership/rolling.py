@@ -24,7 +24,6 @@ INTERRUPTED = ("ending", "leaving", GONE)
 OPERATIONS = "dynamo_operations_total"
 TEMP_COORDINATOR = "c0"
 """The name of the temporary coordinator that serves while a cluster's only coordinator restarts."""
-FIRST_WITH_TLS = 0, 4
 DEAD_SHARE = 0.05  # of its keys, from which a full node does not block restarts
 GROUPS = 10  # at most one in so many nodes or coordinators restarts at a time
 GROUPS_FROM = 20  # machines
@@ -43,8 +42,8 @@ class MemberState:
     problem: str = ""  # the error, if any, from importing the installed release
     machine: str = ""
     encrypt: str = ""  # its TLS mode
-    level: int = 0  # the running release's feature level (levels.py), or 0 if unknown
-    installed_level: int = 0  # the installed release's feature level, or 0 if unknown
+    level: int = 0  # the running release's protocol (core/release.py), or 0 if unknown
+    installed_level: int = 0  # the installed release's protocol, or 0 if unknown
 
 
 def restart_order(
@@ -133,25 +132,16 @@ def with_other_level(found: Iterable[MemberState], level: int) -> set[str]:
 
 
 def release_name(version: str, level: int, beside: tuple[str, int]) -> str:
-    """Return `version` for display, with the feature `level` if needed to tell releases apart.
+    """Return `version` for display, with its protocol, `level`, if needed to tell releases apart.
 
     `beside` is the (version, level) of the other release that is displayed.
     """
     is_ambiguous = version == beside[0] and level != beside[1]
-    return f"{version} (level {level})" if is_ambiguous else version
+    return f"{version} (protocol {level})" if is_ambiguous else version
 
 
 def with_other_tls(found: Iterable[MemberState], how: str) -> set[str]:
     return {one.name for one in found if one.encrypt != how}
-
-
-def without_tls(found: Iterable[MemberState]) -> tuple[str, ...]:
-    known = [(one.name, one.runs.split(".")) for one in found if one.runs]
-    return tuple(
-        name
-        for name, parts in known
-        if all(map(str.isdigit, parts[:2])) and tuple(map(int, parts[:2])) < FIRST_WITH_TLS
-    )
 
 
 def in_order(found: Iterable[MemberState]) -> tuple[MemberState, ...]:
@@ -288,7 +278,6 @@ def failures(
 
     Coordinators that restarted in between are ignored. Return None if the count is not available.
     """
-    # Releases before 0.4 do not report this metric.
     counted = []
     for name, status in after.items():
         earlier = before.get(name, {})

@@ -60,7 +60,7 @@ def test_activity_tells_clients_apart_by_their_names(tmp_path, clock):
     async def scenario():
         async with Loopback(tmp_path, 3, 1) as cluster:
 
-            def remote(request):
+            def remote(request, *release):
                 (call, kind, *fields), reply = msgpack.unpackb(request), Future()
                 cluster.coordinators["c1"].handle(_Caller(PEER, call, reply), call, kind, fields)
                 return SimpleNamespace(future=lambda: reply)

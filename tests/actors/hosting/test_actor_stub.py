@@ -5,7 +5,6 @@ from __future__ import annotations
 import ast
 import subprocess
 import sys
-import tarfile
 import time
 from pathlib import Path
 from typing import Any
@@ -13,12 +12,10 @@ from typing import Any
 import pytest
 from ray import cloudpickle
 
-from dynamo_ray.actors import members
 from dynamo_ray.actors.fleet import NODE
 from dynamo_ray.actors.fleet.creating import CLASSES
 from dynamo_ray.actors.hosting.actor_stub import Stub, restartable
 from dynamo_ray.actors.members import CoordinatorActor, NodeActor
-from tests.system.upgrade.releases import FIRST_RELEASE
 
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 HALF = "class Tried:\n    def __init__(self, *args):\n        self.args = ("
@@ -46,19 +43,6 @@ def test_wrapped_actor_keeps_class_name_and_public_methods() -> None:
         assert kept.__name__ == member.__name__
         public = {name for name in dir(member) if not name.startswith("_")}
         assert {name for name in dir(kept) if not name.startswith("_")} == public
-
-
-def test_actor_classes_have_all_methods_of_first_release() -> None:
-    """All methods of release 0.1 must stay: Ray needs them to restart that release's actors."""
-    with tarfile.open(FIRST_RELEASE) as archive:
-        source = archive.extractfile("dynamo_ray/actors/members.py")
-        assert source is not None
-        tree = ast.parse(source.read())
-    classes = [node for node in tree.body if isinstance(node, ast.ClassDef)]
-    assert {one.name for one in classes} >= {"NodeActor", "CoordinatorActor"}
-    for one in classes:
-        methods = {node.name for node in one.body if isinstance(node, FUNCTIONS)}
-        assert methods - {*dir(getattr(members, one.name))} == set()
 
 
 @pytest.mark.extended

@@ -13,6 +13,7 @@ import pytest
 import dynamo_ray
 from dynamo_ray.actors import fleet, members
 from dynamo_ray.actors.hosting import own_actor, rejoining
+from dynamo_ray.actors.keeper.roster import Life
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, View
 from dynamo_ray.core.membership.ring import Member
@@ -79,13 +80,14 @@ def test_restarted_node_asks_the_others_for_its_weight_only_if_its_disk_is_empty
     def replies(calls, timeout_s):
         return {key: call for key, call in calls.items() if call["is_current"] is not None}
 
-    async def open_node(config, secrets, member, data_dir, host, view, *more):
+    async def open_node(config, secrets, member, data_dir, host, view, is_new, *more):
+        assert not is_new, "an empty disk must count as lost data"
         raise OSError([one.weight for one in view.nodes().values()])
 
     if has_disk:
         save_view(RealDisk(tmp_path), drained)
     monkeypatch.setattr("dynamo_ray.server.node.server.open_node", open_node)
-    monkeypatch.setattr(own_actor, "was_restarted_by_ray", lambda: True)
+    monkeypatch.setattr(own_actor, "life_of", lambda _: Life(is_restart=True))
     monkeypatch.setattr(rejoining, "replies", replies)
     monkeypatch.setattr(
         fleet.registry, "member_names", lambda _, role: [n for n in names if n[0] == role[0]]
@@ -102,7 +104,7 @@ def test_restarted_node_asks_the_others_for_its_weight_only_if_its_disk_is_empty
 @pytest.mark.parametrize("known", [None, View()])
 def test_restarted_coordinator_does_not_offer_its_first_view_as_current(monkeypatch, known) -> None:
     config = ClusterConfig(bytes(16), "c", Settings(n=1, r=1, w=1), (Member(b"1" * 8, "n1"),))
-    monkeypatch.setattr(own_actor, "was_restarted_by_ray", lambda: True)
+    monkeypatch.setattr(own_actor, "life_of", lambda _: Life(is_restart=True))
     monkeypatch.setattr(rejoining, "current_view", lambda cluster: known)
     spec = fleet.ClusterInfo(config, View(), [bytes(32)]).member_spec()
     actor = members.CoordinatorActor(spec, "c1", "127.0.0.1")

@@ -8,7 +8,6 @@ from dynamo_ray.cluster.starting import launch, preparing
 from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.core.settings import SettingsError
-from dynamo_ray.errors import DataDirectoryError
 from dynamo_ray.ray_adapter import ray_internals
 
 ARGUMENTS = StartArguments({}, 3, (), ())
@@ -55,12 +54,9 @@ def test_cluster_that_was_on_loopback_stays_there_and_says_so(tmp_path, monkeypa
 def test_cluster_restarts_among_workers_but_only_on_the_head(tmp_path, monkeypatch):
     preparing.create_or_read(tmp_path, "c", ARGUMENTS)
     assert not launch.with_machines(ARGUMENTS, tmp_path, None).machines
-    head.check_node_is_there()
     monkeypatch.setattr(head, "bind_error", lambda *_: OSError())
     assert not launch.with_machines(ARGUMENTS, tmp_path, None).machines  # started through ray://
     (tmp_path / "n1").mkdir()
     (tmp_path / "n1/IDENTITY").touch()
     with pytest.raises(SettingsError, match="whose head is here"):
         launch.with_machines(ARGUMENTS, tmp_path, None)
-    with pytest.raises(DataDirectoryError, match="on another machine"):
-        head.check_node_is_there()

@@ -14,8 +14,6 @@ from pathlib import Path
 
 import pytest
 
-from dynamo_ray.actors.ray_cluster import local_ray
-from dynamo_ray.actors.ray_cluster.offline_ray import RAY_COMMAND
 from dynamo_ray.cluster.starting.preparing import check_same_ray
 from dynamo_ray.errors import ClusterExistsError
 from dynamo_ray.profiles.files import Profile, save_profile
@@ -126,21 +124,6 @@ def test_local_ray_contacts_no_other_machine_and_leaves_the_home_directory_uncha
     home = tmp_path / "home"
     assert run(PROGRAM.format(start=start, home=str(home)), tmp_path, ROOT) == ["192.0.2.1"]
     assert {one.name for one in home.iterdir()} <= {BOOTSTRAP, ".ray"}  # .ray holds Ray's token
-
-
-@pytest.mark.ray
-@pytest.mark.slow
-def test_ray_launched_by_an_earlier_release_makes_no_external_connections(tmp_path: Path) -> None:
-    old = sources("", tmp_path / "old")
-    program = (
-        "from dynamo_ray.actors.ray_cluster import local_ray; import pathlib;"
-        " pathlib.Path('temp_dir').write_text(local_ray.launch()['temp_dir'])"
-    )
-    # Python loads only the first sitecustomize on its path, so the hook must include this one.
-    try:
-        assert run(program, tmp_path, old, more_hook=(old / "sitecustomize.py").read_text()) == []
-    finally:  # that release's own `end` would leave Ray's client server running
-        local_ray.end({"temp_dir": (tmp_path / "temp_dir").read_text()})
 
 
 # No Ray starts: this stand-in for ray.init prints whether `offline` is in effect, and exits.
@@ -269,10 +252,10 @@ def test_ray_address_local_starts_a_ray_instance_owned_by_the_calling_program(
     assert output_of(program, tmp_path, RAY_ADDRESS="local") == "True\n"
 
 
-def test_benchmark_starts_ray_in_offline_mode_even_when_run_against_an_earlier_release(
+def test_benchmark_starts_ray_in_offline_mode(
     tmp_path: Path,
 ) -> None:
-    old = sources("", tmp_path / "old")
+    old = sources(None, tmp_path / "old")
     (old / "benchmarks").symlink_to(ROOT / "benchmarks")
     program = f"{STAND_IN}from benchmarks.harness.ray_cluster import own_ray; own_ray().__enter__()"
     assert output_of(program, old) == "local _skip\n"
@@ -287,19 +270,6 @@ def test_benchmark_disables_ray_usage_stats_before_it_imports_ray(tmp_path: Path
         "from benchmarks.harness.ray_cluster import own_ray; own_ray().__enter__()"
     )
     assert output_of(program, tmp_path, PYTHONPATH=str(ROOT)) == "0\n"
-
-
-@pytest.mark.parametrize("is_offline", [False, True])
-def test_test_harness_lets_an_earlier_release_start_ray_only_in_offline_mode(
-    is_offline: bool, tmp_path: Path
-) -> None:
-    old = sources("", tmp_path / "old")
-    (old / "ray/scripts").mkdir(parents=True)  # a stand-in for Ray
-    (old / "ray/__init__.py").touch()
-    (old / "ray/scripts/scripts.py").write_text("print('started')")
-    words = [RAY_COMMAND[-1], "start"] if is_offline else ["start"]
-    output = output_of("import ray.scripts.scripts", old, *words, PYTHONPATH=str(old))
-    assert (output == "started\n") if is_offline else ("add it to OFFLINE_RAY" in output)
 
 
 HANGING_AGENT = """

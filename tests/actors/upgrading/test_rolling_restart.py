@@ -10,8 +10,7 @@ import pytest
 import dynamo_ray
 from dynamo_ray.actors import fleet
 from dynamo_ray.actors.upgrading import rolling_restart
-from dynamo_ray.core.membership.levels import LATEST
-from dynamo_ray.core.release import VERSION
+from dynamo_ray.core.release import PROTOCOL, VERSION
 from tests.actors.test_redis_port import until
 
 pytestmark = pytest.mark.ray
@@ -22,10 +21,10 @@ def test_member_keeps_its_address_in_a_rolling_restart(
     cluster: dynamo_ray.Cluster, name: str
 ) -> None:
     seen = rolling_restart.observe(cluster.name)
-    assert {(one.runs, one.level) for one in seen.members} == {(VERSION, LATEST)}
-    assert seen.lasting == {one.name for one in seen.members}
+    assert {(one.runs, one.level) for one in seen.members} == {(VERSION, PROTOCOL)}
+    assert seen.on_roster == {one.name for one in seen.members}
     found = {(one.installed, one.installed_level) for one in rolling_restart.with_installed(seen)}
-    assert found == {(VERSION, LATEST)}
+    assert found == {(VERSION, PROTOCOL)}
     member = next(one for one in seen.members if one.name == name)
     before, address = (seen.described[name][what] for what in ("pid", "address"))
     rolling_restart.restart(seen, member, member.encrypt)
@@ -42,9 +41,8 @@ def test_coordinator_that_a_killed_restart_has_removed_returns_unless_the_pool_s
     cluster: dynamo_ray.Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def interrupt_restart_of_c2() -> None:
-        seen = replace(rolling_restart.observe(cluster.name), lasting=frozenset())
+        seen = replace(rolling_restart.observe(cluster.name), on_roster=frozenset())
         with monkeypatch.context() as patch, pytest.raises(SystemExit):
-            patch.setattr(rolling_restart, "FORGET_S", 0)
             patch.setattr(fleet.creating, "recreate", lambda *_: sys.exit())
             rolling_restart.restart(seen, seen.member("c2"), "")
         assert fleet.registry.member_names(cluster.name, fleet.COORDINATOR) == ["c1"]
@@ -64,7 +62,7 @@ def test_only_coordinator_returns_and_its_substitute_ends_after_a_killed_restart
 ) -> None:
     cluster.scale_coordinators(1)
     rolling_restart.start_substitute(rolling_restart.observe(cluster.name), "")
-    seen = replace(rolling_restart.observe(cluster.name), lasting=frozenset())
+    seen = replace(rolling_restart.observe(cluster.name), on_roster=frozenset())
     with monkeypatch.context() as patch, pytest.raises(SystemExit):
         patch.setattr(fleet.creating, "recreate", lambda *_: sys.exit())
         rolling_restart.restart(seen, seen.member("c1"), "")
@@ -91,7 +89,7 @@ def test_version_query_waits_for_slow_member(
     monkeypatch.setattr(rolling_restart, "BUSY_S", 120.0)
     seen = rolling_restart.observe(cluster.name)
     assert {one.runs for one in seen.members if one.state == "up"} == {VERSION}
-    assert seen.lasting == {one.name for one in seen.members if one.state == "up"}
+    assert seen.on_roster == {one.name for one in seen.members if one.state == "up"}
 
 
 def test_poll_has_the_whole_status_except_what_grows_with_the_cluster(

@@ -77,7 +77,7 @@ def test_lock_file_with_an_invalid_name_is_not_listed_as_a_starting_cluster(
 ) -> None:
     """A start lock without a valid cluster name is ignored.
 
-    The name is missing briefly during every start, and throughout a start by an earlier release.
+    The name is missing briefly during every start.
     """
     create_or_read(at_home / "data" / "old", "old", SAID)
     (at_home / "starting").mkdir()

@@ -69,7 +69,7 @@ def test_upgrade_plan_shows_protocol_versions_to_tell_apart_builds_of_the_same_r
     )
     fake.plan = replace(fake.plan, members=members)
     rows = [" ".join(line.split()) for line in dr("upgrade", "--dry-run").err.splitlines()]
-    assert rows[1:3] == ["n1 up 0.9 (level 7) 0.9 (level 8) east", "n1 up 0.9 0.9 east"]
+    assert rows[1:3] == ["n1 up 0.9 (protocol 7) 0.9 (protocol 8) east", "n1 up 0.9 0.9 east"]
 
 
 @pytest.mark.parametrize("version", ["0.9", "0.9.dev0"])

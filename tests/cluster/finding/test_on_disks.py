@@ -206,7 +206,7 @@ def test_edit_of_the_current_file_wins_over_the_copies(disks):
 
 
 def test_damaged_copy_is_ignored_and_its_node_mends_it(disks):
-    disks.save(directory.keep_following, 77.0)
+    disks.save(directory.keep_machines, {"follow_machines": 77.0})
     before = disks.copy("a").read_text()
     disks.copy("a").write_text(before.replace("77.0", "78.0"))
     assert read_copy(disks.copy("a").parent) is None

@@ -17,6 +17,7 @@ from dynamo_ray.cluster.finding import originals
 from dynamo_ray.cluster.starting.preparing import check_start, create_or_read
 from dynamo_ray.cluster.starting.start_arguments import StartArguments
 from dynamo_ray.core.membership.membership import view_from
+from dynamo_ray.core.release import Release
 from dynamo_ray.errors import (
     AuthenticationError,
     ClusterExistsError,
@@ -24,6 +25,7 @@ from dynamo_ray.errors import (
     DynamoError,
 )
 from dynamo_ray.profiles.files import Profile, remove_profile, save_profile
+from dynamo_ray.wire.handshake import AcceptingHandshake
 from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import client_credentials
 from tests.cli.conftest import dr  # noqa: F401 (fixture)
@@ -51,9 +53,7 @@ def running(folder, is_old=False):
     threaded = Threaded(folder, nodes=3, coordinators=1)
     cluster = threaded.cluster
     cluster.config, cluster.secrets = stored.config, stored.secrets
-    if is_old:
-        cluster.deployment_id = b""
-    else:
+    if not is_old:
         save_defaults(originals.started_here(stored))
     with threaded:
         for node in cluster.nodes.values():
@@ -175,18 +175,25 @@ def test_copy_is_refused_if_its_original_answers_but_cannot_be_seen(tmp_path, be
             originals.keep_apart(copy)
 
 
-@both_releases
-def test_look_alike_starts_unless_the_running_one_is_too_old(tmp_path, become, caplog, is_old):
-    with running(tmp_path / "original", is_old):
+def test_copy_is_refused_while_another_release_answers_at_its_addresses(
+    tmp_path, become, monkeypatch
+):
+    with running(tmp_path / "original"):
+        clone = copied(tmp_path / "original")
+        write_stored(replace(read_stored(clone), started_in=""))  # as on another machine
+        become("colleague")
+        monkeypatch.setitem(AcceptingHandshake.__init__.__kwdefaults__, "release", Release())
+        with pytest.raises(ClusterExistsError, match="stop that cluster first"):
+            originals.keep_apart(clone)
+
+
+def test_look_alike_starts_beside_the_running_one(tmp_path, become, caplog):
+    with running(tmp_path / "original"):
         clone = copied(tmp_path / "original")
         write_stored(originals.started_here(read_stored(clone)))  # as at the same path elsewhere
         become("colleague")
-        if is_old:
-            with pytest.raises(ClusterExistsError, match="stop that cluster first"):
-                originals.keep_apart(clone)
-        else:
-            assert not originals.keep_apart(clone)
-            assert "also runs with a member at" in caplog.text
+        assert not originals.keep_apart(clone)
+        assert "also runs with a member at" in caplog.text
         assert identity(clone) == identity(tmp_path / "original")
 
 

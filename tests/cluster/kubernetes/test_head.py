@@ -6,7 +6,8 @@ from unittest import mock
 import pytest
 
 from dynamo_ray.cluster.kubernetes import head, prepare, state
-from dynamo_ray.core.kubernetes import Step, Values
+from dynamo_ray.cluster.kubernetes.head import _folder_for_gcs
+from dynamo_ray.core.kubernetes import Image, Step, Values
 from tests.cluster.kubernetes.api import Api
 
 FIRST = Values(3, 3, 2, 2, "written", "50%", "off", "off", "first")
@@ -109,3 +110,24 @@ def test_step_in_which_the_pod_has_ended_is_taken_again_after_a_rollback(store, 
     store.is_healthy = False
     store.roll_out(FIRST)
     assert store.settle() == [(step, "first")]
+
+
+@pytest.mark.parametrize(
+    ("earlier", "is_kept"),
+    [
+        ("gcs-2.61.0-3.14.8-17", True),
+        ("gcs-2.61.0-3.14.8-16", True),
+        ("gcs-2.61.0-3.14.8-18", True),
+        ("gcs-2.61.0-3.14.8-15", False),
+        ("gcs-2.61.0-3.14.8", False),  # of release 0.11
+        ("gcs-2.60.0-3.14.8-17", False),
+    ],
+)
+def test_head_keeps_rays_records_only_if_it_can_restart_their_members(
+    tmp_path, monkeypatch, earlier, is_kept
+):
+    monkeypatch.setattr("dynamo_ray.cluster.kubernetes.head.DISK", tmp_path)
+    (tmp_path / earlier).mkdir()
+    (tmp_path / earlier / "tables").touch()
+    folder = _folder_for_gcs(Image("2.61.0", "3.14.8", "0.12.0", 17))
+    assert [*tmp_path.glob("*/tables")] == [folder / "tables"] * is_kept

@@ -19,7 +19,6 @@ from dynamo_ray.core.membership.rolling import (
     risks,
     sole_blockers,
     with_other_tls,
-    without_tls,
 )
 
 UP: dict[str, Any] = {"state": "up", "hints": {}, "doubted": 0, "suspected": {}}
@@ -131,11 +130,10 @@ def test_unhealthy_node_is_not_blocked_from_restarting_by_its_own_problem(
     assert sole_blockers(described, moving, ["n2"]) == ()
 
 
-def test_rolling_restart_finds_the_nodes_that_lack_tls_support_or_use_other_tls_settings() -> None:
+def test_rolling_restart_finds_the_nodes_that_use_other_tls_settings() -> None:
     found = [replace(node(f"n{i}", runs), encrypt="/tls" * (i > 2)) for i, runs in RUNS.items()]
     assert with_other_tls(found, "/tls") == {"n1", "n2"}
     assert with_other_tls(found, "") == {"n3", "n4", "n5"}
-    assert without_tls(found) == ("n1", "n2")
 
 
 RUNS = {1: "0.1.0", 2: "0.3.12", 3: "0.4.0", 4: "0.10.0.dev1", 5: ""}

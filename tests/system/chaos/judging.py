@@ -79,7 +79,7 @@ def work_out_mints(history: History) -> None:
         dots = list(_beyond(returned, given))
         # An owner mints this put at most once, and so each put that the given context marks.
         most = 1 + len(marked_puts(given))
-        is_plausible = marked_puts(returned) or 1 <= len(dots) <= 2  # old releases set no marks
+        is_plausible = marked_puts(returned) or 1 <= len(dots) <= 2
         if not is_plausible or any(n > most for n in Counter(dot.writer for dot in dots).values()):
             text = f"write {write.number} was told {len(dots)} dots beyond the context it gave"
             history.violation("contexts", write.ended, text)

@@ -1,89 +1,60 @@
-"""Installs two releases side by side, with a symlink that selects the active one."""
+"""Installs two builds side by side, with a symlink that selects the active one."""
 
+import io
 import json
 import os
-import runpy
 import select
+import shutil
 import subprocess
 import sys
 import sysconfig
 import tarfile
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from dynamo_ray.actors.ray_cluster.offline_ray import RAY_COMMAND
+from dynamo_ray.core.release import PROTOCOL, VERSION
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[2]
 OLD, NEW = "old", "new"
-# The output of `git archive 6de7724 dynamo_ray cli pyproject.toml`. Never regenerate it.
-FIRST_RELEASE = ROOT / "tests/stored/release-0.1.0.tar.xz"
-# The commit of each release to test against. Release 0.1.0 is stored in tests/stored.
-COMMITS = {
-    "0.1.0": "",
-    "0.2.0": "8137f47",
-    "0.3.0": "5900ce4",
-    "0.4.0": "68a73d2",
-    "0.5.0": "4883f88",
-    "0.6.0, level 5": "c3ef2f1a",
-    "0.6.0, level 8": "c8b8007c",
-    "0.7.0.dev0": "41baebcf",
-    "0.7.0": "b1938593",
-    "0.8.0": "20d7e95d",
-    "0.9.0": "7cc9c4f9",
-    "0.10.0": "2176f017",
-}
-# The last release. Every CI run upgrades a cluster from it, and a release is compared with it.
-BASELINE = COMMITS["0.10.0"]
+# The last release, 0.11.0. Every CI run takes a cluster from it, and a release is compared with it.
+BASELINE = "b8aa1a7e"
 COMMAND = "import sys; from dynamo_ray_cli.main import run; sys.exit(run())"
 COMMAND_S = 200.0  # allows for a busy machine
-# Earlier releases run the plain `ray start`, which contacts other machines. Python runs this code
-# at startup, and so switches to this checkout's command. Any other `ray start` fails.
-OFFLINE_RAY = f"""
-import os, sys
-if sys.orig_argv[1:3] == [{str(Path(sys.executable).with_name("ray"))!r}, "start"]:
-    os.execv(sys.executable, [*{RAY_COMMAND!r}, *sys.orig_argv[2:]])
-is_offline = " ".join(sys.orig_argv[2:4]).endswith("/offline_ray.py start")  # since 0.7.0.dev0
-if is_offline and sys.orig_argv[2] != {RAY_COMMAND[-1]!r}:
-    os.execv(sys.executable, [*{RAY_COMMAND!r}, *sys.orig_argv[3:]])
-
-def refuse_ray_start(event, arguments):
-    if event == "import" and arguments[0].startswith("ray.scripts"):
-        sys.exit(f"{{sys.orig_argv}} would contact other machines; add it to OFFLINE_RAY")
-
-if "start" in sys.orig_argv and {RAY_COMMAND[-1]!r} not in sys.orig_argv:
-    sys.addaudithook(refuse_ray_start)
-"""
 
 
-def sources(commit: str | None, folder: Path) -> Path:
-    """Make a release importable from `folder`, and return the folder.
+def sources(build, folder):
+    """Make a build importable from `folder`, and return the folder.
 
-    `commit` is None for this checkout, "" for release 0.1.0, or a git commit. The test is skipped
-    if that commit was not fetched.
+    `build` is None for this checkout, or a git commit; the test is skipped if that was not fetched.
+    A number stands for a copy of this checkout that passes for so many releases later.
     """
     folder.mkdir()
-    source = ROOT
-    if commit is not None:
-        source = folder / "archive"
-        source.mkdir()
-        if commit:
-            archived = folder / "archive.tar"
-            command = ["git", "-C", str(ROOT), "archive", "-o", str(archived), commit]
-            done = subprocess.run([*command, "dynamo_ray", "cli"], capture_output=True, check=False)
-            if done.returncode:
-                pytest.skip(
-                    f"commit {commit} is not available: the git history is shallow or missing"
-                )
-        with tarfile.open(archived if commit else FIRST_RELEASE) as archive:
-            archive.extraction_filter = getattr(tarfile, "data_filter", None)  # not in 3.11.2
+    source = ROOT if build is None else folder / "archive"
+    if isinstance(build, int):
+        for package in "dynamo_ray", "cli":
+            shutil.copytree(ROOT / package, source / package)
+        file = source / "dynamo_ray/core/release.py"
+        text = file.read_text().replace(f'"{VERSION}"', f'"{later_version(build)}"')
+        file.write_text(text.replace(f"= {PROTOCOL}\n", f"= {PROTOCOL + build}\n"))
+    elif build:
+        command = ["git", "-C", str(ROOT), "archive", build, "dynamo_ray", "cli"]
+        done = subprocess.run(command, capture_output=True, check=False)
+        if done.returncode:
+            pytest.skip(f"commit {build} is not available: the git history is shallow or missing")
+        with tarfile.open(fileobj=io.BytesIO(done.stdout)) as archive:
             archive.extractall(source)
-        (folder / "sitecustomize.py").write_text(OFFLINE_RAY)
     (folder / "dynamo_ray").symlink_to(source / "dynamo_ray")
     (folder / "dynamo_ray_cli").symlink_to(source / "cli")
     return folder
+
+
+def later_version(releases):
+    major, minor, *_ = VERSION.split(".")
+    return f"{major}.{int(minor) + releases}.0"
 
 
 def build_c_library(place: Path) -> None:
@@ -94,16 +65,12 @@ def build_c_library(place: Path) -> None:
     native = place / "archive/dynamo_ray/native"
     flags = ["-shared", "-fPIC", "-std=c11", "-fwrapv", "-fvisibility=hidden", "-D_GNU_SOURCE"]
     flags += [f"-I{one}" for one in (native, place, sysconfig.get_path("include"))]
-    if "def print_header" in (native / "sources.py").read_text():
-        name, code = "_compiled", "from dynamo_ray.native import sources; sources.print_header()"
-        header = subprocess.check_output(
-            [sys.executable, "-c", code], cwd=place, env=release(place), timeout=COMMAND_S
-        )
-        (place / "formats.h").write_bytes(header)
-    else:  # 0.6.0
-        name, sources = "_lane", runpy.run_path(str(native / "sources.py"))
-        flags.append(f"-DSOURCES={sources['checksum_of'](native)}")
-    library = native / f"{name}{sysconfig.get_config_var('EXT_SUFFIX')}"
+    code = "from dynamo_ray.native import sources; sources.print_header()"
+    header = subprocess.check_output(
+        [sys.executable, "-c", code], cwd=place, env=release(place), timeout=COMMAND_S
+    )
+    (place / "formats.h").write_bytes(header)
+    library = native / f"_compiled{sysconfig.get_config_var('EXT_SUFFIX')}"
     command = [os.environ.get("CC", "cc"), *flags, *native.rglob("*.c"), "-o", library]
     subprocess.run(command, check=True, timeout=COMMAND_S)
 
@@ -113,8 +80,7 @@ def release(place: Path, **more: str) -> dict[str, str]:
 
     Its HOME is a folder next to `place`.
     """
-    # OFFLINE_RAY does not cover a head that ray.init starts. With this file, such a head asks no
-    # cloud's metadata server.
+    # With this file, Ray's head asks no cloud's metadata server.
     home = place.with_name("user")
     if not home.exists():
         home.mkdir()
@@ -125,12 +91,12 @@ def release(place: Path, **more: str) -> dict[str, str]:
 
 
 class Installed:
-    """An earlier release and this checkout, side by side. New processes use the installed one."""
+    """Two builds (see `sources`), side by side. New processes use the installed one."""
 
-    def __init__(self, folder: Path, commit: str = "") -> None:
+    def __init__(self, folder, old=None, new=None):
         self.folder = folder
-        sources(commit, folder / OLD)
-        sources(None, folder / NEW)
+        sources(old, folder / OLD)
+        sources(new, folder / NEW)
         self.install(OLD)
 
     def install(self, release: str) -> None:
@@ -144,12 +110,12 @@ class Installed:
         home = str(self.folder / "home")
         return release(self.folder / name, DYNAMO_RAY_HOME=home, **more)
 
-    def dr(self, *words: str, code: int | None = 0) -> str:
+    def dr(self, *words: str, code: int | None = 0, release: str = "installed") -> str:
         """Run the installed `dynamo-ray` and return its combined stdout and stderr."""
         done = subprocess.run(
             [sys.executable, "-c", COMMAND, *words],
             cwd=self.folder,
-            env=self.environment(),
+            env=self.environment(release),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -159,6 +125,30 @@ class Installed:
         )
         assert code is None or done.returncode == code, done.stdout
         return done.stdout
+
+    def python(self, release, code):
+        """Run a program with one of the releases, and return its output."""
+        command, environment = [sys.executable, "-c", code], self.environment(release)
+        done = subprocess.run(
+            command, cwd=self.folder, env=environment, capture_output=True, timeout=COMMAND_S
+        )
+        assert done.returncode == 0, done.stderr.decode()
+        return done.stdout.decode()
+
+    def status(self, release="installed"):
+        """Return the status that a release shows, also of an unhealthy cluster."""
+        output = self.dr("status", "--json", code=None, release=release)
+        return json.loads(output[output.index("{") :])
+
+    @contextmanager
+    def started(self, *options):
+        """Run the cluster `carts` during the block."""
+        data = str(self.folder / "data")
+        self.dr("start", "carts", "--partitions", "16", "--data-dir", data, *options)
+        try:
+            yield self
+        finally:
+            self.dr("stop", "carts", "--yes")
 
     def place(self) -> tuple[list[str], str]:
         """Return the addresses and the client token of the started cluster."""

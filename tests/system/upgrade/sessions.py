@@ -2,7 +2,7 @@
 
 It creates, overwrites and deletes ordinary and exact keys, with and without TTLs. Each key has one
 writer and all quorums are strict, so the right answer to every read is known. It prints "ready"
-once it has stored some data, and a JSON report at the end. It uses only the API of `BASELINE`.
+once it has stored some data, and a JSON report at the end.
 """
 
 import asyncio

@@ -10,8 +10,7 @@ from dynamo_ray.cluster.changing import reconfiguring, upgrading
 from dynamo_ray.cluster.directory import read_stored
 from dynamo_ray.cluster.starting.preparing import create_or_read
 from dynamo_ray.cluster.starting.start_arguments import StartArguments
-from dynamo_ray.core.membership.levels import LATEST
-from dynamo_ray.core.release import VERSION
+from dynamo_ray.core.release import PROTOCOL, VERSION
 from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.errors import BadRequestError, DataDirectoryError, UnavailableError
 from tests.system.upgrade.test_restart_order import FakeCluster, install_fake
@@ -29,7 +28,9 @@ class Configured(FakeCluster):
     def __init__(self, folder, monkeypatch):
         super().__init__("c1", "c2")
         self.folder = folder
-        self.found = {n: replace(one, runs=VERSION, level=LATEST) for n, one in self.found.items()}
+        self.found = {
+            n: replace(one, runs=VERSION, level=PROTOCOL) for n, one in self.found.items()
+        }
         self.configs = dict.fromkeys(ALL, start(folder))
         monkeypatch.setattr(rolling_restart, "folder_of", lambda _: folder)
         monkeypatch.setattr(placement, "do_on_each", lambda *_: [])

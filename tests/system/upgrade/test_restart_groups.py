@@ -12,11 +12,10 @@ from dynamo_ray.actors.upgrading import rolling_restart
 from dynamo_ray.cluster.changing import reconfiguring, upgrading
 from dynamo_ray.core.client.locality import Locality
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
-from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.membership.membership import COORDINATOR_ROLE, NODE_ROLE, MemberRecord, View
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.rolling import GONE
-from dynamo_ray.core.release import VERSION
+from dynamo_ray.core.release import PROTOCOL, VERSION
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import UnavailableError
 from tests.system.upgrade.test_restart_order import FakeCluster, install_fake
@@ -71,7 +70,7 @@ class LargeCluster(FakeCluster):
         self.pids[member.name] += 1
         self.suspected.pop(member.name, None)
         state = "failed" if member.name == self.broken else "up"
-        self.set([member.name], state=state, runs=VERSION, level=LATEST)
+        self.set([member.name], state=state, runs=VERSION, level=PROTOCOL)
 
     def sleep(self, seconds):
         if seconds == DETECT_S:
@@ -163,7 +162,7 @@ def test_members_that_an_interruption_left_stopped_restart_first_and_alone(large
 
 def test_change_of_settings_resumes_an_interrupted_group(large):
     fake = large()
-    fake.set(fake.found, runs=VERSION, level=LATEST)
+    fake.set(fake.found, runs=VERSION, level=PROTOCOL)
     fake.set(["n4", "n7"], state="ending")
     seen = replace(fake.observe("carts"), configs=dict.fromkeys(fake.found, fake.place.config))
     plan, _ = reconfiguring._plan(seen, {"limits.hint_bytes": 2**31}, force=False)

@@ -13,13 +13,12 @@ from dynamo_ray.actors.upgrading.rolling_restart import ObservedCluster
 from dynamo_ray.add_ons.redis import port_setting
 from dynamo_ray.cluster.changing import upgrading
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
-from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.membership.membership import COORDINATOR_ROLE, NODE_ROLE, MemberRecord, View
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.rolling import GONE, MemberState, in_order
-from dynamo_ray.core.release import VERSION
+from dynamo_ray.core.release import PROTOCOL, VERSION
 from dynamo_ray.core.settings import Settings, SettingsError
-from dynamo_ray.errors import BadRequestError, UnavailableError
+from dynamo_ray.errors import BadRequestError, OtherReleaseError, UnavailableError
 
 OLD = "0.1.0"
 MEMBERS = tuple(Member(bytes([i] * 8), f"n{i}") for i in (1, 2, 3))
@@ -33,7 +32,7 @@ class FakeCluster:
 
     def __init__(self, *coordinators: str) -> None:
         self.found = {
-            name: MemberState(name, role, "up", OLD, VERSION, "", "here", installed_level=LATEST)
+            name: MemberState(name, role, "up", OLD, VERSION, "", "here", installed_level=PROTOCOL)
             for role, names in ((NODE_ROLE, ("n1", "n2", "n3")), (COORDINATOR_ROLE, coordinators))
             for name in names
         }
@@ -80,9 +79,6 @@ class FakeCluster:
 
     def encryption_problems(self, seen: ObservedCluster, encrypt: str) -> dict[str, str]:
         return {"here": "the certificate has expired"} if encrypt == "/expired" else {}
-
-    def old_clients(self, seen: ObservedCluster) -> list[str]:
-        return ["10.0.0.7"]
 
     def restart(self, seen: ObservedCluster, member: MemberState, encrypt: str) -> None:
         assert self.is_taken
@@ -142,7 +138,7 @@ def install_fake(monkeypatch: pytest.MonkeyPatch, cluster: FakeCluster) -> FakeC
         "describe",
     ):
         monkeypatch.setattr(rolling_restart, name, getattr(cluster, name))
-    for name in ("old_clients", "start_substitute", "stop_substitute", "restart_keeper_actor"):
+    for name in ("start_substitute", "stop_substitute", "restart_keeper_actor"):
         monkeypatch.setattr(rolling_restart, name, getattr(cluster, name))
     for name in ("POLL_S", "DETECT_S"):
         monkeypatch.setattr(upgrading, name, 0.0)
@@ -160,18 +156,18 @@ def test_upgrade_restarts_members_one_by_one_when_healthy(fake: FakeCluster) -> 
 
 def test_upgrade_of_all_members_restarts_up_to_date_ones_too(fake: FakeCluster) -> None:
     for name, one in fake.found.items():
-        fake.found[name] = replace(one, runs=VERSION, level=LATEST)
+        fake.found[name] = replace(one, runs=VERSION, level=PROTOCOL)
     assert upgrading.upgrade("carts", dry_run=False, timeout_s=5).turns == ()
     upgrade = upgrading.upgrade("carts", dry_run=False, timeout_s=5, everybody=True)
     assert fake.done == ["n1", "n2", "n3", "c1", "c2"] == list(upgrade.turns)
 
 
-def test_members_with_the_same_version_but_another_feature_level_are_restarted(
+def test_members_with_the_same_version_but_another_protocol_are_restarted(
     fake: FakeCluster,
 ) -> None:
-    levels = {"n2": LATEST - 1, "c1": LATEST + 1}
+    levels = {"n2": PROTOCOL - 1, "c1": PROTOCOL + 1}
     for name, one in fake.found.items():
-        fake.found[name] = replace(one, runs=VERSION, level=levels.get(name, LATEST))
+        fake.found[name] = replace(one, runs=VERSION, level=levels.get(name, PROTOCOL))
     upgrade = upgrading.upgrade("carts", dry_run=False, timeout_s=5)
     assert fake.done == ["n2", "c1"] == list(upgrade.turns)
 
@@ -180,7 +176,7 @@ def test_upgrade_is_refused_if_a_members_installed_package_lacks_the_target_prot
     fake: FakeCluster,
 ) -> None:
     fake.found["n2"] = replace(fake.found["n2"], installed_level=5)
-    with pytest.raises(BadRequestError, match=rf"found {VERSION} \(level 5\) instead of level \d"):
+    with pytest.raises(BadRequestError, match=rf"found {VERSION} \(protocol 5\) instead of proto"):
         upgrading.upgrade("carts", dry_run=False, timeout_s=5)
     assert fake.done == []
 
@@ -249,7 +245,7 @@ def test_next_upgrade_removes_a_leftover_temporary_coordinator(
 
     which = ("restart", "stop_substitute")[ends]
     for name in ("n1", "n2", "n3"):
-        fake.found[name] = replace(fake.found[name], runs=VERSION, level=LATEST)
+        fake.found[name] = replace(fake.found[name], runs=VERSION, level=PROTOCOL)
     with monkeypatch.context() as broken, pytest.raises(KeyboardInterrupt):
         broken.setattr(rolling_restart, which, interrupted)
         upgrading.execute("carts", 5)
@@ -262,7 +258,7 @@ def test_member_too_busy_to_report_its_version_is_not_restarted(
     fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, one in fake.found.items():
-        fake.found[name] = replace(one, runs="" if name == "n2" else VERSION, level=LATEST)
+        fake.found[name] = replace(one, runs="" if name == "n2" else VERSION, level=PROTOCOL)
     monkeypatch.setattr(upgrading, "SETTLE_S", 0.05)
     with pytest.raises(UnavailableError, match="n2 is too busy to report which release it runs"):
         upgrading.execute("carts", 5)
@@ -270,7 +266,7 @@ def test_member_too_busy_to_report_its_version_is_not_restarted(
 
     def in_the_end(cluster: str) -> ObservedCluster:
         seen = observe(cluster)
-        fake.found["n2"] = replace(fake.found["n2"], runs=VERSION, level=LATEST)
+        fake.found["n2"] = replace(fake.found["n2"], runs=VERSION, level=PROTOCOL)
         return seen
 
     monkeypatch.setattr(rolling_restart, "observe", in_the_end)
@@ -286,7 +282,7 @@ def test_member_too_busy_to_report_its_version_is_not_restarted(
 def kept(fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Put all members on the current release; return a log of the saved encryption settings."""
     for name, one in fake.found.items():
-        fake.found[name] = replace(one, runs=VERSION, level=LATEST)
+        fake.found[name] = replace(one, runs=VERSION, level=PROTOCOL)
     written: list[str] = []
     monkeypatch.setattr(
         upgrading,
@@ -308,9 +304,6 @@ def test_encrypt_option_restarts_only_members_not_yet_encrypted(
     assert fake.done == ["n1", "n3", "c1", "c2"] == list(upgrade.turns)
     assert encryptions(fake) == {"/tls"} and upgrade.encrypt == "/tls"
     assert kept == ["/tls after 0"], "the setting must be saved before the first restart"
-    assert (
-        "before 0.4 cannot use TLS" in upgrade.risks[-1] and "from 10.0.0.7;" in upgrade.risks[-1]
-    )
     for same in ("/tls", "", None):
         assert not upgrading.upgrade("carts", dry_run=False, timeout_s=5, encrypt=same).turns
     upgrading.upgrade("carts", dry_run=False, timeout_s=5, encrypt="off")
@@ -342,9 +335,6 @@ def test_upgrade_restarts_no_member_if_the_requested_tls_setting_is_invalid_or_u
         upgrading.upgrade("carts", dry_run=False, timeout_s=5, encrypt="/expired")
     with pytest.raises(SettingsError, match='give "secret", "ray"'):
         upgrading.upgrade("carts", dry_run=False, timeout_s=5, encrypt="tls")
-    fake.found["n3"] = replace(fake.found["n3"], runs="0.3.0")
-    with pytest.raises(BadRequestError, match=r"^members n3 cannot use TLS yet, .*; first run"):
-        upgrading.upgrade("carts", dry_run=False, timeout_s=5, encrypt="/tls")
     assert fake.done == kept == []
 
 
@@ -379,5 +369,12 @@ def test_upgrade_error_names_machines_without_the_new_version(fake: FakeCluster)
     broken = {"machine": "west", "installed": "", "problem": "SyntaxError: half"}
     fake.found["n3"] = replace(fake.found["n3"], **broken)
     with pytest.raises(BadRequestError, match=r"\(east: found 0\.1\.0; west: SyntaxError"):
+        upgrading.upgrade("carts", dry_run=False, timeout_s=5)
+    assert fake.done == []
+
+
+def test_one_member_that_is_two_releases_behind_refuses_the_upgrade(fake):
+    fake.found["n3"] = replace(fake.found["n3"], runs="0.0.7", level=PROTOCOL - 2)
+    with pytest.raises(OtherReleaseError, match=rf"0\.0\.7 .* {VERSION}.*`dynamo-ray stop`"):
         upgrading.upgrade("carts", dry_run=False, timeout_s=5)
     assert fake.done == []

@@ -1,7 +1,7 @@
 """Runs a client of the installed release until stdin is closed: `python working.py WHO`.
 
-It uses only the API of release 0.1. It prints "ready", and finally a JSON report with the failed
-requests, the longest latency in seconds and the last acknowledged value of each key.
+It prints "ready", and finally a JSON report with the failed requests, the longest latency in
+seconds and the last acknowledged value of each key.
 """
 
 import asyncio

@@ -13,7 +13,6 @@ import trustme
 
 from dynamo_ray.wire import handshake_protocol
 from dynamo_ray.wire.errors import RefusalCode, RefusedError, UnreachableError
-from dynamo_ray.wire.frames import FrameReader, pack
 from dynamo_ray.wire.handshake import ConnectingHandshake, EncryptionInfo
 from dynamo_ray.wire.keys import CLIENT, PEER, peer_credentials
 from dynamo_ray.wire.tls.encryption import HAS_TLS_PSK, SECRET, known_encryption, remember
@@ -107,18 +106,6 @@ def test_client_reaches_a_cluster_that_turned_encryption_off(on_net: Any, how: s
         listener = await net.listen()
         assert (await net.connect(listener, CLIENT_S)).connected
         assert known_encryption(CLIENT_S) is None
-
-
-def test_client_of_the_first_release_gets_an_upgrade_message(on_net: Any, how: str) -> None:
-    @on_net
-    async def _(net: Any) -> None:
-        listener = await net.listen(options=speaking(how))
-        reader, writer = await net.raw(listener)
-        hello = ConnectingHandshake(CLIENT_S, b"n" * 32).hello[:8]
-        writer.write(pack(hello))
-        received = FrameReader(4096, 16).feed(await asyncio.wait_for(reader.read(), 8))
-        assert received[0][2] == "encrypted" and "install the release" in received[0][3]
-        assert len(received[0]) == 4
 
 
 def test_tls_connection_with_a_wrong_cluster_secret_is_refused(on_net: Any, how: str) -> None:
