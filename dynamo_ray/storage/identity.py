@@ -6,7 +6,7 @@ Besides the cluster id and node id, the file holds what the node must remember a
                  could give two writes the same version id
     doubted      the partitions that may lack acknowledged writes
     granted      the partition replicas that the node received and promised to keep
-    level        the feature level that a release needs to read the directory, or 0 if none is saved
+    level        the protocol that a release needs to read the directory, or 0 if none is saved
 
 See the rules fresh-ids, proven-copies and synced-transfer in docs/internals/invariants.md.
 """
@@ -89,7 +89,7 @@ def load(disk: Disk) -> Identity | None:
         identity = _from_json(content, f"{disk.name}/{PATH}")
         if identity.level > READABLE_LEVEL:
             raise NewerFormatError(
-                f"{disk.name} needs feature level {identity.level}, but this release supports only"
+                f"{disk.name} needs protocol {identity.level}, but this release supports only"
                 f" up to {READABLE_LEVEL}; start the node with a newer release of dynamo_ray"
             )
         return identity

@@ -11,9 +11,9 @@ from dynamo_ray.cluster import node_changes as changing
 from dynamo_ray.cluster.node_changes import NodeChanges, NodeSite, Transfers, commit
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.drained import Phase
-from dynamo_ray.core.membership.levels import FIRST_REVISION
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, Slot, View
 from dynamo_ray.core.membership.plan import plan_rebalance
+from dynamo_ray.core.membership.protocols import FIRST_REVISION
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import Placement, placed
 from dynamo_ray.core.settings import Settings

@@ -12,9 +12,9 @@ from dynamo_ray.actors.upgrading.release_check import installed
 from dynamo_ray.cluster import node_changes
 from dynamo_ray.cluster.node_changes import NodeChanges, Transfers
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
-from dynamo_ray.core.membership.levels import FIRST_REVISION
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, Slot, View
+from dynamo_ray.core.membership.protocols import FIRST_REVISION
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.core.release import PROTOCOL

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from dynamo_ray.client.results import CONCURRENT
-from dynamo_ray.core.membership.levels import agree_on_other_config
+from dynamo_ray.core.membership.protocols import agree_on_other_config
 from dynamo_ray.core.membership.rolling import outage_of
 from dynamo_ray.core.setting_changes import needing_restart, with_values
 from dynamo_ray.core.settings import MIB, Limits, Settings, Times

@@ -98,6 +98,6 @@ def test_higher_level_is_kept_unless_only_a_later_release_can_read_it():
     assert identities.load(disk).level == 17
     disk = stored(18, False)
     before = disk.contents()
-    with pytest.raises(NewerFormatError, match="needs feature level 18"):
+    with pytest.raises(NewerFormatError, match="needs protocol 18"):
         upgrade(disk)
     assert disk.contents() == before

@@ -6,11 +6,11 @@ from random import Random
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
-from dynamo_ray.core.membership.levels import FIRST_REVISION
 from dynamo_ray.core.membership.machines import partitions_for
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, Slot, View
 from dynamo_ray.core.membership.plan import plan
 from dynamo_ray.core.membership.pool import serving
+from dynamo_ray.core.membership.protocols import FIRST_REVISION
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.wire.keys import client_credentials, client_token

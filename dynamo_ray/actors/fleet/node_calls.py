@@ -12,8 +12,8 @@ from dynamo_ray.actors.fleet import creating, lookup, polling, registry, stoppin
 from dynamo_ray.actors.fleet.registry import NODE
 from dynamo_ray.actors.ray_cluster import placement
 from dynamo_ray.actors.upgrading.release_check import installed
-from dynamo_ray.core.membership.levels import all_speak
 from dynamo_ray.core.membership.membership import View
+from dynamo_ray.core.membership.protocols import all_speak
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.core.release import OWN, Release

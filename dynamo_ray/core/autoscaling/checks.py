@@ -9,11 +9,12 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, NamedTuple
 
-from dynamo_ray.core.membership.levels import LATEST, published_level
 from dynamo_ray.core.membership.machines import Machine
+from dynamo_ray.core.membership.protocols import published_protocol
 from dynamo_ray.core.membership.replacement import possible_spread
 from dynamo_ray.core.membership.ring import Member, NodeId, by_name
 from dynamo_ray.core.membership.slots import Placement
+from dynamo_ray.core.release import PROTOCOL
 
 MAX_MISSING_SHARE = 0.25
 MAX_NAMES = 4
@@ -256,7 +257,7 @@ def mixed_releases(seen: Observation) -> str:
     records = seen.placement.view.nodes()
     up = [one for one in seen.members.values() if seen.is_up(one) and one.node in records]
     versions = {seen.statuses[one.name].get("version") for one in up}
-    if len(versions) > 1 or any(published_level(records[one.node]) != LATEST for one in up):
+    if len(versions) > 1 or any(published_protocol(records[one.node]) != PROTOCOL for one in up):
         return "members run different releases; finish `dynamo-ray upgrade`"
     return ""
 

@@ -7,11 +7,11 @@ core/tombstones/emptying.py decides when it changes.
 from dataclasses import replace
 from enum import IntEnum
 
-from dynamo_ray.core.membership.levels import published_level
 from dynamo_ray.core.membership.membership import MemberRecord, View
+from dynamo_ray.core.membership.protocols import published_protocol
 
 PHASES = 4
-PHASES_LEVEL = 15  # in a stored record of a lower feature level, those bits mean nothing
+PHASES_PROTOCOL = 15  # in a stored record of a lower protocol, those bits mean nothing
 
 
 class Phase(IntEnum):
@@ -21,7 +21,7 @@ class Phase(IntEnum):
 
 
 def phase_in(record: MemberRecord | None) -> Phase:
-    if record is None or published_level(record) < PHASES_LEVEL:
+    if record is None or published_protocol(record) < PHASES_PROTOCOL:
         return Phase.OPEN
     bits = record.revision % PHASES
     return Phase(bits) if bits >= Phase.CLOSED else Phase.OPEN
@@ -38,7 +38,7 @@ def phase_after(record: MemberRecord | None) -> Phase:
 
 
 def all_know_phases(view: View) -> bool:
-    return all(published_level(one) >= PHASES_LEVEL for one in view.nodes().values())
+    return all(published_protocol(one) >= PHASES_PROTOCOL for one in view.nodes().values())
 
 
 def record_id(record: MemberRecord) -> bytes:

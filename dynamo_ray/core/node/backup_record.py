@@ -7,15 +7,15 @@ keeps some tombstones for longer, while a missing backup could revive deleted ke
 from collections.abc import Iterable, Mapping
 from math import inf
 
-from dynamo_ray.core.membership.levels import published_level
 from dynamo_ray.core.membership.membership import View
+from dynamo_ray.core.membership.protocols import published_protocol
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.tombstones.backed_up import NO_BACKUP, ROUNDING_MS, UNKNOWN
 from dynamo_ray.core.versions.clock import KEY_EPOCH_BYTES, NODE_BYTES, writer_id
 
 LAST_KEY_EPOCH = 256**KEY_EPOCH_BYTES - 1
-RECORDING_LEVEL = 11  # a node whose stored record has a lower feature level recorded no backups
+RECORDING_PROTOCOL = 11  # a node whose stored record has a lower protocol recorded no backups
 
 
 class BackupRecord:
@@ -90,7 +90,7 @@ class BackupRecord:
         """Return writer ids that cover all that this node or an earlier process has written."""
         writers = []
         for node, record in view.nodes().items():
-            is_old = published_level(record) < RECORDING_LEVEL
+            is_old = published_protocol(record) < RECORDING_PROTOCOL
             writers.append(writer_id(node, record.incarnation, LAST_KEY_EPOCH if is_old else 0))
         if prefix := self._dots.prefix:
             writers.append(writer_id(prefix[:NODE_BYTES], prefix[NODE_BYTES:], self._dots.last[0]))

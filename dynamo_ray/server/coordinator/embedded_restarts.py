@@ -18,7 +18,7 @@ from typing import Any
 
 from dynamo_ray.core.client.token_refusal import TokenRefusal
 from dynamo_ray.core.membership.cluster_config import ClusterConfig, config_from
-from dynamo_ray.core.membership.levels import agree_on_other_config
+from dynamo_ray.core.membership.protocols import agree_on_other_config
 from dynamo_ray.core.messages.kinds import VIEW
 from dynamo_ray.process import runtime
 from dynamo_ray.server.coordinator.embedded import EmbeddedChannel, embedded_channel

@@ -26,10 +26,10 @@ from dynamo_ray.core.coordination.requests import RoutingContext
 from dynamo_ray.core.coordination.steps import TraceRecorder
 from dynamo_ray.core.lateness import KEPT_WAITS
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
-from dynamo_ray.core.membership.levels import FIRST_REVISION, config_bits, published_configs
 from dynamo_ray.core.membership.membership import COORDINATOR_ROLE, NODE_ROLE, MemberRecord, View
 from dynamo_ray.core.membership.missed_copies import RELAY_EVERY_S
 from dynamo_ray.core.membership.pool import find_leave_record, leave_record
+from dynamo_ray.core.membership.protocols import FIRST_REVISION, config_bits, published_configs
 from dynamo_ray.core.messages.encoding import (
     BadMessageError,
     from_fields,

@@ -18,8 +18,8 @@ from typing import Any
 
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.drained import phase_after, phase_in, record_id, with_phase
-from dynamo_ray.core.membership.levels import FIRST_REVISION, config_bits
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, View, merge_views
+from dynamo_ray.core.membership.protocols import FIRST_REVISION, config_bits
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.messages.effects import (
     ExchangeViews,

@@ -17,8 +17,8 @@ from dynamo_ray.add_ons.redis.admin import port_changes
 from dynamo_ray.cluster.directory import keep_encryption, redis_port_in, save_defaults
 from dynamo_ray.cluster.starting.preparing import create_or_read
 from dynamo_ray.cluster.starting.start_arguments import StartArguments
-from dynamo_ray.core.membership.levels import FIRST_REVISION
 from dynamo_ray.core.membership.membership import MemberRecord, View
+from dynamo_ray.core.membership.protocols import FIRST_REVISION
 from dynamo_ray.errors import BadRequestError
 from tests.monitor.samples import coordinator, with_redis
 

@@ -17,9 +17,9 @@ from dynamo_ray.core.autoscaling.autoscaler import (
 from dynamo_ray.core.autoscaling.checks import Observation, Shutdown
 from dynamo_ray.core.autoscaling.journal import journal_from
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
-from dynamo_ray.core.membership.levels import FIRST_REVISION
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import MemberRecord, Slot, View
+from dynamo_ray.core.membership.protocols import FIRST_REVISION
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.core.settings import Settings

@@ -6,8 +6,8 @@ from dynamo_ray.core.autoscaling.checks import Observation, only_copy
 from dynamo_ray.core.membership.absence import absence_of
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.drained import Phase
-from dynamo_ray.core.membership.levels import FIRST_REVISION
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, View
+from dynamo_ray.core.membership.protocols import FIRST_REVISION
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.core.settings import Settings

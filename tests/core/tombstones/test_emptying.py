@@ -5,8 +5,8 @@ from typing import Any
 
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.drained import Phase, with_phase
-from dynamo_ray.core.membership.levels import FIRST_REVISION
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, View
+from dynamo_ray.core.membership.protocols import FIRST_REVISION
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.core.messages.effects import SendToPeer
