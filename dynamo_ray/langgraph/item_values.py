@@ -8,6 +8,8 @@ from typing import Any
 import msgpack
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 
+from dynamo_ray.langgraph import deserializing
+
 # MessagePack's extension types. They are part of the stored format.
 TUPLE, SET, FROZENSET, INTEGER, OBJECT = range(5)
 COLLECTIONS = {TUPLE: tuple, SET: set, FROZENSET: frozenset}
@@ -68,5 +70,5 @@ def _from_extension(code: int, data: bytes) -> Any:
     if code == INTEGER:
         return int(data, 16)
     if code == OBJECT:
-        return _serde.loads_typed(tuple(loads(data)))
+        return deserializing.load(_serde, tuple(loads(data)))
     return COLLECTIONS[code](loads(data))

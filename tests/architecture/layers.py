@@ -126,7 +126,7 @@ LAYERS |= {
     "first_seen.server": {"first_seen.logic", "server", RUNTIME} | BASE,
     "first_seen.datasets": {"first_seen", "client", "cluster"} | BASE,
     "first_seen.sim": {"first_seen", "first_seen.logic"} | SIMULATOR,
-    "langgraph": {"client", RUNTIME} | BASE,
+    "langgraph": {"client", "codecs", RUNTIME} | BASE,
     "redis.logic": {"add_ons.keys", "core.client", "core.exact"} | LAYERS["core.exact"],
     "redis": {"redis.logic", "wire", RUNTIME} | BASE,
     "redis.port_setting": {"process.polling", RAY_INTERNALS},

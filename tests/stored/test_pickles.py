@@ -20,6 +20,8 @@ import numpy
 import pyarrow as pa
 import pytest
 from langgraph.checkpoint.base import empty_checkpoint
+from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
+from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 
 import dynamo_ray
 import dynamo_ray.langgraph
@@ -368,6 +370,58 @@ def test_stored_client_or_handle_works(client, release, name):
     value = client.with_options(codec="cloudpickle").get(key).value
     with value if isinstance(value, dynamo_ray.Client) else nullcontext():
         USES[name](Sample(release, name, value, None), client)
+
+
+class Reversing:
+    def encrypt(self, data):
+        return "reversed", data[::-1]
+
+    def decrypt(self, name, data):
+        return data[::-1]
+
+
+def read_from_thread(client, typed, is_encrypted):
+    """Store a serialized value as a channel and a pending write, and return both as they load."""
+
+    class Writer(JsonPlusSerializer):
+        def dumps_typed(self, value):
+            return typed if value == "stored" else super().dumps_typed(value)
+
+    def saver(serde):
+        serde = EncryptedSerializer(Reversing(), serde) if is_encrypted else serde
+        return dynamo_ray.langgraph.DynamoRaySaver(client, serde=serde)
+
+    config = {"configurable": {"thread_id": uuid.uuid4().hex, "checkpoint_ns": ""}}
+    channels = {"channel_values": {"a": "stored"}, "channel_versions": {"a": 1}}
+    written = saver(Writer()).put(config, empty_checkpoint() | channels, {}, {"a": 1})
+    saver(Writer()).put_writes(written, [("a", "stored")], "task")
+    found = saver(JsonPlusSerializer(pickle_fallback=True)).get_tuple(config)
+    return found.checkpoint["channel_values"]["a"], found.pending_writes[0][2]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("is_encrypted", [False, True])
+@pytest.mark.parametrize("release", [one for one in SAMPLES if "graph state" in SAMPLES[one]])
+def test_our_objects_in_a_graphs_state_keep_their_classes(client, release, is_encrypted):
+    typed = CODEC.decode(pickle_of(release, "graph state"))
+    for status, written, trace in read_from_thread(client, typed, is_encrypted):
+        assert type(status) is dynamo_ray.Status and type(status.redis) is dynamo_ray.RedisStatus
+        assert not isinstance(status.following, dict) and status.redis.urls[0].startswith("c")
+        assert type(written) is dynamo_ray.Written and not written.degraded
+        assert type(trace) is dynamo_ray.Trace and trace.operation == "put"
+    typed = CODEC.decode(pickle_of(release, "graph state, pickled"))
+    for shared in read_from_thread(client, typed, is_encrypted):
+        shared.add(item := uuid.uuid4().hex)
+        assert item in client.shared_set("set")
+
+
+@pytest.mark.extended
+def test_state_that_only_mentions_a_moved_path_is_unchanged(client):
+    path = "dynamo_ray.redis.admin.status"
+    state = [path, {(1, path): {path}, 2**63: 0.1}, [path, "RedisStatus", {}], path.encode()]
+    serde = JsonPlusSerializer()
+    typed = serde.dumps_typed([*state, uuid.uuid4(), dynamo_ray.Written(path.encode())])
+    assert read_from_thread(client, typed, False)[0] == serde.loads_typed(typed)
 
 
 @pytest.mark.extended

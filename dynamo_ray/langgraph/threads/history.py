@@ -9,6 +9,7 @@ from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import CheckpointTuple, DeltaChannelHistory
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
+from dynamo_ray.langgraph import deserializing
 from dynamo_ray.langgraph.threads.records import Body, CheckpointEntry, length_of
 from dynamo_ray.langgraph.threads.serializing import Decoder
 from dynamo_ray.langgraph.threads.snapshot import Snapshot, StaleSnapshotError
@@ -59,7 +60,10 @@ async def load_tuples(
             decoder.checkpoint(entry),
             decoder.metadata(entry),
             config_of(thread_id, entry.namespace, entry.parent) if entry.parent else None,
-            [(w.task_id, w.channel, serde.loads_typed(w.value)) for w in decoder.writes(entry)],
+            [
+                (w.task_id, w.channel, deserializing.load(serde, w.value))
+                for w in decoder.writes(entry)
+            ],
         )
         for entry in entries
     ]
@@ -191,13 +195,13 @@ async def delta_history(
         await snapshot.load([parent.body, *seeds.values(), *(entry.body for entry in writes)])
         for write in reversed(decoder.writes(parent)):
             if write.channel in remaining:
-                value = serde.loads_typed(write.value)
+                value = deserializing.load(serde, write.value)
                 histories[write.channel]["writes"].append((write.task_id, write.channel, value))
         small = decoder.small_channels(parent)
         for name in remaining & seeds.keys():
             histories[name]["seed"] = decoder.value(seeds[name])
         for name in remaining & small.keys():
-            histories[name]["seed"] = serde.loads_typed(small[name])
+            histories[name]["seed"] = deserializing.load(serde, small[name])
         remaining -= {*seeds, *small}
         child = parent
     for history in histories.values():

@@ -8,6 +8,7 @@ from langgraph.checkpoint.base import WRITES_IDX_MAP, Checkpoint, CheckpointMeta
 from langgraph.checkpoint.serde.base import SerializerProtocol
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 
+from dynamo_ray.langgraph import deserializing
 from dynamo_ray.langgraph.admission import Write, effective_writes
 from dynamo_ray.langgraph.threads.paging import INLINE_BYTES
 from dynamo_ray.langgraph.threads.records import (
@@ -114,7 +115,10 @@ def writes_entry(
 def is_same(serde: SerializerProtocol, stored: Typed, value: Any) -> bool:
     """Return whether `value` equals a serialized one. The bytes may differ, as with encryption."""
     typed = serde.dumps_typed(value)
-    return typed == stored or (serde.loads_typed(typed) == serde.loads_typed(stored)) is True
+    return (
+        typed == stored
+        or (deserializing.load(serde, typed) == deserializing.load(serde, stored)) is True
+    )
 
 
 class Decoder:
@@ -124,16 +128,18 @@ class Decoder:
         self._serde, self._snapshot = serde, snapshot
 
     def value(self, body: Body) -> Any:
-        return self._serde.loads_typed(self._unpack(body))
+        return deserializing.load(self._serde, self._unpack(body))
 
     def metadata(self, entry: CheckpointEntry) -> CheckpointMetadata:
         return cast(CheckpointMetadata, self.value(entry.metadata))
 
     def checkpoint(self, entry: CheckpointEntry) -> Checkpoint:
         rest, small = self._unpack(entry.body)
-        values = {channel: self._serde.loads_typed(typed) for channel, typed in small.items()}
+        values = {
+            channel: deserializing.load(self._serde, typed) for channel, typed in small.items()
+        }
         values |= {channel: self.value(body) for channel, body in entry.channels.items()}
-        return cast(Checkpoint, {**self._serde.loads_typed(rest), "channel_values": values})
+        return cast(Checkpoint, {**deserializing.load(self._serde, rest), "channel_values": values})
 
     def small_channels(self, entry: CheckpointEntry) -> dict[str, Typed]:
         small: dict[str, Typed] = self._unpack(entry.body)[1]
