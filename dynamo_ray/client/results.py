@@ -172,6 +172,7 @@ class Found(FoundBase, Generic[V_co]):  # noqa: UP046 (declares its variance)
     """
 
     __slots__ = ()
+    _seal = vars(FoundBase)["_mac"]  # its name in the values that release 0.1 has pickled
 
     if TYPE_CHECKING:
 

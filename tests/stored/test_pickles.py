@@ -42,7 +42,6 @@ LOST = {
     *((release, "Range") for release in SAMPLES if release not in ("0.10.0", "0.11.0")),
     *((release, "ExactKeys") for release in ("0.3.0", "0.4.0", "0.5.0", "0.6.0, level 5")),
     *(("0.6.0, level 8", name) for name in ("DynamoRayStore", "Turn")),
-    *(("0.1.0", name) for name in ("Found", "Found, siblings")),
 }
 USES = {}
 
