@@ -14,7 +14,7 @@ CONFIG_UNIT = 1 << 20  # bits 20 to 31 of a node's revision number hold its conf
 
 
 FIRST_REVISION = PROTOCOL * REVISIONS
-"""The initial revision of a membership record. Its upper 32 bits hold this release's protocol."""
+"""The first revision of a membership record. Its upper 32 bits hold this release's protocol."""
 
 
 def published_protocol(record: MemberRecord) -> int:
@@ -22,7 +22,7 @@ def published_protocol(record: MemberRecord) -> int:
 
 
 def all_speak(protocol: int, view: View) -> bool:
-    """Return whether all members in `view` speak `protocol`, so that its new messages may be sent."""
+    """Return whether all members in `view` speak `protocol`, and so know its new messages."""
     published = (published_protocol(one) for one in view.records.values() if one.host)
     return min(published, default=0) >= protocol
 
