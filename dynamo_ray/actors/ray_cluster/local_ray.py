@@ -91,7 +91,7 @@ def start_here(options: Mapping[str, Any] = QUIET) -> None:
         os.environ.setdefault(name, value)
     import ray  # imported late, because Ray reads these variables on import
 
-    if not ray_internals.uses_token():  # Ray's own default only since 2.61
+    if not ray_internals.uses_token():  # Ray may hold older settings, or have another default
         os.environ.setdefault("RAY_AUTH_MODE", "token")
         apply_settings()
     temp_dir = _new_temp_dir(options.get("_temp_dir") or PARENT)
