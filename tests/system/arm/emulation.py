@@ -14,7 +14,7 @@ LIBRARIES = "/usr/aarch64-linux-gnu"  # Debian installs them with the compiler
 PYTHON = (ROOT / ".python-version").read_text().strip()
 WHEELS = (
     "cloudpickle greenlet hypothesis msgpack numpy pyarrow pytest pytest-timeout PyYAML ray"
-    " typer uvloop"
+    " langgraph pydantic typer uvloop"
 )
 PLATFORMS = "manylinux_2_28_aarch64", "manylinux2014_aarch64"
 # As in dynamo_ray/native/build.py, which cannot compile for another processor.
