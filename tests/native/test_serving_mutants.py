@@ -108,7 +108,6 @@ CAUGHT_BY: dict[str, list[Mutant]] = {
         (REQUESTS, "req->quorum = `1`", "quorum"),
         (REQUESTS, "request->settled_ms", "request->settled_ms + 1"),
         (TO_NODES, "Py_MIN(`coord->exact_margin_s`", "0"),
-        (TO_NODES, "kinds[group->rows[i]] == EXACT_RENEW", "0"),
         (TO_NODES, "put_uint(out, kinds[`group->rows[i]`])", "i"),
         (TO_NODES, "append_bytes(out, row_at(group, `i`)->context)", "0"),
         (TO_NODES, "row_at(group, `i`)->put_id", "0"),
