@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import dynamo_ray
-from dynamo_ray.actors.ray_cluster.local_ray import (  # a path that all releases have
+from dynamo_ray.actors.ray_cluster.local_ray import (
     RAY_SETTINGS,
     start_here,
 )

@@ -12,7 +12,7 @@ from typing import Any
 
 from dynamo_ray.actors import fleet, member_logs
 from dynamo_ray.actors.fleet.cluster_info import RELEASE, MemberSpec
-from dynamo_ray.actors.hosting import own_actor, rejoining
+from dynamo_ray.actors.hosting import own_actor
 from dynamo_ray.actors.hosting.server_thread import REQUEST_S, HostedServer, refusal
 from dynamo_ray.actors.hosting.watchers import Watchers, in_background
 from dynamo_ray.actors.keeper import roster
@@ -35,7 +35,6 @@ from dynamo_ray.wire.keys import CLIENT, client_token, token_id
 from dynamo_ray.wire.tls import encryption
 
 ANSWER_S = 5.0
-GOSSIP_S = 2.0  # how long gossip gets to bring a missing record, before Ray is asked for it
 # After SIGTERM, a slow disk may still have to write some megabytes. Ray kills the process
 # after five seconds, Kubernetes after thirty.
 CLOSE_S = 30.0
@@ -64,7 +63,6 @@ class MemberActor:
     _role = CLIENT  # the kind of requests that `handle` accepts
     _began_stale = False  # whether it restarted with no newer view than the one in `spec`
     _changes_nodes = False  # whether its keeper can add and replace nodes
-    _asking_ray: asyncio.Task[None] | None = None
 
     def __init__(self, spec: MemberSpec, name: str, *args: Any) -> None:
         """Start the server in the background. `args` are the actor's arguments after `spec`."""
@@ -192,7 +190,6 @@ class MemberActor:
         self._watchers.watch_secrets(partial(self._set_secrets, server))
         self._watchers.watch_settings(partial(self._apply_settings, server))
         self._watchers.protect_files(getattr(self, "data_dir", ""))  # a coordinator has none
-        server.on_unknown_process = partial(self._ask_ray_soon, server)
         server.actor_advice = lambda: [
             *self._memory.advice(),
             *self._keeper.notices,
@@ -227,20 +224,6 @@ class MemberActor:
 
     def _set_memory_limit(self, server: Any, limit: str) -> None:
         """Give the running server a new memory limit. Only a node has one."""
-
-    def _ask_ray_soon(self, server: MemberServer) -> None:
-        """Fetch the members' records through Ray, after the server has met an unknown process.
-
-        Gossip usually brings the record first, but not if all the addresses it knows are stale.
-        """
-
-        async def ask() -> None:
-            await asyncio.sleep(GOSSIP_S)
-            known = await asyncio.to_thread(rejoining.current_view, self.config.name)
-            server.learn(known or View())
-
-        if self._asking_ray is None or self._asking_ray.done():
-            self._asking_ray = server.spawn(ask())
 
     # ---- ending
 

@@ -56,7 +56,7 @@ from dynamo_ray.wire.handshake import Identity
 from dynamo_ray.wire.keys import PEER, READER, rotation_ids
 from dynamo_ray.wire.lasting_task import LastingTask
 from dynamo_ray.wire.listener import Listener, ListenerConfig, serve
-from dynamo_ray.wire.options import Options, ignore
+from dynamo_ray.wire.options import Options
 from dynamo_ray.wire.peers import Hooks, Peer
 from dynamo_ray.wire.tick_alignment import phase_of
 
@@ -100,8 +100,6 @@ class MemberServer:
         self.listener: Listener | None = None
         self.started_at = runtime.wall_s()
         self.longest_stall_s = 0.0
-        self.on_unknown_process: Callable[[], object] = ignore
-        """Called when a node of an earlier release is refused because the view lacks its record."""
         self.actor_advice: Callable[[], list[str]] = list  # set by the actor
 
         self._secrets = MemberSecrets(config, secrets)

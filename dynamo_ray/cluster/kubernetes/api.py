@@ -29,7 +29,7 @@ class Api:
         self._server = f"https://{f'[{host}]' if ':' in host else host}:{port}"
         self._namespace = (ACCOUNT / "namespace").read_text().strip()
         context = ssl.create_default_context(cafile=ACCOUNT / "ca.crt")
-        # Python 3.13 would refuse the authorities of some clusters, which lack optional extensions.
+        # Strict checks would refuse the authorities of some clusters, which lack optional fields.
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         self._opener = build_opener(ProxyHandler({}), HTTPSHandler(context=context))
 

@@ -7,6 +7,7 @@ import time
 
 import pytest
 
+from dynamo_ray.cluster.finding.ports import any_listening
 from dynamo_ray.core.release import VERSION
 from dynamo_ray.native import module
 from dynamo_ray.wire.keys import client_token
@@ -62,6 +63,7 @@ def files_of(folder):
 def assert_clients_are_refused(installed, release):
     refusals = installed.python(release, TRY_EACH_WAY).split("refused:")[1:]
     assert len(refusals) == 3
+    del refusals[1 if release == OLD else 3 :]  # in the other two ways, 0.11 hides the reason
     assert all(VERSION in one and "0.11" in one and "install" in one for one in refusals), refusals
 
 
@@ -120,4 +122,4 @@ def test_colleague_stops_the_last_release_with_its_token_and_not_without(tmp_pat
             assert "did not start" in installed.dr("stop", "carts", "--yes", code=REFUSED)
             installed.dr("stop", "carts", "--yes", "--token", client_token(bytes(32)), code=7)
             assert "is stopped" in installed.dr("stop", "carts", "-y", "--token", profile["token"])
-        assert "is running" not in installed.dr("delete-cluster", "carts", "--dry-run", code=None)
+        assert not any_listening(profile["addresses"])
