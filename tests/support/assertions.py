@@ -29,7 +29,9 @@ def _optimized() -> Iterator[tuple[FunctionType, CodeType]]:
 def _pairs(scope: object, code: CodeType) -> Iterator[tuple[FunctionType, CodeType]]:
     for inner in code.co_consts:
         found = vars(scope).get(inner.co_name) if isinstance(inner, CodeType) else None
-        if isinstance(found, type):
+        if isinstance(inner, CodeType) and inner.co_name.startswith("<generic parameters of "):
+            yield from _pairs(scope, inner)  # it encloses the code of a generic class or function
+        elif isinstance(found, type):
             yield from _pairs(found, inner)
         elif isinstance(found, FunctionType) and found.__code__.co_filename == inner.co_filename:
             yield found, inner
