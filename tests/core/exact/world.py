@@ -57,8 +57,16 @@ def allow_bulk_rounds(owner, is_allowed):
     proposer.pop("_begin_bulk", None)
     rules.pop("expire", None)
     if not is_allowed:
-        proposer["_begin_bulk"] = lambda *_: None
-        rules["expire"] = lambda *_: Tombstones([], [], [], [], [], [])
+        proposer["_begin_bulk"] = no_round
+        rules["expire"] = no_tombstones
+
+
+def no_round(*_):
+    return None
+
+
+def no_tombstones(*_):
+    return Tombstones([], [], [], [], [], [])
 
 
 @cache
