@@ -216,7 +216,8 @@ def test_start_with_ray_address_local_fails_if_the_cluster_is_already_running(
     tmp_path: Path,
 ) -> None:
     program = (
-        f"{STAND_IN}from dynamo_ray.cluster import lifecycle, preparing\n"
+        f"{STAND_IN}from dynamo_ray.cluster import lifecycle\n"
+        "from dynamo_ray.cluster.starting import preparing\n"
         "preparing.is_running = lambda _: True; lifecycle.start('a', exist_ok=True)"
     )
     output = output_of(program, tmp_path, RAY_ADDRESS="local")
