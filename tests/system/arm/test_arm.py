@@ -23,6 +23,7 @@ FILES = [
     if file.name not in NOT_ON_ARM
 ]
 NEEDS_RLIMIT = "test_table_works_without_slabs_if_addresses_are_limited"  # which qemu-user ignores
+NEEDS_EXTRAS = "test_every_sample_is_read_by_its_test"  # it runs the tests of other folders
 
 
 @pytest.fixture(scope="module")
@@ -40,7 +41,7 @@ def test_library_loads_on_arm(on_arm: Callable[..., str]) -> None:
 
 @pytest.mark.parametrize("path", [*FILES, "tests/stored"])
 def test_passes_on_arm(on_arm: Callable[..., str], path: str) -> None:
-    chosen = "-m", "not (slow or ray)", "-k", f"not {NEEDS_RLIMIT}"
+    chosen = "-m", "not (slow or ray)", "-k", f"not ({NEEDS_RLIMIT} or {NEEDS_EXTRAS})"
     output = on_arm("-m", "pytest", "-q", "--timeout=2400", *chosen, path)
     print(summary := output.splitlines()[-1])
     assert " passed" in summary
