@@ -74,7 +74,7 @@ def _share(share: float) -> str:
 
 def _counted(found: Staleness) -> str:
     if found.reads is None:
-        return "The coordinators run an earlier version, which does not count what reads miss."
+        return "No coordinator has answered the question of what reads have missed."
     since = f"Of {found.reads:,} reads since the coordinators began"
     missed = sum(found.missed.values())
     if not missed:

@@ -138,7 +138,6 @@ const COLUMNS = [  // [heading, cell text, outlier metric, hidden on narrow scre
   ["Busy", row => dash(row.busy, share), "busy"],
   ["Fsync", row => dash(row.fsync_s, one => latency(one).join(" ")), "fsync_s", true],
   ["Keys", row => (row.keys_estimated ? "~" : "") + dash(row.keys, brief), "", true],
-  ["Data", row => dash(row.live === null ? row.bytes : null, size), "", true],  // of a release that does not split it
   ["Live data", row => dash(row.live, size), "", true],
   ["Dead data", row => dash(row.dead, size), "", true],
   ["Memory", row => dash(row.memory, share), "", true],
