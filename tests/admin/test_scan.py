@@ -231,13 +231,13 @@ def test_partition_read_misses_no_key_while_hints_are_delivered(
             read_page, questions = Reader._page, dict[Any, int]()
 
             async def page(
-                reader: Reader, kind: int, partition: int, ask: RequestPage
+                reader: Reader, kind: int, partition: int, ask: RequestPage, prefix: bytes
             ) -> Page | None:
                 question = questions.setdefault((ask.node in stand_ins, ask.after), len(questions))
                 if question == when:
                     vars(cluster)["home"] = True
                     await until(lambda: cluster.hints() == 0)
-                return await read_page(reader, kind, partition, ask)
+                return await read_page(reader, kind, partition, ask, prefix)
 
             monkeypatch.setattr(Reader, "_page", page)
             assert sorted(await read_all(cluster)) == sorted(keys + before)

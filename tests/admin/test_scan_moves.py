@@ -94,11 +94,13 @@ def before_question(
     """
     read_page, done = Reader._page, list[int]()
 
-    async def page(reader: Reader, kind: int, partition: int, ask: RequestPage) -> Any:
+    async def page(
+        reader: Reader, kind: int, partition: int, ask: RequestPage, prefix: bytes
+    ) -> Any:
         if not done and is_it(ask):
             done.append(1)
             await act()
-        return await read_page(reader, kind, partition, ask)
+        return await read_page(reader, kind, partition, ask, prefix)
 
     monkeypatch.setattr(Reader, "_page", page)
     return done

@@ -113,8 +113,8 @@ def test_prefix_search_without_a_quorum_uses_the_most_complete_reply(
 ) -> None:
     """The last retry has the least time left, so an earlier reply may be more complete."""
     best, hurried = (
-        RangeDone([b"a"], b"a", True, 2, answered, lacking, old)
-        for answered, lacking, old in ((1, 3, 2), (0, 9, 0))
+        RangeDone([b"a"], b"a", True, 2, answered, lacking)
+        for answered, lacking in ((1, 3), (0, 9))
     )
     replies = iter((best, hurried))
 
@@ -128,7 +128,7 @@ def test_prefix_search_without_a_quorum_uses_the_most_complete_reply(
     if takes_part:
         assert asyncio.run(reading) == best
     else:
-        with pytest.raises(UnavailableError, match=r"3 partitions .* 2 nodes run an earlier"):
+        with pytest.raises(UnavailableError, match="3 partitions have fewer"):
             asyncio.run(reading)
 
 

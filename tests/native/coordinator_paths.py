@@ -260,10 +260,10 @@ class Expiries(list[int]):
         return list(self) == pytest.approx(list(other), abs=1)
 
 
-def outcome(cluster: Cluster) -> tuple[Any, ...]:
+def outcome(cluster: Cluster, deadlines: int | None = 20) -> tuple[Any, ...]:
     # Encoded, because the paths may differ in their use of lists and tuples.
     answers = sorted((at, one.KIND, pack(to_fields(one))) for at, one in cluster.answers)
-    expiries = Expiries(sorted(cluster.expiries[:20]))
+    expiries = Expiries(sorted(cluster.expiries[:deadlines]))
     return (
         answers,
         sorted(cluster.said),

@@ -110,7 +110,7 @@ def test_coordinator_forwards_linearizable_writes_alike_in_c_and_python(
             outcomes = []
             for with_fast_path in (False, True):
                 play(seed, cluster := cluster_of(clock, with_fast_path, faults), faults)
-                outcomes.append(outcome(cluster))
+                outcomes.append(outcome(cluster, deadlines=None))
             assert outcomes[0] == outcomes[1], seed
             server = cluster.server
             assert len(cluster.answers) == 30 and not server.exact_requests._limit.in_progress

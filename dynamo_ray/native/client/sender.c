@@ -521,7 +521,7 @@ static PyMemberDef sender_members[] = {
     {"late_s", T_DOUBLE, offsetof(Sender, late_s), 0,
      "How long an operation waits for a reply before a ping, apart from its size and time-out."},
     {"window_s", T_DOUBLE, offsetof(Sender, window_s), 0,
-     "The window of a small put without a context, apart from its size; 0 for none."},
+     "The window of a small put without a context, apart from its size."},
     {"large_window_s", T_DOUBLE, offsetof(Sender, large_window_s), 0, "The same for a large put."},
     {"contended_at", T_DOUBLE, offsetof(Sender, contended_at), READONLY,
      "When too many threads last wanted to write exact keys at the same time."},

@@ -19,6 +19,7 @@ from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.client.transport.single_requests import POLL_S
 from dynamo_ray.core.client.attempts import MAX_PATIENCE_S, Attempt
+from dynamo_ray.core.client.mint_windows import needs_window, transfer_s
 from dynamo_ray.core.client.timeouts import DefaultTimeout
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
@@ -34,6 +35,7 @@ from dynamo_ray.core.messages.messages import (
     Refused,
 )
 from dynamo_ray.core.messages.options import RequestOptions
+from dynamo_ray.core.messages.sizes import size_of
 from dynamo_ray.errors import KeyTooLargeError, OperationTimeoutError, ValueTooLargeError
 from dynamo_ray.native import module
 from dynamo_ray.process import runtime
@@ -173,7 +175,7 @@ def test_put_and_get_send_expected_requests(is_fast: bool) -> None:
             found = await client.get("key", r=1)
             assert (await client.get("key")).degraded and found.degraded
             puts, gets = one.asked[:2], one.asked[2:]
-            assert [(put.keys, put.values, put.options.first(3)) for put in puts] == [
+            assert [(put.keys, put.values, put.options._replace(mint_by_ms=0)) for put in puts] == [
                 (["clé".encode()], [b"value"], RequestOptions(0, False)),
                 ([b"key"], [b""], RequestOptions(3, True)),
             ]
@@ -495,7 +497,7 @@ def test_fast_path_encodes_and_decodes_exactly_like_python() -> None:
         loop, compiled = asyncio.get_running_loop(), module()
         on_odd = lambda: odd.append(sender.detach())  # noqa: E731
         sender = compiled.Sender(line, loop, time.monotonic, ignore, on_odd)
-        sender.default_s, sender.is_open = 3.0, True
+        sender.default_s, sender.is_open, sender.window_s = 3.0, True, 0.02
         good = 0
         for _ in range(20_000):
             timeout_s = rng.choice((DefaultTimeout(2.0), 1.0))
@@ -509,6 +511,9 @@ def test_fast_path_encodes_and_decodes_exactly_like_python() -> None:
             if is_put:
                 columns = tuple((item,) for item in row)
                 message, reply = ClientPut(*columns, request), PutDone([b"context"])
+            if needs_window(message):
+                window_ms = int(1000 * (0.02 + transfer_s(size_of(message))))
+                message = message.with_options(request._replace(mint_by_ms=1000 + window_ms))
             future = sender.submit(row if is_put else (key,), options)
             assert line.frame == pack(
                 (9, message.KIND, 4000 if timeout_s == 2.0 else 2000, *to_fields(message))
