@@ -3,7 +3,6 @@
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from dynamo_ray import __version__
 from dynamo_ray.core.membership.membership import COORDINATOR_ROLE, NODE_ROLE
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.membership.rolling import (
@@ -13,6 +12,7 @@ from dynamo_ray.core.membership.rolling import (
     restart_order,
 )
 from dynamo_ray.core.membership.slots import placed
+from dynamo_ray.core.release import VERSION
 from dynamo_ray.sim.hosts import Host, Hosts, NodeHost
 
 POLL_S = 0.2
@@ -49,7 +49,7 @@ class RollingRestart:
     def _poll(self) -> None:
         members = {host.name: host for host in self._members()}
         found = {name: _found(host) for name, host in members.items()}
-        due = [found[name] for name in restart_order(found.values(), __version__, self._due())]
+        due = [found[name] for name in restart_order(found.values(), VERSION, self._due())]
         if due and self._may_restart(members):
             view = self._cluster.view()
             ring = placed(self._cluster.config, view).ring
@@ -81,7 +81,7 @@ class RollingRestart:
 
 def _found(host: Host) -> MemberState:
     role = NODE_ROLE if isinstance(host, NodeHost) else COORDINATOR_ROLE
-    return MemberState(host.name, role, "up", __version__, __version__)
+    return MemberState(host.name, role, "up", VERSION, VERSION)
 
 
 def _status(host: Host, lost: set[int]) -> dict[str, Any]:
