@@ -15,8 +15,6 @@ OnReply = Callable[[int, list[Any]], None]
 OnFailure = Callable[[Failure], None]
 Callbacks = tuple[OnReply, OnFailure]
 
-# A call through Ray has no handshake, so a client shows its release by ids above one of these.
-FIRST_RAY_CALL_0_8, FIRST_RAY_CALL = 1 << 32, 1 << 48
 # The bits of a Ray call's id that count a client's calls. The others tell clients apart.
 RAY_CALL_BITS = 24
 _STALE_MIN = 64

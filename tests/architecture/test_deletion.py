@@ -52,7 +52,8 @@ ALLOWED = {
         "native/build.py",
         "testing/isolation.py",
     ],
-    "the records of another version of Ray": ["cluster/kubernetes/head.py:main"],
+    "Ray's records, if the head cannot use them": ["cluster/kubernetes/head.py:_folder_for_gcs"],
+    "a second copy of settings that it has just written": ["cluster/directory.py:write_stored"],
     "simulated files": ["sim/virtual/"],
     "no file, but the end of a line of text": ["cli/monitor/screen.py"],
 }

@@ -20,7 +20,6 @@ from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.ray_adapter.ray_internals import keep_output_from_drivers
 from dynamo_ray.server.fail_stop import enable_fail_stop, stop_if_invariant_failed
 from dynamo_ray.wire import open_files
-from dynamo_ray.wire.calls import FIRST_RAY_CALL, FIRST_RAY_CALL_0_8
 from dynamo_ray.wire.event_loop import new_event_loop
 
 T = TypeVar("T")
@@ -103,7 +102,7 @@ class HostedServer:
     def handle(self, request: bytes, role: str) -> bytes:
         call, kind, *fields = msgpack.unpackb(request, raw=False, use_list=True)
         response: concurrent.futures.Future[bytes] = concurrent.futures.Future()
-        caller = _Caller(role, call, response)
+        caller = _Caller(role, response)
         if self._thread.is_alive():
             self._loop.call_soon_threadsafe(self._dispatch, caller, call, kind, fields)
         else:
@@ -141,10 +140,8 @@ def refusal(request: bytes, reason: str) -> bytes:
 class _Caller:
     """A substitute for a TCP connection, used for a request that arrived as a Ray call."""
 
-    def __init__(self, role: str, call: int, response: concurrent.futures.Future[bytes]) -> None:
+    def __init__(self, role: str, response: concurrent.futures.Future[bytes]) -> None:
         self.role = role
-        self.supports_rows = self.finishes_puts = call > FIRST_RAY_CALL_0_8
-        self.knows_degraded_puts = call > FIRST_RAY_CALL
         self._response = response
 
     def reply(self, call: int, kind: int, fields: Sequence[Any]) -> None:

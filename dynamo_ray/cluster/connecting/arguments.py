@@ -2,7 +2,6 @@
 
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Any
 
 from dynamo_ray.client.arguments import bool_of, quorum_of, timeout_of
@@ -41,7 +40,7 @@ class ConnectArguments:
     def __reduce_ex__(self, protocol: Any) -> Any:
         # The receiver may not be isolated, such as a worker that was started before the test.
         if test := self.redirected:
-            return partial(ConnectArguments, test=test), tuple(self.__getstate__())  # type: ignore[arg-type]
+            return ConnectArguments, (*(getattr(self, one) for one in self.__slots__[:-1]), test)
         return object.__reduce_ex__(self, protocol)
 
     @property

@@ -62,7 +62,7 @@ def test_activity_tells_clients_apart_by_their_names(tmp_path, clock):
 
             def remote(request, *release):
                 (call, kind, *fields), reply = msgpack.unpackb(request), Future()
-                cluster.coordinators["c1"].handle(_Caller(PEER, call, reply), call, kind, fields)
+                cluster.coordinators["c1"].handle(_Caller(PEER, reply), call, kind, fields)
                 return SimpleNamespace(future=lambda: reply)
 
             handle = SimpleNamespace(handle=SimpleNamespace(remote=remote))
@@ -86,7 +86,7 @@ def test_poll_of_a_named_client_does_not_hold_a_thread_of_the_actor(tmp_path, mo
             monkeypatch.setattr(server.watches, "ask", lambda *_, may_hold: holds.append(may_hold))
             poll = 1 << 50, *to_fields(ClientPoll(bytes(16), 1, True, [b"k"], [1]))
             for kind, fields in (NAME, ClientName("web", 7)), (ClientPoll.KIND, poll):
-                server.handle(_Caller(PEER, 1 << 50, Future()), 1 << 50, kind, list(fields))
+                server.handle(_Caller(PEER, Future()), 1 << 50, kind, list(fields))
             assert holds == [False]
 
     run(scenario())
