@@ -29,7 +29,6 @@ from dynamo_ray.core.autoscaling.autoscaler import removal_by_operator
 from dynamo_ray.core.autoscaling.checks import holds_nothing
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.crowding import crowding
-from dynamo_ray.core.membership.drained import all_know_phases
 from dynamo_ray.core.membership.machines import CORES, ZONE, Machine, least_loaded
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.plan import Plan
@@ -343,7 +342,7 @@ def _wait_until_empty(name: str, node: str, timeout_s: float) -> None:
     def remaining() -> str:
         placement, _, described = observe(name)
         awaited = [one.name for one in placement.ring.members if one.node not in placement.empty]
-        if node not in awaited or not all_know_phases(placement.view):
+        if node not in awaited:
             return ""
         if any(described.get(one, {}).get("state") != "up" for one in awaited):
             raise TimeoutError

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from dynamo_ray.core.membership.ring import NODE_ID_BYTES
+from dynamo_ray.core.release import PROTOCOL
 from dynamo_ray.core.settings import Durability
 from dynamo_ray.storage.checksummed import read_checksummed, write_checksummed
 from dynamo_ray.storage.disk import Disk
@@ -30,7 +31,6 @@ PATH = "IDENTITY"
 FORMAT = 2  # format 2 adds `level`; a file without a level is still written as format 1
 WRITTEN_LEVEL = 9
 """The level of what this release logs. Deltas and votes need level 3, and cutoffs need level 9."""
-READABLE_LEVEL = 17
 RANDOM_BYTES = 8
 INCARNATION_BYTES = 14
 PARTITIONS_MAX = 65_536
@@ -87,10 +87,10 @@ def load(disk: Disk) -> Identity | None:
                 f" format {FORMAT}; start the node with a newer release of dynamo_ray"
             )
         identity = _from_json(content, f"{disk.name}/{PATH}")
-        if identity.level > READABLE_LEVEL:
+        if identity.level > PROTOCOL:
             raise NewerFormatError(
                 f"{disk.name} needs protocol {identity.level}, but this release supports only"
-                f" up to {READABLE_LEVEL}; start the node with a newer release of dynamo_ray"
+                f" up to {PROTOCOL}; start the node with a newer release of dynamo_ray"
             )
         return identity
     except MissingFileError:

@@ -25,7 +25,6 @@ ALLOWED = {
     "a node's markers, temporary files and recent put ids": [
         "server/node/storage.py",
         "storage/checksummed.py",
-        "storage/markers.py",
         "storage/old_copies/verdicts.py",
         "storage/store.py",
     ],

@@ -37,10 +37,6 @@ def phase_after(record: MemberRecord | None) -> Phase:
     return min(phase_in(record), Phase.CLOSED)
 
 
-def all_know_phases(view: View) -> bool:
-    return all(published_protocol(one) >= PHASES_PROTOCOL for one in view.nodes().values())
-
-
 def record_id(record: MemberRecord) -> bytes:
     return record.member + record.incarnation + record.revision.to_bytes(8, "big")
 
