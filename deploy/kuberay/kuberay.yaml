@@ -56,7 +56,7 @@ spec:
             # FROM rayproject/ray:2.61.0-py314
             # COPY dist /tmp/dist
             # RUN pip install "$(ls /tmp/dist/dynamo_ray-0.12.0.dev0-*.whl)[lua]"
-            image: &image registry.example/dynamo-ray:0.11.0
+            image: &image registry.example/dynamo-ray:0.12.0.dev0
             # KubeRay copies this to the init containers that it adds.
             securityContext: &unprivileged {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
             # What each is for is in cluster.yaml.

@@ -34,6 +34,6 @@ def mismatch(cluster: Release, other: Release, who: str = "this program") -> str
     else:
         steps = (
             f"run `dynamo-ray stop`, install {other.version} on every machine and in every program,"
-            " and run `dynamo-ray start`"
+            " and run `dynamo-ray start` with the same Ray and data directory"
         )
     return f"{problem}, which cannot work together; {steps}"

@@ -141,12 +141,13 @@ def missing(name: str, otherwise: str | Exception = "") -> str:
 
     `otherwise` is the message or error to use if this machine has no record of the cluster.
     """
-    holder = holder_of(name)
-    if holder is not None and not (holder.is_stop and holder.process == str(os.getpid())):
+    holder, is_silent = holder_of(name), isinstance(otherwise, SilentClusterError)
+    # A command must not advise waiting for itself.
+    if holder is not None and not (holder.is_own and (holder.is_stop or is_silent)):
         return f"{holder}; {advice(name, State.STARTING)}"
     if host := other_machine(name):
         return runs_on(name, host)
-    if isinstance(otherwise, SilentClusterError):
+    if is_silent:
         return str(otherwise)
     if is_kept(name):
         return refusal(name, State.STOPPED)

@@ -97,3 +97,11 @@ def test_cluster_whose_actors_wait_for_their_pods_has_not_ended(answer):
     del answer["charter"]
     answer["has_actors"] = True
     assert not in_ray.has_ended(load_profile("carts"))
+
+
+def test_another_release_that_only_ray_leads_to_is_refused_and_not_taken_for_absent(dr, answer):
+    del answer["charter"]
+    answer.update(has_actors=True, has_other_release=True, problem="they cannot work together")
+    with pytest.raises(dynamo_ray.AuthenticationError, match=r"cannot work together$"):
+        dynamo_ray.connect("carts")
+    assert dr("get", "key", "-c", "carts").code == 8

@@ -32,6 +32,7 @@ from dynamo_ray.profiles.files import (
 )
 from dynamo_ray.profiles.locks import starting
 from dynamo_ray.profiles.lookup import (
+    SilentClusterError,
     check_mounted,
     data_dir_of,
     data_dir_to_start,
@@ -285,3 +286,8 @@ def test_private_file_and_its_new_folders_are_on_the_disk(
     fsyncs = Fsyncs(monkeypatch)
     assert config.write_private(folder / "new" / "clusters" / "carts.json", "{}")
     assert not fsyncs.at_risk(folder)
+
+
+def test_start_says_why_members_are_silent_instead_of_waiting_for_itself():
+    with starting("carts", "carts"):
+        assert missing("carts", SilentClusterError("n1: no disk")) == "n1: no disk"

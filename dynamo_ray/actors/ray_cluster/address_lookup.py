@@ -42,7 +42,7 @@ class Search(NamedTuple):
     profile: Profile | None  # up to date, or None if the cluster was not found
     ray_address: str  # where it was found, or else the first Ray cluster that lacks it, or ""
     in_ray: InRay = InRay.NO_RAY
-    problem: str = ""  # the error for a cluster that was found, but of which no member answers
+    problem: DynamoError | None = None  # why a cluster that was found cannot be used
 
 
 def search(profile: Profile, ray_address: str | None = None) -> Search:
@@ -63,7 +63,9 @@ def search(profile: Profile, ray_address: str | None = None) -> Search:
                 return Search(profile.moved_to(_save(result)), address, remains or InRay.SERVING)
             # They may be waiting for their machines.
             if result.get("has_actors") and {*result.get("ids", ())} <= {profile.cluster_id}:
-                problem = result.get("problem", "")
+                is_refused = result.get("has_other_release")
+                kind = OtherReleaseError if is_refused else ClusterNotFoundError
+                problem = kind(result["problem"]) if "problem" in result else None
                 return Search(None, result["ray_address"], remains or InRay.WAITING, problem)
             answered = answered or result["ray_address"]
     return Search(None, answered, InRay.NOTHING if answered else otherwise)

@@ -390,8 +390,7 @@ class GetOperations(OperationKind):
     A short timeout is one below half the default. If more than SAMPLE_KEYS keys of a call time out
     or have too long a reply, the call reads SAMPLE_KEYS of them again, and then the rest if those
     are answered. Otherwise the next call takes a sample, whatever its timeout. Requests whose
-    replies are still too long are halved. Nodes could refuse large reads of exact keys early, as
-    they do for ordinary ones, but released coordinators rely on such reads.
+    replies are still too long are halved.
     """
 
     is_write = False

@@ -99,7 +99,7 @@ def moved_locations(arguments: ConnectArguments) -> Iterator[Location]:
     if found := search.profile:
         yield Location(found.addresses, found.token, cluster_id=found.cluster_id)
     elif search.problem:
-        raise ClusterNotFoundError(search.problem)
+        raise search.problem
 
 
 def _is_in(known: Profile, ray_address: str) -> bool:

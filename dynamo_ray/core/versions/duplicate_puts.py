@@ -64,7 +64,7 @@ _PUT_ID = slice(NODE_BYTES, NODE_BYTES + 16)
 _ENDING_BYTES = WRITER_BYTES - _PUT_ID.stop
 _REPLACED = b"\xff" * _ENDING_BYTES
 _SHOWN = b"\xfe" * _ENDING_BYTES
-# Older clients send put ids without a timestamp. A time outside this range is treated as very old.
+# Stored put ids may lack a timestamp. A time outside this range is treated as very old.
 _TIMES = range(1_600_000_000_000, 4_000_000_000_000)
 
 

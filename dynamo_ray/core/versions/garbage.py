@@ -12,7 +12,7 @@ from enum import IntEnum
 from typing import NamedTuple
 
 from dynamo_ray.core.versions.clock import NODE_BYTES, WRITER_BYTES
-from dynamo_ray.core.versions.duplicate_puts import has_marks, hidden_puts, is_mark, visible_state
+from dynamo_ray.core.versions.duplicate_puts import has_marks, is_mark, visible_state
 from dynamo_ray.core.versions.expiry import DELETED_MS
 from dynamo_ray.core.versions.pruning import (
     IN_USE,
@@ -36,7 +36,6 @@ from dynamo_ray.core.versions.version import (
     WRITER,
     Kind,
     State,
-    Version,
     decode,
 )
 
@@ -187,18 +186,3 @@ def is_live(state: bytes, now_ms: int) -> bool:
 
 def last_change_ms(state: State) -> int:
     return max((version.wall_ms for version in state.versions), default=0)
-
-
-def dead_since_ms(state: State) -> int:
-    """Return the wall time by which all of the key's values are deleted or expired.
-
-    The time may be in the future. Return 0 if the key has a value that never expires.
-    """
-    hidden = hidden_puts(state)
-    ends = [one.wall_ms if one.put_id in hidden else _end_ms(one) for one in state.versions]
-    return max(ends) if ends and all(ends) else 0
-
-
-def _end_ms(version: Version) -> int:
-    is_delete = version.kind == Kind.TOMBSTONE or version.expiry_ms == DELETED_MS
-    return version.wall_ms if is_delete else version.expiry_ms

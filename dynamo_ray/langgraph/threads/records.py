@@ -13,7 +13,7 @@ import msgpack
 
 from dynamo_ray.langgraph.errors import UnreadableDataError
 
-# A record is written in the lowest format that can hold it, so that earlier releases can read it.
+# A record is written in the lowest format that can hold it, so that a downgrade can read it.
 # The exception is a head with over 2 KiB of entries, which is always compressed (heads.py).
 FORMAT, UNORDERED_FORMAT, SPLIT_FORMAT, COMPRESSED_FORMAT = 1, 2, 3, 4
 ROOT = ""  # the namespace of the outermost graph

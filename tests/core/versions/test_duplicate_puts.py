@@ -19,7 +19,7 @@ from dynamo_ray.core.versions.duplicate_puts import (
     visible_state,
     with_mark,
 )
-from dynamo_ray.core.versions.garbage import dead_since_ms
+from dynamo_ray.core.versions.garbage import is_live
 from dynamo_ray.core.versions.merge import merge
 from dynamo_ray.core.versions.mint import mint, stored_put_id
 from dynamo_ray.core.versions.pruning import idle_writers, without_writers
@@ -125,7 +125,7 @@ def test_deleted_value_stays_hidden_when_a_duplicate_of_its_put_arrives() -> Non
     held = merge(deleted, FIRST)
     assert len(decode(held).versions) == 2 and read(held) == {}
     assert has_value(FIRST, NOW_MS) and not has_value(held, NOW_MS)
-    assert 0 == dead_since_ms(decode(FIRST)) < dead_since_ms(decode(held))
+    assert is_live(FIRST, NOW_MS) and not is_live(held, NOW_MS)
     swept = without_writers(held, idle_writers(decode(held)))
     assert read(swept) == {} and decode(swept).clock != decode(held).clock
 

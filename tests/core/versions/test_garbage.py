@@ -8,7 +8,6 @@ from hypothesis import strategies as st
 
 from dynamo_ray.core.versions.clock import Dot
 from dynamo_ray.core.versions.garbage import (
-    dead_since_ms,
     is_plain_value,
     last_change_ms,
 )
@@ -20,25 +19,6 @@ from tests.core.histories import dot, state, version, writer
 VALUE = version(dot("a", 1), b"v")
 DELETED = version(dot("a", 1), None)._replace(wall_ms=500)
 EXPIRING = VALUE._replace(expiry_ms=900)
-
-
-@pytest.mark.parametrize(
-    "versions, since_ms",
-    [
-        ([VALUE], 0),
-        ([DELETED], 500),
-        ([EXPIRING], 900),
-        ([purged(EXPIRING)], 900),
-        ([DELETED, EXPIRING._replace(dot=dot("b", 1))], 900),
-        ([DELETED, VALUE._replace(dot=dot("b", 1))], 0),
-        ([], 0),
-    ],
-)
-def test_key_is_garbage_once_all_its_versions_are_deleted_or_expired(
-    versions: list[object], since_ms: int
-) -> None:
-    held = decode(state(*versions))  # type: ignore[arg-type]
-    assert dead_since_ms(held) == since_ms
 
 
 @pytest.mark.parametrize(
