@@ -27,7 +27,7 @@ class Dynamo:
     def __init__(self, cluster: dynamo_ray.Cluster, client: dynamo_ray.Client) -> None:
         self._cluster, self._client = cluster, client
         self._victim = cluster.status().nodes[-1]
-        self._actor = fleet.members(cluster.name, fleet.NODE)[self._victim.name]
+        self._actor = fleet.registry.members(cluster.name, fleet.NODE)[self._victim.name]
 
     def get(self, key: bytes) -> bytes:
         found = self._client.get(key)

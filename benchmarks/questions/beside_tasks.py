@@ -129,7 +129,7 @@ def restart(rounds: int) -> None:
 
         def are_up() -> bool:
             time.sleep(0.05)
-            found = fleet.describe(fleet.members("busy"), 30).values()
+            found = fleet.polling.describe(fleet.registry.members("busy"), 30).values()
             return sum(one["state"] == "up" and one["pid"] not in killed for one in found) == 5
 
         until(are_up, "the restart", 120)

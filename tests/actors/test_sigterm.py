@@ -9,10 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from dynamo_ray.actors.fleet import NODE
+from dynamo_ray.actors.fleet import NODE, ClusterInfo
 from dynamo_ray.actors.fleet.cluster_info import row_of
 from dynamo_ray.actors.fleet.creating import CLASSES
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
+from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.settings import Settings
 from tests.support.elsewhere import found_elsewhere
@@ -26,12 +27,7 @@ def test_node_closes_its_log_on_sigterm(ray_here: str, tmp_path: Path) -> None:
 
     member = Member(bytes(8), "n1", "")
     config = ClusterConfig(bytes(16), "ending", Settings(n=1, r=1, w=1), (member,))
-    founding = {
-        "charter": config.to_dict(),
-        "secrets": [bytes(32)],
-        "view": [],
-        "first_start": True,
-    }
+    founding = {**ClusterInfo(config, View(), [bytes(32)]).member_spec(), "first_start": True}
     # Disable restarts, so that the files can be inspected after the exit.
     options = {"num_cpus": 0, "max_restarts": 0, "max_concurrency": 64}
     given = founding, row_of(member), str(tmp_path / "n1"), "127.0.0.1"

@@ -116,7 +116,7 @@ def local(served, inputs, parser, dr, fake, tmp_path, monkeypatch):
             remove_profile(config.name)
         return dr(*options, *shlex.split(line.format(name=config.name, **inputs)))
 
-    absent = {"problem": "Ray has no such cluster", "refused": False}
+    absent = {"problem": "Ray has no such cluster", "refused": False, "has_other_release": False}
     monkeypatch.setattr("cli.main._application", lambda *_: parser)
     monkeypatch.setattr(address_lookup, "_call", lambda *_: absent)
     monkeypatch.setattr(dynamo_ray, "attach", Handle)

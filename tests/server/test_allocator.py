@@ -18,7 +18,7 @@ PROGRAM = """
 import contextlib, ctypes, resource, sys
 import dynamo_ray, dynamo_ray.server.coordinator.embedded
 if sys.argv[1] == "member":
-    from dynamo_ray.actors.members import MemberActor
+    from dynamo_ray.actors.member import MemberActor
     with contextlib.suppress(KeyError):  # it has no cluster to join
         MemberActor({}, "n1")
 sbrk = ctypes.CDLL(None).sbrk

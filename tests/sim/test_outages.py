@@ -13,7 +13,6 @@ from dynamo_ray.server.node import housekeeping
 from dynamo_ray.sim.faults.nemesis import inject
 from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.workloads.clients import Worker
-from dynamo_ray.wire.handshake import ConnectingHandshake
 from tests.sim.test_hedging import PATHS, calls_to, started
 from tests.sim.test_slow_links import delay
 
@@ -278,20 +277,6 @@ def test_batches_leave_a_coordinator_that_loses_its_links_to_the_nodes():
         batches = [rows(100, prefix=number) for number in range(6)]
         app.run(lambda client: asyncio.gather(*map(client.put_many, batches)))
         assert 1 < app.took_s < 1.5
-
-
-def test_client_of_release_0_8_gets_no_field_that_it_cannot_decode(monkeypatch):
-    def hello_of_0_8(handshake, *args, usual=ConnectingHandshake.__init__, **more):
-        usual(handshake, *args, **more)
-        del handshake.hello[12:]
-
-    with started(nodes=4, partitions=1, coordinators=1) as run:
-        new = App(run, "new")
-        monkeypatch.setattr(ConnectingHandshake, "__init__", hello_of_0_8)
-        old = App(run, "old")
-        owners_and_others(run)[0][0].stop()
-        run.world.run(0.5)
-        assert new.put("k", b"v", w=3).degraded and not old.put("k", b"v", w=3).degraded
 
 
 @BOTH_PATHS

@@ -116,7 +116,7 @@ class ClusterStore(Store):
 
     async def take_down(self, setup: Setup) -> None:
         """Hang or kill the last nodes for good, and wait until the others have noticed."""
-        actors = fleet.members(self._cluster.name, fleet.NODE)
+        actors = fleet.registry.members(self._cluster.name, fleet.NODE)
         for node in self._cluster.status().nodes[-setup.down :]:
             self._up.remove(node.address)
             if setup.fault == "hung":

@@ -304,8 +304,7 @@ static PyMemberDef coord_members[] = {
      "How long after a mint is late it becomes overdue."},
     {"exact_margin_s", T_DOUBLE, offsetof(Coordinator, exact_margin_s), 0,
      "How much less time than the client an owner gets for an exact write, at most."},
-    {"exact_quorum", T_UINT, offsetof(Coordinator, exact_quorum), 0,
-     "The quorum for exact keys."},
+    {"exact_quorum", T_UINT, offsetof(Coordinator, exact_quorum), 0, "The quorum for exact keys."},
     {NULL, 0, 0, 0, NULL},
 };
 

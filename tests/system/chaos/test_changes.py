@@ -24,7 +24,8 @@ slow = pytest.mark.slow
 Keep = Callable[[DrillResult], DrillResult]
 END = """
 import sys
-from dynamo_ray.actors.ray_cluster import attaching, fleet
+from dynamo_ray.actors import fleet
+from dynamo_ray.actors.ray_cluster import attaching
 attaching.attach_ray()
 fleet.stopping.end(*sys.argv[1:])
 """
