@@ -99,7 +99,13 @@ def test_cluster_whose_actors_wait_for_their_pods_has_not_ended(answer):
     assert not in_ray.has_ended(load_profile("carts"))
 
 
-def test_another_release_that_only_ray_leads_to_is_refused_and_not_taken_for_absent(dr, answer):
+@pytest.mark.parametrize("has_variable", [False, True])
+def test_another_release_that_only_ray_leads_to_is_refused_and_not_taken_for_absent(
+    dr, answer, has_variable, monkeypatch
+):
+    if has_variable:
+        monkeypatch.setenv("RAY_ADDRESS", OLD_HEAD)
+        monkeypatch.setattr(address_lookup, "_is_closed", lambda _: False)
     del answer["charter"]
     answer.update(has_actors=True, has_other_release=True, problem="they cannot work together")
     with pytest.raises(dynamo_ray.AuthenticationError, match=r"cannot work together$"):

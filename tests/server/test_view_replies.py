@@ -61,7 +61,7 @@ def test_client_gets_a_new_config_although_the_view_is_unchanged():
     assert session.config.name == "new"
 
 
-def test_client_of_an_earlier_release_always_gets_the_whole_view_and_config():
+def test_client_that_takes_no_changes_always_gets_the_whole_view_and_config():
     member = ViewReplies(CONFIG)
     *_, digest = poll(Session([], None), member, VIEW, [b""])
     changed = VIEW.with_records([replace(RECORDS[7], revision=1 << 40)])

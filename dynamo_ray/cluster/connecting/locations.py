@@ -11,6 +11,7 @@ from dynamo_ray.errors import (
     AuthenticationError,
     ClusterNotFoundError,
     DynamoError,
+    OtherReleaseError,
 )
 from dynamo_ray.profiles.files import (
     Profile,
@@ -82,6 +83,8 @@ def locations_of(
         yield Location(profile.addresses, profile.token, cluster_id=profile.cluster_id)
         if by_ray and not ray_address and not is_connected():
             yield from moved_locations(ConnectArguments(name))
+        elif isinstance(problem, OtherReleaseError):
+            raise problem
     elif problem is not None and elsewhere:
         raise type(problem)(f"{problem}; for your own cluster {name!r}, unset RAY_ADDRESS")
     elif problem is not None and (local_profile or isinstance(problem, AuthenticationError)):

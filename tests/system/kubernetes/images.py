@@ -13,7 +13,7 @@ from tests.system.kubernetes.platform import PAUSE, run
 ROOT = Path(__file__).parents[3]
 BASE = "localhost/base:3.14"
 FIRST, SECOND, OTHER_RAY = (f"localhost/dynamo-ray:{tag}" for tag in ("1", "2", "other-ray"))
-ANOTHER_RAY = "2.58.0"
+ANOTHER_RAY = "2.58.0"  # below the required release, because there is no later one to use
 PAUSE_C = """
 #include <signal.h>
 #include <unistd.h>
