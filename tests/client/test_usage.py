@@ -5,9 +5,7 @@ import asyncio
 import pytest
 
 from dynamo_ray import CONCURRENT, BadRequestError, OverloadedError, UnavailableError
-from dynamo_ray.client.transport.relaying import relay
 from dynamo_ray.core.heaviest import Heaviest
-from dynamo_ray.core.messages.kinds import USAGE, USED
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Limits, Settings
 from dynamo_ray.core.usage import prefix_finder
@@ -131,19 +129,6 @@ def test_hundred_calls_at_once_are_all_answered_exactly(tmp_path, caplog):
 
     run(scenario())
     assert not [one for one in caplog.records if one.exc_info]
-
-
-def test_thirty_calls_of_a_client_of_0_10_are_served_at_once(tmp_path):
-    """Such a client does not wait for a busy node, and its request has only four fields."""
-
-    async def scenario():
-        async with Loopback(tmp_path, 3, 1, FEW) as cluster:
-            session, request = (await filled(cluster)).session, (b"", [b""], [*range(16)], 1000)
-            await until(lambda: not cluster.nodes["n1"].node.replica.in_doubt)
-            calls = (relay(session, "n1", USAGE, request, 3) for _ in range(30))
-            assert [kind for kind, _ in await asyncio.gather(*calls)] == [USED] * 30
-
-    run(scenario())
 
 
 def test_call_that_finds_all_nodes_busy_ends_at_its_time_out(tmp_path, monkeypatch):

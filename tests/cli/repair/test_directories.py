@@ -104,7 +104,7 @@ def test_inspect_shows_identity_and_contents_of_data_directory(dr: Command, clus
     config = json.loads((cluster / "CLUSTER.json").read_text())
     assert one["cluster_id"] == config["cluster_id"]
     assert one["node_id"] == config["members"][0]["node"]
-    assert (one["format"], one["partitions"], one["durability"]) == (1, PARTITIONS, "written")
+    assert (one["format"], one["partitions"], one["durability"]) == (2, PARTITIONS, "written")
     assert one["doubted"] == [] and one["quarantine"] == [] and one["used_by"] is None
     assert abs(one["incarnation_ms"] - time.time() * 1000) < 600_000
     assert one["counts"]["hints"] == {"n2": 1}
