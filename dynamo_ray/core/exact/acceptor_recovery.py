@@ -74,6 +74,7 @@ class Recovery:
     def __init__(self, acceptor_ids: bytes, now_ms: int) -> None:
         self.acceptor_ids = acceptor_ids
         self.since_ms = now_ms  # when the last page arrived or the last retry began
+        self.is_answered = False  # whether any owner has replied, even with a refusal
         self.advanced_ms = now_ms  # when the last page arrived
         self.lacked_sources = False  # whether the last retry left out a node that it needs
         self.after: dict[bytes, bytes] = {}  # owner -> the last key that it sent
@@ -247,7 +248,8 @@ class VoteRecovery:
                 out.append(self._recover_with_loss(partition, recovery, now_ms))
             elif recovery.unlogged is not None:
                 recovery.advanced_ms = now_ms  # it needs no other node, so it is not stalled
-            elif now_ms - recovery.since_ms > RETRY_MS:
+            # A node that has just started is not yet connected, so it tries at each tick.
+            elif not recovery.is_answered or now_ms - recovery.since_ms > RETRY_MS:
                 recovery.since_ms = now_ms
                 recovery.lacked_sources = self._lacks_sources(partition, unreachable)
                 self._request_from_others(partition, recovery, unreachable)
@@ -329,6 +331,7 @@ class VoteRecovery:
     ) -> list[Effect]:
         partition, recovery = request.partition, self._recoveries[request.partition]
         del recovery.open_requests[node]
+        recovery.is_answered |= reply is not None
         if not isinstance(reply, Page) or not recovery.is_valid(reply):
             return []
         rows = self._acceptor.merge_acceptor_ids(partition, reply.acceptor_ids)

@@ -102,3 +102,12 @@ def test_recovery_does_not_give_way_just_as_its_missing_owner_returns(monkeypatc
     cluster.lacking_after(6 * STALL_MS)
     cluster.down = frozenset()
     assert cluster.lacking_after(6 * STALL_MS) == PLACEMENT.owned(ME) & PLACEMENT.owned(BROKEN)
+
+
+def test_recovery_that_began_without_connections_goes_on_at_the_next_tick():
+    cluster = Cluster(NODES[1:])
+    cluster.do(ME, cluster.owners[ME].on_tick(1, 1, frozenset()))  # nobody is suspected yet
+    assert not cluster.copies
+    cluster.down = frozenset()
+    cluster.lacking_after(100)
+    assert cluster.copies.total() >= MAX_RECOVERIES

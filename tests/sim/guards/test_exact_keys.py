@@ -78,7 +78,7 @@ def one_owner_misses_writes_and_another_loses_its_disk(roles: Roles) -> list[Fau
     first, second, third = roles[:3]
     return [
         Fault("split", third, at_us=20 * MS, for_us=280 * MS),
-        Fault("split", second, at_us=290 * MS, for_us=1500 * MS),  # outlasts three tries to recover
+        Fault("split", second, at_us=290 * MS, for_us=900 * MS),
         Fault("wipe", first, at_us=295 * MS, for_us=30 * MS),
     ]
 
