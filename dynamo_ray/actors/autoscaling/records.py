@@ -17,13 +17,20 @@ NAMESPACE = b"dynamo_ray/following"
 
 def read_setting(cluster_id: bytes) -> AutoscalingSetting | None:
     """Return how the cluster follows Ray's machines, or None if that was never set in this Ray."""
-    packed = ray_internals.kv_get(f"{cluster_id.hex()}-setting", namespace=NAMESPACE)
-    return AutoscalingSetting(*msgpack.unpackb(packed)) if packed else None
+    # These two keys outlast a stop, and may then be all that says that following was switched off.
+    after_s = ray_internals.kv_get(cluster_id.hex(), namespace=NAMESPACE)
+    if not after_s:
+        return None
+    rest = ray_internals.kv_get(f"{cluster_id.hex()}-size", namespace=NAMESPACE)
+    kept, most, avoid_spot = msgpack.unpackb(rest)[:3] if rest else (0, 0, False)
+    return AutoscalingSetting(float(after_s), 0 if float(after_s) else kept, most, avoid_spot)
 
 
 def write_setting(cluster_id: bytes, setting: AutoscalingSetting) -> None:
-    packed = msgpack.packb(astuple(setting))
-    ray_internals.kv_put(f"{cluster_id.hex()}-setting", packed, namespace=NAMESPACE)
+    after_s, *rest = astuple(setting)
+    # The limit goes first, so that the cluster never follows without it.
+    ray_internals.kv_put(f"{cluster_id.hex()}-size", msgpack.packb(rest), namespace=NAMESPACE)
+    ray_internals.kv_put(cluster_id.hex(), repr(after_s), namespace=NAMESPACE)
 
 
 def read_journal(cluster_id: bytes) -> Journal:
