@@ -1,4 +1,4 @@
-"""What a membership record's revision says of its member: its protocol, and its config's revision.
+"""Reads a member's protocol and the revision of its config from its membership record.
 
 During a rolling upgrade, a new message may be sent only once `all_speak` its protocol. The same
 holds for a new format on disk, which the earlier release could not read after a rollback.
