@@ -34,7 +34,7 @@ class StartOptions:
     durability: str | None = option(
         "Durability level: memory, written (fsync every second) or synced (fsync before replying).",
         metavar="LEVEL",
-        show_default="written",
+        show_default="synced",
     )
 
     coordinators: int | None = option(

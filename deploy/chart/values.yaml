@@ -14,7 +14,7 @@ r: 2
 w: 2
 
 # memory, written or synced.
-durability: written
+durability: synced
 
 # TLS with a key from the cluster's secret.
 encryption: false

@@ -102,7 +102,7 @@ def start(
     - `w` is the number of replies that a write waits for (default 2).
     - `data_dir` is the data directory: by default that of the last start, or else
       ~/.dynamo_ray/data/NAME.
-    - `durability` is "memory", "written" (the default: fsync every second) or "synced" (fsync
+    - `durability` is "memory", "written" (fsync every second) or "synced" (the default: fsync
       before each reply).
 
     With fewer nodes, the defaults of `n`, `r` and `w` shrink to fit. A restart can change `r`. It

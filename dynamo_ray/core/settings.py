@@ -123,7 +123,7 @@ class Settings:
     r: int = 2
     w: int = 2
     partitions: int = 256
-    durability: str = "written"
+    durability: str = "synced"
     limits: Limits = field(default_factory=Limits)
     times: Times = field(default_factory=Times)
 
