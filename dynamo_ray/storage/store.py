@@ -104,6 +104,11 @@ class Store:
         return self._ready.position
 
     @property
+    def has_logged(self) -> bool:
+        """Whether anything was ever appended, even if it has been deleted since."""
+        return self._log is not None and self._log.position > 0
+
+    @property
     def synced(self) -> int:
         """A position up to which the log is known to be durable."""
         log = self._log

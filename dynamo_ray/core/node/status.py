@@ -33,6 +33,7 @@ def status_of(node: Node, name: Callable[[bytes], str]) -> dict[str, Any]:
         "state": "removed" if node.is_removed else "up" if replica.dots.begun else "read-only",
         "keys": sum(map(len, replica.maps)),
         "bytes": replica.queue.held,
+        "has_minted": replica.dots.last[0] > 0,
         "garbage": {"removed": replica.removed, "kept_for_backups": work.sweeper.kept_for_backups},
         "doubted": len(replica.in_doubt),
         "owned": len(replica.owned),

@@ -72,9 +72,10 @@ class Voting:
         repairer = self._node.exact_keys.repairer
         if owner is None or repairer is None:
             return {"unhealed": 0, "healed": 0, "without_votes": 0, "watermark": 0}
-        versions = (meta.watermark.version for meta in owner.acceptor.metadata.values())
+        watermarks = [meta.watermark for meta in owner.acceptor.metadata.values()]
         return {
             **repairer.status(),
             "without_votes": len(owner.acceptor.without_votes),
-            "watermark": max(versions, default=0),
+            "watermark": max((one.version for one in watermarks), default=0),
+            "has_collected": any(any(one.id) for one in watermarks),
         }

@@ -538,6 +538,7 @@ class NodeServer(MemberServer):
             **self._census.count(self.time.wall_ms()).status(),
             "checks_disk": not self.disk_check.may_serve,
             "had_data": self._had_data,
+            "has_logged": self.storage.store.has_logged,
             "weight": self.record.weight if self.record else 0,
             "zone": self.record.zone if self.record else "",
             "log_bytes": self.storage.log_bytes,
