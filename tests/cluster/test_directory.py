@@ -156,13 +156,17 @@ def test_new_cluster_combines_given_settings_with_defaults() -> None:
     )
     assert (config.settings.n, config.settings.r, config.settings.w) == (2, 1, 1)
     assert config.settings.times.tick_s == 0.2
-    assert config.settings.durability == "written"
+    assert config.settings.durability == "synced"
     assert [(m.name, m.zone) for m in config.members][:3] == [
         ("n1", "a"),
         ("n2", "b"),
         ("n3", "a"),
     ]
     assert len(config.members) == 5
+
+
+def test_existing_cluster_keeps_a_durability_that_is_not_the_default() -> None:
+    arguments().check(arguments({"durability": "written"}).config("x"))
 
 
 def test_spaces_around_zone_names_are_ignored() -> None:
@@ -209,7 +213,7 @@ def test_existing_cluster_accepts_matching_settings(same: StartArguments) -> Non
     ("other", "word"),
     [
         (arguments({"n": 3}), "n=1"),
-        (arguments({"durability": "synced"}), "durability=written"),
+        (arguments({"durability": "written"}), "durability=synced"),
         (arguments(nodes=5), "nodes=3"),
         (arguments({"limits": {"key_bytes": 100}}), "limits.key_bytes=99"),
         (arguments({"times": {"no_such": 1}}), "no setting 'no_such'"),

@@ -18,7 +18,7 @@ from dynamo_ray.core.setting_changes import (
 )
 from dynamo_ray.core.settings import MIB, Settings, SettingsError
 
-OLD = Settings()
+OLD = Settings(durability="written")  # at which most changes are a risk
 PAGE = (Path(__file__).parents[2] / "docs/reference/settings.md").read_text("utf-8")
 
 
@@ -66,7 +66,7 @@ def test_settings_change_only_within_their_bounds(name, value, expected):
 
 
 def test_lowering_r_gives_no_warning_if_read_and_write_quorums_still_overlap():
-    assert not any(weakenings(Settings(r=3), OLD))
+    assert not any(weakenings(Settings(r=3, durability="written"), OLD))
 
 
 @pytest.mark.parametrize("frame_mib", [16, 24])

@@ -11,7 +11,7 @@ from dynamo_ray.core.settings import Limits, Settings, SettingsError, Times, set
 def test_default_quorum_is_the_common_one_of_the_dynamo_paper() -> None:
     settings = Settings()
     assert (settings.n, settings.r, settings.w) == (3, 2, 2)
-    assert settings.durability == "written"
+    assert settings.durability == "synced"
 
 
 @pytest.mark.parametrize(

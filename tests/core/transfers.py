@@ -53,7 +53,8 @@ def keys(count: int, of: str = "k") -> Held:
 
 
 def settings_of(ring: Ring, w: int = 1) -> Settings:
-    return Settings(n=ring.copies, r=1, w=w, partitions=ring.partitions, times=TIMES)
+    """Return settings with which a write is answered before its fsync, which a move must await."""
+    return Settings(ring.copies, 1, w, ring.partitions, durability="written", times=TIMES)
 
 
 def transfer_request(target: bytes, generation: int = 0, stamp: bytes = b"1") -> TransferRequest:

@@ -29,7 +29,7 @@ from tests.core.histories import placement
 compiled = pytest.mark.skipif(module() is None, reason="the C library is not built")
 
 NODES = [bytes([i]) * 8 for i in (1, 2, 3)]
-SETTINGS = Settings(n=3, r=2, w=2, partitions=16)
+SETTINGS = Settings(n=3, r=2, w=2, partitions=16, durability="written")  # here, nothing syncs
 RING = claim([Member(node, f"n{i}") for i, node in enumerate(NODES)], SETTINGS.partitions, 3)
 
 NOW_MS, WALL_MS = 50_000, 1_766_000_000_000

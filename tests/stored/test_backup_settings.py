@@ -15,7 +15,8 @@ from tests.support.loopback import run
 
 def test_stored_backup_is_compared_with_the_target(tmp_path: Path) -> None:
     async def scenario() -> None:
-        async with site_at(tmp_path, Path(__file__).parent / "backup_settings") as site:
+        backup = Path(__file__).parent / "backup_settings"
+        async with site_at(tmp_path, backup, durability="written") as site:
             with pytest.raises(BackupRefusedError, match="key_bytes=2000"):
                 await site.restore()
             done = await site.restore(prefix=b"k")

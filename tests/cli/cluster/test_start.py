@@ -209,7 +209,7 @@ def test_invalid_start_option_exits_2_and_starts_nothing(
 
 def test_start_with_one_node_sets_n_r_w_to_1_and_warns(dr: Command, fake: FakeRay) -> None:
     done = dr("start", "small", "--nodes", "1", "--dry-run")
-    assert done.code == 0 and "cluster small: 1 node, N=1 R=1 W=1, written; new" in done.err
+    assert done.code == 0 and "cluster small: 1 node, N=1 R=1 W=1, synced; new" in done.err
     assert "each key is on one node only, and this cannot change" in done.err
     assert "cannot change" not in dr("start", "usual", "--dry-run").err
 

@@ -48,6 +48,10 @@ def without_fingerprints(monkeypatch):
     monkeypatch.setattr(initiator, "BlockComparison", merkle_comparison.MerkleComparison)
 
 
+def logged(node: Node, record: Persist) -> list[Any]:
+    return [*node.on_appended(record.position), *node.on_synced(record.position)]
+
+
 class World:
     """A few complete nodes whose messages arrive and whose records are logged immediately."""
 
@@ -75,7 +79,7 @@ class World:
                 todo += [(at, one) for one in out if not isinstance(one, Renew)]
                 self.nodes[at].on_incarnation(incarnation(2))
             elif isinstance(effect, Persist):
-                todo += [(at, one) for one in self.nodes[at].on_appended(effect.position)]
+                todo += [(at, one) for one in logged(self.nodes[at], effect)]
             elif isinstance(effect, SendToPeer):
                 todo += [(at, one) for one in self._send(at, effect)]
             else:
@@ -89,7 +93,7 @@ class World:
             out = other.on_request("call", effect.message, 0, self.now_ms, 0)
             for one in list(out):
                 if isinstance(one, Persist):
-                    out += other.on_appended(one.position)
+                    out += logged(other, one)
             [reply] = [one.message for one in out if isinstance(one, SendReply)]
         return self.nodes[at].on_peer(effect.node, effect.message, reply)
 
@@ -521,6 +525,10 @@ def test_merkle_comparison_answer_waits_until_its_data_is_logged() -> None:
     assert isinstance(record, Persist)
     for message in (Compare(0, b""), CompareSubtrees(0, [1]), Enumerate(0, [bucket_of(b"k")], b"")):
         assert node.on_request("to", message, 0, 0, 0) == []
-    out = [one.message for one in node.on_appended(1) if isinstance(one, SendReply)]
+    out = [
+        one.message
+        for one in [*node.on_appended(1), *node.on_synced(1)]
+        if isinstance(one, SendReply)
+    ]
     assert out[0] == Merged() and len(out) == 4
     assert out[3] == Enumerated([b"k"], [digest(OLD)], [len(OLD)], True)

@@ -26,7 +26,7 @@ from tests.core.histories import dot, incarnation, node_id, placement, state, ve
 A, B, C, D = map(node_id, "abcd")
 RING = Ring(1, 3, tuple(Member(n, n.decode()[:1]) for n in (A, B, C, D)), (A, B, C))
 TIMES = Times(timeout_s=0.5, timeout_max_s=1.0, linger_s=1.0, purge_s=3600.0, grace_s=100.0)
-SETTINGS = Settings(partitions=1, times=TIMES)
+SETTINGS = Settings(partitions=1, durability="written", times=TIMES)
 MESSAGE_MS = 4_000
 GRACE_MS, HOUR_MS = 100_000, 3_600_000
 GONE = version(dot("a", 2), None)._replace(wall_ms=1_000)

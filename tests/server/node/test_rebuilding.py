@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from dynamo_ray.core.messages.effects import RecordComplete
-from dynamo_ray.core.settings import settings_from
+from dynamo_ray.core.settings import Settings, settings_from
 from dynamo_ray.errors import UnavailableError
 from dynamo_ray.process import runtime
 from dynamo_ray.server.node.rebuild_driver import record_complete
@@ -147,7 +147,7 @@ def test_partitions_count_as_possibly_incomplete_while_the_other_replicas_are_do
     tmp_path: Path, monkeypatch
 ) -> None:
     async def scenario() -> None:
-        async with Loopback(tmp_path, nodes=3) as cluster:
+        async with Loopback(tmp_path, nodes=3, settings=Settings(durability="written")) as cluster:
             client = await cluster.connect()
             await client.put("k", b"v")
             await crash_all(cluster)
