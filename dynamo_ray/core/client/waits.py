@@ -1,6 +1,6 @@
 """The client's state machine for waiting until a linearizable key changes.
 
-    new waiter ──► read the key ──► newer? ── yes ──► the waiter gets this state
+    new waiter ──► read the key ──► other? ── yes ──► the waiter gets this state
                        ▲              │ no
                        └─ notified ◄─ watch the version that was read
 
@@ -20,11 +20,6 @@ from dynamo_ray.core.messages.watches import ClientPoll, Notices, Watch
 FIRST_PAUSE_S, MAX_PAUSE_S = 0.01, 1.0
 MAX_READS = 500  # in flight, so that a crowd of waiters leaves room for other operations
 SLOW_READS_PER_S = 5000  # the pauses grow beyond MAX_PAUSE_S to stay below this rate
-
-
-def is_newer(version: int, after: int) -> bool:
-    """True if a key now at `version` (0 if absent) has changed since it had version `after`."""
-    return version > after or (after > 0 and version == 0)
 
 
 class _Key[W: Hashable]:
@@ -117,7 +112,7 @@ class Waits[W: Hashable]:
     def on_read(self, key: bytes, version: int, now: float) -> list[W]:
         """Handle a read of `key`. Remove and return the waiters for which the key has changed."""
         one = self._end_read(key, None, now)
-        ended = _pop_all(one, [after for after in one.waiting if is_newer(version, after)])
+        ended = _pop_all(one, [after for after in one.waiting if after != version])
         if version != one.seen:
             self._unwatch(key, one)
             one.seen, one.pause_s = version, 0.0

@@ -138,6 +138,16 @@ def watching(key):
     return waits, waits.take_poll()
 
 
+@pytest.mark.parametrize("after", [0, 4, 5, 6])
+@pytest.mark.parametrize("version", [0, 5])
+def test_wait_goes_on_only_while_the_key_is_at_the_given_version(version, after):
+    waits = Waits(ID)
+    waits.add(b"k", after, "waiter", 0.0)
+    waits.take_reads(0.0)
+    goes_on = (version, after) in ((0, 0), (5, 5))
+    assert waits.on_read(b"k", version, 0.0) == ([] if goes_on else ["waiter"])
+
+
 def test_waiter_never_gets_the_result_of_a_read_that_began_before_its_wait():
     waits = Waits(ID)
     waits.add(b"k", 0, "early", 0.0)
