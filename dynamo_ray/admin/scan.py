@@ -239,6 +239,7 @@ class Reader:
         nodes, w = len(self._members), self.config.settings.w
         coverage = done.coverage(w)
         if coverage is not Coverage.ALL and self._must_be_whole:
+            self.is_partial = coverage is Coverage.STRICT  # a partial result could have been had
             answered, needed = nodes - len(done.missing), nodes - w + 1
             text = (
                 f"{answered} of {nodes} nodes returned all their data for partition {partition};"
