@@ -157,9 +157,11 @@ async def restore(
     """Restore a backup into a running cluster, which may have a different number of nodes.
 
     By default the backup is merged in: later changes and deletes are kept, and counted in the
-    report. With --overwrite, those changes and deletes are undone. With --only-missing, only the
-    deletes are. Keys created after the backup are always kept. Before anything is written, the
-    backup is verified and compared with the cluster's limits. Requires access to the Ray cluster.
+    report. If the cluster cannot tell whether a key was deleted or changed later, nothing is
+    written, and the exit code is 8. With --overwrite, later changes and deletes are undone. With
+    --only-missing, only the deletes are. A new, empty cluster needs neither. Keys created after the
+    backup are always kept. Before anything is written, the backup is verified and compared with
+    the cluster's limits. Requires access to the Ray cluster.
 
     Exits with code 9 if some nodes did not store their restored copies. In that case, run the
     restore again, or wait for automatic repair.

@@ -98,9 +98,10 @@ async def create(
             origin = _origin(reader, created_ms, version)
         lost, took_ms = sorted(writing.lost), max(0, clock() - created_ms)
         status = await status_of(session.placement(), credentials)
-        settings = settings_in_use(session.config.settings, status)
+        settings = settings_in_use(reader.config.settings, status)
+        rest = settings, reader.is_partial, reader.config.revision
         return await asyncio.to_thread(
-            new.finish, origin, lost, not exact, watermark, took_ms, settings, reader.is_partial
+            new.finish, origin, lost, not exact, watermark, took_ms, *rest
         )
 
 

@@ -2,7 +2,8 @@
 
 Each key goes to its current owners, so the cluster may differ from the original in size or number
 of partitions. Owners merge a restored key just as they merge replicas' copies. So newer data stays,
-a deleted key stays deleted while its tombstone exists, and a second restore changes nothing.
+a deleted key stays deleted while its tombstone exists, and a second restore changes nothing. Where
+a tombstone may have left, a dry run comes first, and core/restore_rules.py judges its result.
 
 An overwrite first reads each key from all nodes, and then writes a state that supersedes all the
 versions read (admin/restore_states.py). Keys without a value in the backup are left unchanged.
@@ -13,6 +14,7 @@ import asyncio
 from bisect import bisect_left
 from collections.abc import (
     AsyncIterator,
+    Awaitable,
     Callable,
     Collection,
     Coroutine,
@@ -50,20 +52,28 @@ from dynamo_ray.admin.restore_limits import LimitCheck
 from dynamo_ray.admin.restore_report import (
     NO_EXACT_KEYS,
     DryRunCounts,
+    ExactRestoreResult,
     RestoreResult,
     lacking_in,
     note_on_other_cluster,
 )
 from dynamo_ray.admin.restore_source import Source
+from dynamo_ray.admin.restore_target import (
+    differences_in,
+    interrupted_s,
+    marker,
+    refusal,
+    target_of,
+)
 from dynamo_ray.admin.restore_versions import raise_floors
 from dynamo_ray.admin.scan import Reader, open_reader
 from dynamo_ray.admin.tasks import LimitedTasks
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.backoff import Backoff
-from dynamo_ray.core.exact.version_floors import floor_of
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.pool import serving
+from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.core.messages.encoding import to_fields
 from dynamo_ray.core.messages.epochs import ANY_EPOCH
@@ -79,6 +89,7 @@ from dynamo_ray.core.messages.messages import (
 )
 from dynamo_ray.core.messages.repair import RestoreFetch, RestoreMerge
 from dynamo_ray.core.replica.blocks import BLOCK_BYTES, BLOCK_KEYS
+from dynamo_ray.core.restore_rules import MARKER, Differences, Standing, Target, Verdict, judge
 from dynamo_ray.core.scan.partition_scan import Rows, merge_rows
 from dynamo_ray.core.scan.retries import StaleRingRetries
 from dynamo_ray.core.settings import Settings
@@ -132,62 +143,96 @@ async def restore(
     keys that have no value. Otherwise the two are merged. With a Redis `database`, only its keys
     are restored, and `prefix` applies to the names that its clients use.
 
-    Raises BackupRefusedError, before writing anything, if a backup file is damaged or the keys
-    exceed the cluster's limits. Raises UnavailableError if too few nodes answer, and BackupError if
-    a file cannot be read; it is then safe to restore again.
+    Raises BackupRefusedError, before writing anything, if a backup file is damaged, the keys exceed
+    the cluster's limits, or a merge might undo a delete or a later write. Raises UnavailableError
+    if too few nodes answer, and BackupError if a file cannot be read; it is then safe to restore
+    again.
     """
     settings, undoes = cluster.config.settings, overwrite or only_missing
     source = Source(folder, backup, prefix, settings.partitions, database)
-    roots, lacking = await _check(cluster, folder, source, undoes)
+    roots, lacking, has_values = await _check(cluster, folder, source, undoes)
     async with AsyncExitStack() as stack:
         nodes = stack.enter_context(closing(peer_connections(cluster)))
         clock = await cluster_clock(nodes)
-        is_origin = backup.origin.cluster_id == cluster.config.cluster_id.hex()
-        restorer = _Restorer(nodes, settings, source, on_progress, dry_run, clock)
-        was_restored = bool(floor_of(await Reader(cluster.config, nodes).exact_watermark()))
-        # Also without exact keys in the backup, because a free lock has no key.
-        missed = [] if dry_run else await raise_floors(nodes, source, clock)
         session = reader = None
         if undoes or backup.exact_files:
             session, reader = await stack.enter_async_context(_as_client(cluster, backup))
-        if not dry_run:
-            stack.enter_context(steps.reported())
-            steps.note("began the restore, and the keys restored so far are kept")
-        done = await restorer.run(reader if undoes and database is None else None, only_missing)
+        failed: set[bytes] = set()
+        ordinary = partial(_Restorer, nodes, settings, source, on_progress, clock, failed)
+
+        async def exact(dry_run: bool, has_floors: bool = False) -> ExactRestoreResult | None:
+            if session is None or reader is None or not backup.exact_files:
+                return None
+            kind = MissingExactRestorer if only_missing else ExactRestorer
+            reading = source, roots, nodes, reader, Values(session)
+            return await kind(*reading, on_progress, overwrite, dry_run, clock, has_floors).run()
+
+        standing = compared = None
+        if not undoes:
+            target = await target_of(nodes, cluster.config, backup, clock())
+            verdict, compared = await _judge(target, ordinary(dry_run=True), exact, dry_run)
+            if verdict.refuses:
+                raise refusal(verdict, cluster.config.name)
+            standing = verdict.standing
+        missed: list[str] = []
+        if dry_run and compared:
+            done = compared
+        else:
+            restorer = ordinary(dry_run=dry_run)
+            is_marked = has_values and standing is not None and standing.adds_exact
+            if not dry_run:
+                stack.enter_context(steps.reported())
+                steps.note("began the restore, and the keys restored so far are kept")
+                if is_marked and standing is Standing.UNUSED:
+                    await restorer.mark(is_finished=False)
+                # Also without exact keys in the backup, because a free lock has no key.
+                missed = await raise_floors(nodes, source, clock)
+            restorer.may_add = standing is None or standing.adds_ordinary
+            done = await restorer.run(reader if undoes and database is None else None, only_missing)
+            if compared is None or standing is None or standing.adds_exact:
+                done.exact = await exact(dry_run, not missed)
+            else:  # there is nothing to write, and a tombstone may have left since the dry run
+                done.exact = compared.exact and replace(compared.exact, comparison=None)
+            if is_marked:
+                await restorer.mark(is_finished=True)
         done.keys += len(source.omitted)
         done.ordinary.without_value += len(source.omitted)
         done.cluster, done.only_missing = cluster.config.name, only_missing
         done.lacking, done.lacking_settings = lacking_in(backup), lacking
-        if not is_origin:  # a cluster's own numbers rise anyway
+        if backup.origin.cluster_id != cluster.config.cluster_id.hex():
+            # A cluster's own numbers rise anyway.
             done.not_raised, done.note = missed, note_on_other_cluster(backup)
-        if session is None or reader is None:
-            return done
-        if backup.exact_files:
-            done.exact = await (MissingExactRestorer if only_missing else ExactRestorer)(
-                source,
-                roots,
-                nodes,
-                reader,
-                Values(session),
-                on_progress,
-                overwrite,
-                dry_run,
-                clock,
-                not missed,
-            ).run()
-            # No warning if that was asked for, or if this cluster never had the keys.
-            if only_missing or not (is_origin or was_restored):
-                done.exact.revived = 0
-        elif not (backup.exact_skipped or backup.exact_lost) and await reader.exact_keys():
+        has_told = backup.exact_files or backup.exact_skipped or backup.exact_lost
+        if reader is not None and not has_told and await reader.exact_keys():
             # Earlier releases did not record --no-exact.
             done.lacking = ". Also, ".join(filter(None, [done.lacking, NO_EXACT_KEYS]))
         return done
 
 
+async def _judge(
+    target: Target,
+    ordinary: _Restorer,
+    exact: Callable[[bool], Awaitable[ExactRestoreResult | None]],
+    is_dry_run: bool,
+) -> tuple[Verdict, RestoreResult]:
+    """Judge a merge by as much of a dry run as that needs. Return that dry run's report too."""
+    if target.was_used and not target.is_origin:
+        target = target._replace(interrupted_s=await ordinary.interrupted_s())
+    standing, compared = judge(target, Differences()).standing, RestoreResult(0, [])
+    if is_dry_run or standing not in (Standing.UNUSED, Standing.REMEMBERS_ORDINARY):
+        compared = await ordinary.run()
+    if is_dry_run or standing is not Standing.UNUSED:
+        compared.exact = await exact(True)
+    return judge(target, differences_in(compared)), compared
+
+
 async def _check(
     cluster: ClusterInternals, folder: Folder, source: Source, undoes: bool
-) -> tuple[dict[bytes, bytes], LackingSettings]:
-    """Raise if the restore must not begin. Return `roots_in(source)` and the lacking settings."""
+) -> tuple[dict[bytes, bytes], LackingSettings, bool]:
+    """Raise if the backup does not fit the cluster.
+
+    Returns `roots_in(source)`, the lacking settings, and whether any selected key has a value.
+    """
     config, backup = cluster.config, source.backup
     with closing(peer_connections(cluster)) as nodes:
         limits = LimitCheck(source, config, (await cluster_clock(nodes))())
@@ -207,7 +252,8 @@ async def _check(
                 limits.add_exact(row, composite_of_root(root_of(row.key, roots)) is not None)
     status = await status_of(nodes.placement, _as_peer(cluster))
     limits.finish(status)
-    return roots, lacking_settings(backup, settings_in_use(config.settings, status))
+    lacking = lacking_settings(backup, settings_in_use(config.settings, status))
+    return roots, lacking, limits.has_values
 
 
 @asynccontextmanager
@@ -259,9 +305,12 @@ class _Restorer:
         settings: Settings,
         source: Source,
         on_progress: OnProgress,
-        dry_run: bool,
         clock: Clock,
+        failed: set[bytes],
+        dry_run: bool,
     ) -> None:
+        self.may_add = True
+        """Whether a merge may give a key a value that it lacks."""
         self._clock = clock
         self._nodes, self._settings, self._source = nodes, settings, source
         self._on_progress, self._dry_run = on_progress, dry_run
@@ -269,7 +318,7 @@ class _Restorer:
         self._began_ms = clock()
         writer = restorer_id(self._clock(), runtime.random_bytes(8))
         self._planner = Planner(self._result, writer)
-        self._failed: set[bytes] = set()  # nodes that missed a batch, and get no further ones
+        self._failed = failed  # nodes that missed a batch, and get no further ones
         self._partition = self._bytes = 0
 
     async def run(self, reader: Reader | None = None, only_missing: bool = False) -> RestoreResult:
@@ -296,6 +345,25 @@ class _Restorer:
             await self._report_missed(range(self._settings.partitions))
         self._result.behind = self._failed_names()
         return self._result
+
+    async def interrupted_s(self) -> float | None:
+        """Return the time since an unfinished restore of the backup found the cluster unused."""
+        grace_s = self._settings.times.grace_s
+        return interrupted_s(await self._marker(), self._source.backup, grace_s, self._clock())
+
+    async def mark(self, is_finished: bool) -> None:
+        """Record that the restore into an unused cluster has begun, or has finished."""
+        held, grace_s = await self._marker(), self._settings.times.grace_s
+        state = marker(held, self._source.backup, grace_s, self._clock(), is_finished)
+        await self._at_owners(self._marker_batch(state), self._merge)
+
+    async def _marker(self) -> bytes:
+        found: dict[bytes, bytes] = {}
+        await self._at_owners(self._marker_batch(b""), partial(self._fetch, found))
+        return found.get(MARKER, b"")
+
+    def _marker_batch(self, state: bytes) -> _Batch:
+        return _Batch(partition_of(MARKER, self._settings.partitions), [MARKER], [state])
 
     async def _report_missed(self, partitions: range) -> None:
         """Have the nodes that missed batches catch up. The cluster is not healthy until then."""
@@ -328,6 +396,11 @@ class _Restorer:
         await self._at_owners(batch, partial(self._fetch, found))
         held = batch.states_in(found)
         self._planner.merging(held, batch.states, self._clock())
+        if not self.may_add and differences_in(self._result).ordinary:
+            raise BackupRefusedError(
+                "the restore stopped because it could have undone a delete, whose tombstone has"
+                " just left; it has brought nothing back, so restore again to see the options"
+            )
         await self._carry_out(batch, held, [batch])
 
     async def _overwrite_batch(self, found: dict[bytes, bytes], batch: _Batch) -> None:

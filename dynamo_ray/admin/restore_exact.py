@@ -171,7 +171,6 @@ class ExactRestorer:
         self._done.counts.add(Outcome.RESTORED, len(written))
         self._done.keys += len(written)
         self._done.written += len(written)
-        self._done.revived += 0 if self._overwrite else len(written)
         self._bytes += sum(compress(sizes, map(written.__contains__, absent.keys)))
         return plain.where([key not in written for key in plain.keys])
 
@@ -192,10 +191,19 @@ class ExactRestorer:
 
     async def _look_at_roots(self, rows: Sequence[ExactRow]) -> None:
         self._expired_roots.update(row.key for row in rows if self._left_ms(row) <= 0 < row.left_ms)
-        rows = [row for row in rows if self._overwrite and not self._has_expired(row)]
         for row, found in zip(rows, await self._values.get([x.key for x in rows]), strict=True):
-            if not (self._is_same(row, found) and tracks_parts(row.key)):
-                self._rewound.add(row.key)
+            self._look_at_root(row, found)
+
+    def _look_at_root(self, row: ExactRow, found: ExactResult) -> None:
+        if not self._overwrite:
+            # With a lifetime, an absent part may be the timer that has the others renewed.
+            is_kept = found.value is not None and found.version >= row.version
+            if is_kept and (found.value != row.value or found.left_ms):
+                self._left_alone.add(row.key)
+        elif not self._has_expired(row) and not (
+            self._is_same(row, found) and tracks_parts(row.key)
+        ):
+            self._rewound.add(row.key)
 
     async def _look_at_partition(self, partition: int, backup: ExactColumns) -> set[bytes]:
         """Compare a partition's linearizable keys with their `backup`, before a restore.
@@ -252,9 +260,6 @@ class ExactRestorer:
             outcome = self._outcome(row, found, row.key in written)
             self._done.counts.add(outcome)
             self._done.expired += found.value is None and self._has_expired(row)
-            if outcome is Outcome.RESTORED and not self._overwrite:
-                self._done.revived += found.value is None
-                self._done.replaced += found.value not in (None, row.value)
             if outcome is Outcome.STAY_DELETED and (root := self._root_of(row.key)) != row.key:
                 self._left_alone.add(root)
             if self._dry_run:
@@ -360,14 +365,11 @@ class MissingExactRestorer(ExactRestorer):
         # Each absent root key, with the key prefixes under which its object lists its parts.
         self._missing_roots: dict[bytes, tuple[bytes, ...]] = {}
 
-    async def _look_at_roots(self, rows: Sequence[ExactRow]) -> None:
-        await super()._look_at_roots(rows)
-        for row, found in zip(rows, await self._values.get([x.key for x in rows]), strict=True):
-            if found.value is None and not self._has_expired(row):
-                self._missing_roots[row.key] = data_prefixes(row.key, row.value)
-            # With a lifetime, an absent part may be the timer that has the others renewed.
-            elif found.value != row.value or found.left_ms:
-                self._left_alone.add(row.key)
+    def _look_at_root(self, row: ExactRow, found: ExactResult) -> None:
+        if found.value is None and not self._has_expired(row):
+            self._missing_roots[row.key] = data_prefixes(row.key, row.value)
+        elif found.value != row.value or found.left_ms:
+            self._left_alone.add(row.key)
 
     async def _look_at_partition(self, partition: int, backup: ExactColumns) -> set[bytes]:
         # A thread that lost only its head has left later parts, which would mix with its next ones.

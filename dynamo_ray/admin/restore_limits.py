@@ -34,6 +34,10 @@ class LimitCheck:
         self._largest: dict[str, tuple[int, bytes]] = {}  # limit -> (size, key) of the largest
         self._live_bytes = 0  # of all keys and values, at least
 
+    @property
+    def has_values(self) -> bool:
+        return self._live_bytes > 0
+
     def add_file(self, file: int, content: Columns | ExactColumns) -> None:
         """Measure a verified file. Its exact keys that are not plain are left to `add_exact`."""
         if isinstance(content, Columns):

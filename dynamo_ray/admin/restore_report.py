@@ -118,10 +118,6 @@ class ExactRestoreResult:
     """The first few of those keys."""
     expired: int = field(default=0, compare=False)
     """Keys that are absent, and not restored because their lifetime in the backup has ended."""
-    revived: int = field(default=0, compare=False)
-    """Keys that a merge restored although they may have been deleted since the backup."""
-    replaced: int = field(default=0, compare=False)
-    """Keys whose value a merge replaced, because the backup's has a higher version number."""
 
     def count(self, held: int, version: int) -> None:
         comparison = self.comparison = self.comparison or DryRunCounts()
@@ -176,22 +172,15 @@ class RestoreResult:
         sentences = [
             self.not_restored
             and not self.only_missing
-            and f"a restore keeps later changes, so it leaves {_keys(self.not_restored)} different"
-            f" from the backup;{undelete} to undo all changes, restore with {option}",
+            and f"a restore keeps later changes, so it leaves {counted(self.not_restored)}"
+            f" different from the backup;{undelete} to undo all changes, restore with {option}",
             settings_advice(self.lacking_settings, self.cluster),
             self.lacking,
-            exact.revived
-            and f"the restore brings back {_keys(exact.revived, 'exact key')} that may have been"
-            " deleted since the backup, because such deletes are remembered for only a minute;"
-            " delete again what must stay deleted",
-            exact.replaced
-            and f"the restore replaces the value of {_keys(exact.replaced, 'exact key')} whose"
-            " version number is higher in the backup; write again what must be kept",
             exact.locks
-            and f"the restore leaves out {_keys(exact.locks, 'exact key')} with a lock's value,"
+            and f"the restore leaves out {counted(exact.locks, 'exact key')} with a lock's value,"
             f" such as {', '.join(map(repr, exact.lock_keys))}; write again any that is no lock",
             exact.expired
-            and f"the restore leaves out {_keys(exact.expired, 'exact key')} whose lifetime has"
+            and f"the restore leaves out {counted(exact.expired, 'exact key')} whose lifetime has"
             " ended since the backup; if they were renewed, use a later backup",
             self.not_raised
             and f"fencing numbers may repeat, because {', '.join(self.not_raised)} did not raise"
@@ -204,5 +193,5 @@ class RestoreResult:
         return {**asdict(self), "not_restored": self.not_restored}
 
 
-def _keys(count: int, noun: str = "key") -> str:
+def counted(count: int, noun: str = "key") -> str:
     return f"{count:,} {noun}{'s' * (count != 1)}"

@@ -102,6 +102,8 @@ class Backup:
     """The cluster's settings by name, such as "limits.key_bytes". Empty up to release 0.7."""
     is_partial: bool = False
     """True if `origin.missing` may have had all copies of a write that was not strict."""
+    revision: int = 0
+    """How often the cluster's settings had changed, or 0 if that was not recorded."""
 
     @property
     def lacking(self) -> str:
@@ -162,6 +164,7 @@ class BackupWriter:
         took_ms: int = 0,
         settings: Mapping[str, Any] | None = None,
         is_partial: bool = False,
+        revision: int = 0,
     ) -> Backup:
         counts = BackupCounts(**sum(self._counts.values(), Counter[str]()))
         self._folder.sync_dir(self.name)
@@ -181,11 +184,13 @@ class BackupWriter:
         if settings:  # not in `origin`, where 0.7 refuses unknown fields
             content["settings"] = dict(settings)
         numbers = {"exact_watermark": exact_watermark, "took_ms": took_ms * bool(self._exact_files)}
+        numbers["revision"] = revision
         content |= {name: number for name, number in numbers.items() if number}
         write_checksummed(self._folder, f"{self.name}/{MANIFEST}", content)
         files, exact_files = dict(self._files), dict(self._exact_files)
         exact = exact_files, [*exact_lost], exact_skipped, exact_watermark, numbers["took_ms"]
-        return Backup(self.name, origin, counts, files, *exact, dict(settings or {}), is_partial)
+        rest = dict(settings or {}), is_partial, revision
+        return Backup(self.name, origin, counts, files, *exact, *rest)
 
 
 def unused_name(folder: Folder, cluster: str, stamp: str) -> str:
@@ -267,7 +272,8 @@ def read_backup(folder: Folder, name: str) -> Backup:
         numbers = int(content.get("exact_watermark", 0)), int(content.get("took_ms", 0))
         settings = dict(content.get("settings", {}))
         exact = exact_files, lost, skipped, *numbers
-        return Backup(name, origin, counts, files, *exact, settings, written_in == PARTIAL_FORMAT)
+        rest = settings, written_in == PARTIAL_FORMAT, int(content.get("revision", 0))
+        return Backup(name, origin, counts, files, *exact, *rest)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise DamagedFileError(
             f"{where}/{MANIFEST} is damaged: a field is missing or invalid ({error});"

@@ -23,9 +23,11 @@ async def back_up(cluster: Loopback, where: Path) -> Path:
     return where / info.name
 
 
-async def restored(cluster: Loopback, where: Path, dry_run: bool = False) -> RestoreResult:
+async def restored(
+    cluster: Loopback, where: Path, dry_run: bool = False, **options: Any
+) -> RestoreResult:
     inside = ClusterInternals(cluster.config, cluster.view(), cluster.secrets)
-    return await restore(inside, *opened(str(where)), ignore, dry_run)
+    return await restore(inside, *opened(str(where)), ignore, dry_run, **options)
 
 
 def rewrite_manifest(where: Path, **changes: Any) -> None:

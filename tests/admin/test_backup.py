@@ -139,15 +139,13 @@ def test_restore_dry_run_counts_keys_by_how_backup_and_cluster_differ(tmp_path: 
             await client.put("both", b"here", context=CONCURRENT, w=3)
             other = await cluster.connect()
             await other.put("new here", b"x", w=3)
-            compared = await restored(cluster, second, dry_run=True)
+            compared = await restored(cluster, second, dry_run=True, overwrite=True)
             assert compared.comparison == DryRunCounts(newer_in_backup=1, covered=1)
         async with Loopback(tmp_path / "c", settings=SMALL) as cluster:
             client = await cluster.connect()
             await client.put("both", b"there", w=3)
-            compared = await restored(cluster, second, dry_run=True)
+            compared = await restored(cluster, second, dry_run=True, only_missing=True)
             assert compared.comparison == DryRunCounts(new=1, concurrent=1)
-            await restored(cluster, second)
-            assert set((await client.get("both", strict=True)).values) == {b"1", b"there"}
 
     run(scenario())
 
@@ -203,6 +201,13 @@ def test_restore_needs_w_owners_and_names_nodes_that_missed_it(
             await cluster.kill_node("n2")
             assert await restored(cluster, where) == RestoreResult(50, ["n2"])
             await cluster.kill_node("n3")
+            with pytest.raises(UnavailableError, match="cannot tell whether the cluster has keys"):
+                await restored(cluster, where)
+        async with Loopback(tmp_path / "c", nodes=3, settings=SMALL) as cluster:
+            await (await cluster.connect()).put("k", b"v", w=3)
+            where = await back_up(cluster, tmp_path / "backups")
+            for name in "n2", "n3":
+                await cluster.kill_node(name)
             with pytest.raises(UnavailableError, match="n2, n3 failed") as caught:
                 await restored(cluster, where)
             assert (caught.value.required, caught.value.alive) == (2, 1)

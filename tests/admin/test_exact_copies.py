@@ -393,9 +393,6 @@ def test_restore_of_many_absent_keys_respects_the_writes_before_and_after_its_li
 ) -> None:
     get, read, raise_floors = Values.get, set(), restoring.raise_floors
 
-    async def with_a_missed_node(*arguments):
-        return [*await raise_floors(*arguments), "n1"]
-
     def no_listing(*arguments):
         raise UnavailableError(2, 1)
 
@@ -409,7 +406,10 @@ def test_restore_of_many_absent_keys_respects_the_writes_before_and_after_its_li
             where = await back_up(cluster, client, tmp_path / "backups")
         async with Loopback(tmp_path / "new", nodes=3, settings=settings) as cluster:
             exact = (await cluster.connect(timeout_s=20)).exact
-            await exact.put("k1", lock, ttl_s=1000)
+
+            async def after_a_lock(*arguments):  # by then, a merge has found the cluster unused
+                await exact.put("k1", lock, ttl_s=1000)
+                return [*await raise_floors(*arguments), *["n1"] * (fault == "floor")]
 
             async def late_write(self: Values, rows: Any) -> set[bytes]:
                 if len(rows) > 100:
@@ -420,9 +420,8 @@ def test_restore_of_many_absent_keys_respects_the_writes_before_and_after_its_li
             monkeypatch.setattr(
                 Values, "get", lambda self, keys: read.update(keys) or get(self, keys)
             )
-            if fault == "floor":
-                monkeypatch.setattr(restoring, "raise_floors", with_a_missed_node)
-            elif fault == "listing":
+            monkeypatch.setattr(restoring, "raise_floors", after_a_lock)
+            if fault == "listing":
                 monkeypatch.setattr(restore_exact, "pages_of", no_listing)
             inside = ClusterInternals(cluster.config, cluster.view(), cluster.secrets)
             options = {} if mode == "merge" else {mode: True}

@@ -89,8 +89,9 @@ def test_restore_by_prefix_works_with_a_different_partition_count(
         async with Loopback(tmp_path / "b", 3, settings=Settings(partitions=partitions)) as cluster:
             other = Site(cluster, await cluster.connect(timeout_s=20))
             other.where = site.where
-            await other.client.put("q:new", b"v", w=3)
-            await other.client.exact.put("q:new", b"v")
+            if overwrite:
+                await other.client.put("q:new", b"v", w=3)
+                await other.client.exact.put("q:new", b"v")
             counts = await other.predicted(overwrite=overwrite, prefix=b"p:")
             assert counts == (Counts(restored=40), Counts(), Counts(restored=40))
             for found in (
@@ -364,7 +365,10 @@ def test_restore_dry_run_distinguishes_tombstones_older_and_newer_than_the_backu
                     await other.client.exact.put(key, b"other")
                 await other.client.exact.delete(key)
             await cluster.kill_node(cluster.owners_of(b"older")[0])
-            assert (await other.predicted())[2] == Counts(restored=1, stay_deleted=2)
+            with pytest.raises(BackupRefusedError, match=r"^1 exact key "):
+                await other.restore(dry_run=True)
+            for key in "equal", "newer":
+                assert (await other.predicted(prefix=key.encode()))[2] == Counts(stay_deleted=1)
 
     run_scenario(scenario)
 
@@ -468,7 +472,8 @@ def test_restore_does_not_bring_back_a_deduplication_set_partly_deleted_on_the_t
             other.where = site.where
             await other.client.exact.put(log[1], b"")
             await other.client.exact.delete(log[1])
-            assert (await other.predicted())[2].stay_deleted >= 2
+            with pytest.raises(BackupRefusedError):
+                await other.restore()
             assert not [key async for key in other.client.exact.keys("dynamo-ray:first-seen:id:")]
 
     run_scenario(scenario)

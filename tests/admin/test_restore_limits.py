@@ -78,7 +78,7 @@ def test_selected_keys_beyond_a_limit_are_refused_before_any_write(
                     await site.restore(**{option: True})
             assert not any(stored := site.cluster.nodes["n1"].node.replica.maps)
             assert (await site.client.exact.put("first", b"")).version == 1
-            ordinary, _, exact = await site.predicted(prefix=b"fits:")
+            ordinary, _, exact = await site.predicted(prefix=b"fits:", only_missing=True)
             assert (ordinary.restored, ordinary.without_value, exact.restored) == (1, 1, 1)
             assert len(stored[0]) == 1
         advised = {x: int(n) for x, n in re.findall(r"(\w+)=(\d+)", str(refusal.value))}

@@ -1,69 +1,12 @@
 """Locks, fencing numbers and lifetimes across restores, with several simulated clusters."""
 
-from contextlib import contextmanager
 from dataclasses import replace
 
 import pytest
 
-from dynamo_ray.admin import backup
 from dynamo_ray.admin.exact import is_lock
-from dynamo_ray.admin.restore import ClusterInternals, restore
 from dynamo_ray.core.exact.version_floors import VERSIONS_PER_MS, jumped, restored_floor
-from dynamo_ray.sim.plan import Plan
-from dynamo_ray.sim.run import Run
-from dynamo_ray.sim.workloads.clients import Worker
-from dynamo_ray.wire.keys import client_credentials, client_token
-from tests.admin.exact_backups import ignore
-
-
-class Site:
-    def __init__(self, run):
-        self.cluster, self.wait, self.world = run.cluster, run.world.run, run.world
-        self.worker = Worker(run.cluster, "operator")
-        self.call(self.worker.connect())
-        self.exact = self.worker.client.exact
-
-    def call(self, work):
-        return self.world.call(self.worker.process, work, 600)
-
-    def get(self, key):
-        return self.call(self.exact.get(key))
-
-    def take(self, key):
-        return self.call(self.exact.lock(key, ttl_s=600, wait_s=1).__aenter__())
-
-    def release(self, lock):
-        self.call(lock.__aexit__(None, None, None))  # raises if the lock was lost
-        return lock.version
-
-    def use(self, key):
-        return self.release(self.take(key))
-
-    def back_up(self, folder):
-        token = client_credentials(client_token(self.cluster.secret))
-        made = self.call(backup.create(self.worker.client.session, token, str(folder), "0", ignore))
-        return backup.opened(f"{folder}/{made.name}")
-
-    def restore(self, saved, **options):
-        inside = ClusterInternals(self.cluster.config, self.cluster.view(), [self.cluster.secret])
-        return self.call(restore(inside, *saved, ignore, **options))
-
-    def restart(self, down_s=0):
-        for node in self.cluster.nodes:
-            node.stop(power_loss=True)
-        self.wait(down_s)
-        for node in self.cluster.nodes:
-            node.start()
-        self.wait(2)
-
-
-@contextmanager
-def site(seed, after_s=1, **plan):
-    with Run(seed, Plan(nodes=3, partitions=2, clients=0, timeout_ms=2000, **plan), ()) as run:
-        run.begin()
-        run.world.run(after_s)
-        yield Site(run)
-        assert not run.world.problems
+from tests.admin.simulated_sites import site
 
 
 @pytest.mark.extended
@@ -148,24 +91,9 @@ def test_restored_lifetimes_end_on_time_whatever_the_operators_clock(tmp_path, e
     with site(2, after_s=11) as new:
         new.call(new.exact.put("taken", b"mine", ttl_s=100))
         new.worker.process.wall_offset_s = error_s
-        assert new.restore(saved).ordinary.restored == 1
+        assert new.restore(saved, only_missing=True).ordinary.restored == 1
         assert not new.get("short").found and 88 < new.get("long").left_s < 92
         assert new.get("taken").value == b"mine"
-
-
-@pytest.mark.extended
-def test_merging_restore_warns_of_revived_and_replaced_keys(tmp_path):
-    with site(1, tombstone_ms=1000) as old:
-        old.call(old.exact.add("k"))
-        old.call(old.exact.add("k"))
-        saved = old.back_up(tmp_path)
-        old.call(old.exact.delete("k"))
-        old.wait(5)
-        for dry_run in (True, False):
-            assert "brings back 1 exact key " in old.restore(saved, dry_run=dry_run).advice()
-    with site(2) as new:
-        new.call(new.exact.add("k"))
-        assert "replaces the value of 1 exact key " in new.restore(saved).advice()
 
 
 @pytest.mark.parametrize("value", [b"user:42:20260131", b"alice:1767225600:9f86d081884c7d65"])
