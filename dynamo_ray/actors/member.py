@@ -7,10 +7,11 @@ import signal
 import threading
 import time
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 from dynamo_ray.actors import fleet, member_logs
+from dynamo_ray.actors.calls.sealing import Key
 from dynamo_ray.actors.fleet.cluster_info import RELEASE, MemberSpec
 from dynamo_ray.actors.hosting import own_actor
 from dynamo_ray.actors.hosting.server_thread import REQUEST_S, HostedServer, refusal
@@ -20,7 +21,7 @@ from dynamo_ray.actors.keeper.loop import KeeperLoop
 from dynamo_ray.actors.keeper.memory_kills import MemoryKills
 from dynamo_ray.actors.ports import port_range
 from dynamo_ray.actors.ray_cluster import interpreter
-from dynamo_ray.actors.ray_state import current_secrets, deployment, live_settings
+from dynamo_ray.actors.ray_state import current_secrets, deployment, live_settings, ray_key
 from dynamo_ray.core.membership.cluster_config import config_from
 from dynamo_ray.core.membership.membership import View, view_from
 from dynamo_ray.core.release import OWN, Release, mismatch
@@ -31,10 +32,11 @@ from dynamo_ray.server.host import ENVIRONMENT
 from dynamo_ray.server.member_server import MemberServer, monotonic_ms
 from dynamo_ray.server.ray_worker import lower_oom_score
 from dynamo_ray.storage.errors import InUseElsewhereError
-from dynamo_ray.wire.keys import CLIENT, client_token, token_id
+from dynamo_ray.wire.keys import CLIENT, SECRET_BYTES, client_token, token_id
 from dynamo_ray.wire.tls import encryption
 
 ANSWER_S = 5.0
+ASKED = 3  # how many other members a starting one asks for the key that opens its secrets
 # After SIGTERM, a slow disk may still have to write some megabytes. Ray kills the process
 # after five seconds, Kubernetes after thirty.
 CLOSE_S = 30.0
@@ -75,7 +77,7 @@ class MemberActor:
         self.spec = spec
         self.name = name
         self.config = config_from(spec["charter"])
-        self.secrets: list[bytes] = spec["secrets"]
+        self.secrets: list[bytes] = spec.get("secrets", [])  # sealed ones are opened later
         self.ports = port_range(spec.get("ports", ""))
         if encrypt := spec.get("encrypt"):
             os.environ[encryption.ENVIRONMENT] = encrypt
@@ -99,22 +101,29 @@ class MemberActor:
     def handle(self, request: bytes, *release: Any) -> bytes:
         """Serve one request that comes as a Ray call instead of over TCP, and return the reply.
 
-        Such a call has no handshake, so it names the caller's `Release`.
+        Such a call has no handshake, so it names the caller's `Release`. The request and the reply
+        are sealed, except with a client of 0.11, which names no release.
         """
-        if not OWN.works_with(theirs := Release(*release)):
+        theirs = Release(*release)
+        if not release:
             return refusal(request, mismatch(OWN, theirs))
-        return self.hosted.handle(request, self._role)
+        request = self._key.open(request)
+        if not OWN.works_with(theirs):
+            return self._key.seal(refusal(request, mismatch(OWN, theirs)))
+        return self._key.seal(self.hosted.handle(request, self._role))
 
     def describe(self, wait_s: float = 0.0) -> dict[str, Any]:
         """Return the member's status, after waiting up to `wait_s` for its start."""
-        rotated = {"has_new_secret": True} if self.secrets != self.spec["secrets"] else {}
+        rotated = {"has_new_secret": True} if self.secrets != self.spec.get("secrets", []) else {}
         return self.hosted.describe(wait_s) | self._config_status() | rotated | {RELEASE: [*OWN]}
 
     def introduce(self) -> MemberSpec:
         """Return an up-to-date spec, with which a caller can connect or create another member."""
         rows = self.hosted.view_rows(ANSWER_S)
         is_current = bool(rows) and not self._began_stale
-        current = {"secrets": self.secrets, "view": rows or self.spec["view"]}
+        # The real secrets stay sealed. A client of 0.11 needs some secret to reach the handshake,
+        # where it learns that it must be upgraded.
+        current = {"secrets": [os.urandom(SECRET_BYTES)], "view": rows or self.spec["view"]}
         current["deployment_id"] = self.config.deployment_id
         return {**self.spec, **current, "is_current": is_current, RELEASE: [*OWN]}
 
@@ -135,6 +144,10 @@ class MemberActor:
         self._crashes.forget()
         self.hosted.close(timeout_s)
         return True
+
+    @cached_property
+    def _key(self) -> Key:
+        return ray_key.get(fleet.registry.some_members(self.config.name, ASKED, but=self.name))
 
     def _config_status(self) -> dict[str, Any]:
         config = self.config
@@ -178,16 +191,18 @@ class MemberActor:
         return view_from(self.spec["view"])
 
     async def _read_changes(self) -> None:
-        """Read from Ray the secrets and settings that have changed since `spec` was made."""
-        cluster_id = self.config.cluster_id
-        self.secrets = await asyncio.to_thread(current_secrets.read, cluster_id) or self.secrets
+        """Open the secrets in `spec`, and read from Ray what has changed since it was made."""
+        cluster_id, key = self.config.cluster_id, await asyncio.to_thread(lambda: self._key)
+        changed = await asyncio.to_thread(current_secrets.read, cluster_id, key)
+        self.spec = fleet.cluster_info.opened(self.spec, key)
+        self.secrets = changed or self.spec["secrets"]
         deployment_id = await asyncio.to_thread(deployment.id_of, self.config)
         self.config = replace(self.config, deployment_id=deployment_id)
         self._apply_settings(None, await asyncio.to_thread(live_settings.read, cluster_id))
 
     def _link_to_ray(self, server: MemberServer) -> None:
         """Let a running server learn of later changes through Ray, and tell the keeper of it."""
-        self._watchers.watch_secrets(partial(self._set_secrets, server))
+        self._watchers.watch_secrets(self._key, partial(self._set_secrets, server))
         self._watchers.watch_settings(partial(self._apply_settings, server))
         self._watchers.protect_files(getattr(self, "data_dir", ""))  # a coordinator has none
         server.actor_advice = lambda: [

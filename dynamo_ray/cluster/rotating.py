@@ -4,11 +4,12 @@ import logging
 import time
 from collections import Counter
 from dataclasses import replace
+from pathlib import Path
 from secrets import token_bytes
 from typing import Any
 
 from dynamo_ray import actors
-from dynamo_ray.actors.ray_state import current_secrets
+from dynamo_ray.actors.ray_state import current_secrets, ray_key
 from dynamo_ray.cluster.changing import upgrading
 from dynamo_ray.cluster.directory import folders_of, keep_secrets, save_anywhere
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
@@ -61,35 +62,41 @@ def revoke(config: ClusterConfig, force: bool, wait_s: float) -> str:
         return token
 
 
-def keep_token(name: str, cluster_id: bytes, token: str) -> None:
+def _keep_token(name: str, cluster_id: bytes, sealed: bytes) -> None:
     """Update this machine's profile of the cluster, if it has one."""
     profile = load_profile(name)
-    if profile is not None and profile.cluster_id == cluster_id.hex() and profile.token != token:
-        save_profile(replace(profile, token=token))
+    if profile is not None and profile.cluster_id == cluster_id.hex():
+        if profile.token != (token := ray_key.get().open(sealed).decode()):
+            save_profile(replace(profile, token=token))
+
+
+def _keep_secrets(folder: Path, cluster_id: bytes, sealed: bytes) -> bool:
+    return keep_secrets(folder, cluster_id, current_secrets.opened(sealed, ray_key.get()))
 
 
 def _save_token(config: ClusterConfig, secret: bytes) -> str:
     token = client_token(secret)
-    keep_token(config.name, config.cluster_id, token)
-    actors.placement.do_on_each(keep_token, config.name, config.cluster_id, token)
+    arguments = config.name, config.cluster_id, ray_key.get().seal(token.encode())
+    _keep_token(*arguments)
+    actors.placement.do_on_each(_keep_token, *arguments)
     return token
 
 
 def _current(config: ClusterConfig) -> list[bytes]:
-    place = actors.fleet.lookup.locate(config.name)
-    return current_secrets.read(config.cluster_id) or place.secrets
+    return actors.fleet.lookup.locate(config.name).secrets
 
 
 def _hand_out(config: ClusterConfig, secrets: list[bytes]) -> None:
     # The file comes first, so that a stop neither loses a new token nor revives an old one.
     folders = folders_of(config.name, actors.fleet.lookup.survey(config.name)[1])
-    if why := save_anywhere(folders, keep_secrets, config.cluster_id, secrets):
+    sealed = current_secrets.sealed(secrets, key := ray_key.get())
+    if why := save_anywhere(folders, _keep_secrets, config.cluster_id, sealed):
         raise DataDirectoryError(
             f"the change of the secret stopped because {CONFIG_FILE} could not be saved ({why});"
             " repeat the command on the machine where the cluster was started"
         )
     note("saved the new secret" if secrets[1:] else "deleted the old secret")
-    current_secrets.write(config.cluster_id, secrets)
+    current_secrets.write(config.cluster_id, secrets, key)
     actors.fleet.announcing.announce_settings(config.name)
     _wait_for_members(config, secrets)
 

@@ -14,6 +14,7 @@ from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import ClusterNotFoundError
+from tests.support.sealing import KEY, use_key
 
 MEMBERS = {fleet.COORDINATOR: ["c1", "c2"], fleet.NODE: ["n1", "n2", "n3"]}
 
@@ -24,7 +25,8 @@ class Actors:
     def __init__(self, hang: set[str]) -> None:
         members = tuple(Member(os.urandom(8), name) for name in MEMBERS[fleet.NODE])
         config = ClusterConfig(os.urandom(16), "carts", Settings(), members)
-        self.introduction = fleet.ClusterInfo(config, View(), [b""]).member_spec()
+        spec = fleet.ClusterInfo(config, View(), [bytes(32)]).member_spec()
+        self.introduction = fleet.cluster_info.sealed(spec, KEY)
         self.hang, self.asked = hang, list[str]()
         self.exceptions = SimpleNamespace(RayError=OSError)
         self.now = 0.0  # the virtual time, which only waiting moves
@@ -55,6 +57,7 @@ class Actors:
 @pytest.fixture
 def actors(monkeypatch: pytest.MonkeyPatch) -> Actors:
     fake = Actors(set())
+    use_key(monkeypatch)
     monkeypatch.setattr(fleet.lookup, "ray", fake)
     monkeypatch.setattr(fleet.lookup, "result_of", fake.get)
     monkeypatch.setattr(fleet.lookup, "time", fake)

@@ -19,6 +19,7 @@ from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import OtherReleaseError, UnavailableError
 from dynamo_ray.storage.errors import InUseElsewhereError
 from dynamo_ray.storage.views import read_view
+from tests.support.sealing import KEY, use_key
 
 pytestmark = pytest.mark.extended
 
@@ -39,6 +40,10 @@ def actor(monkeypatch, tmp_path):
     monkeypatch.setattr("ray.get", lambda result, timeout: result)
     yield node
     node.stop()
+
+
+def test_introduction_has_no_secret(actor):
+    assert bytes(32) not in msgpack.packb(actor.introduce())
 
 
 def test_weight_for_an_earlier_record_is_ignored(actor) -> None:
@@ -88,10 +93,16 @@ def test_cluster_on_one_machine_ends_once_another_has_taken_over_its_directory(
 
 @pytest.mark.extended
 @pytest.mark.parametrize("release", [(), ("0.99.0", PROTOCOL + 2)])
-def test_ray_call_of_another_protocol_is_refused_with_both_releases(actor, release):
-    request = msgpack.packb((7, STATUS))
-    assert msgpack.unpackb(actor.handle(request, *OWN))[:2] == [7, STATUSED]
-    call, kind, _, reason = msgpack.unpackb(actor.handle(request, *release))
+def test_ray_call_of_another_protocol_is_refused_with_both_releases(actor, release, monkeypatch):
+    def ask(*release):
+        request = msgpack.packb((7, STATUS))
+        if not release:  # release 0.11 seals nothing
+            return msgpack.unpackb(actor.handle(request))
+        return msgpack.unpackb(KEY.open(actor.handle(KEY.seal(request), *release)))
+
+    use_key(monkeypatch)
+    assert ask(*OWN)[:2] == [7, STATUSED]
+    call, kind, _, reason = ask(*release)
     assert (call, kind) == (7, Refused.KIND)
     assert OWN.version in reason and (release[0] if release else "0.11") in reason
 

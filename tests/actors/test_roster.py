@@ -23,9 +23,10 @@ from dynamo_ray.profiles.files import Profile
 from dynamo_ray.ray_adapter import ray_internals
 from dynamo_ray.ray_adapter.ray_internals import ActorRecord
 from tests.actors.autoscaling.test_driver import Store
+from tests.support.sealing import use_key
 
 INFO = fleet.ClusterInfo(StartArguments({}, 1, (), ()).config("carts"), View(), [], environment={})
-MB = 2**20
+SPEC, MB = {"secrets": []}, 2**20
 
 
 class Ray:
@@ -34,6 +35,7 @@ class Ray:
     def __init__(self, patch):
         self.actor, self.records, self.clock, self.store = None, {}, count(1), Store()
         patch.setitem(sys.modules, "ray.experimental.internal_kv", self.store)
+        use_key(patch)
         patch.setattr(scheduling, "create_actor", self.create)
         patch.setattr(scheduling, "own_environment", lambda: {"working_dir": "the keeper's"})
         patch.setattr(ray_internals, "actor_id", str)
@@ -58,7 +60,7 @@ class Ray:
 
 def start(argument="old"):
     where = {"label_selector": {"on": "first"}}
-    return fleet.creating.create(INFO, "node", "n1", where, {"first_start": True}, argument)
+    return fleet.creating.create(INFO, "node", "n1", where, SPEC | {"first_start": True}, argument)
 
 
 def look():
@@ -227,7 +229,7 @@ def test_packages_are_pinned_once_for_each_new_head(ray, monkeypatch):
     monkeypatch.setattr(ray_internals, "pin_package", pinned.append)
     environment = {"working_dir": "s3://code.zip", "py_modules": ["gcs://ours.zip"]}
     ray.end()
-    fleet.creating.create(replace(INFO, environment=environment), "node", "n1", {}, {})
+    fleet.creating.create(replace(INFO, environment=environment), "node", "n1", {}, SPEC)
     roster.note_start("carts")
     for head, expected in ("first", []), ("second", ["gcs://ours.zip"]), ("second", []):
         heads.append(head)
@@ -238,7 +240,9 @@ def test_packages_are_pinned_once_for_each_new_head(ray, monkeypatch):
 
 def test_each_try_of_a_member_that_needs_packages_has_an_environment_that_has_not_failed(ray):
     ray.end()
-    fleet.creating.create(replace(INFO, environment={"pip": ["dynamo-ray"]}), "node", "n1", {}, {})
+    fleet.creating.create(
+        replace(INFO, environment={"pip": ["dynamo-ray"]}), "node", "n1", {}, SPEC
+    )
     first = ray.environment
     ray.end(lived_s=None)
     fleet.creating.restart(look())

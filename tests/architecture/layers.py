@@ -179,6 +179,7 @@ EXTERNAL: dict[str, set[str]] = {
     "typer": {"cli"},
     "rich": {"cli"},
     "aiohttp": {"monitor"},
+    "cryptography": {"actors"},
 }
 
 

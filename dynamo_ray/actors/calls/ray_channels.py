@@ -13,16 +13,18 @@ import ray
 
 from dynamo_ray.actors.calls import identity
 from dynamo_ray.actors.calls.replies import replies
+from dynamo_ray.actors.calls.sealing import Key
 from dynamo_ray.actors.fleet import COORDINATOR
 from dynamo_ray.actors.fleet.lookup import check_identity
 from dynamo_ray.actors.fleet.registry import find, member_names, members
+from dynamo_ray.actors.ray_state import ray_key
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.coordination.activity import ClientName
 from dynamo_ray.core.membership.membership import MemberRecord
 from dynamo_ray.core.messages.kinds import NAME
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.release import OWN
-from dynamo_ray.errors import ClusterNotFoundError
+from dynamo_ray.errors import ClusterNotFoundError, StepFailedError
 from dynamo_ray.process.worker_thread import in_daemon_thread
 from dynamo_ray.wire.calls import RAY_CALL_BITS, Channel, OnFailure, OnReply
 from dynamo_ray.wire.errors import Failure
@@ -41,9 +43,13 @@ OwnName = Callable[[], ClientName]
 
 class RayChannel(Channel):
     def __init__(
-        self, handle: Any, find: Callable[[], Any], own_name: OwnName | None = None
+        self,
+        handle: Any,
+        find: Callable[[], Any],
+        own_name: OwnName | None = None,
+        key: Key | None = None,
     ) -> None:
-        self._handle = handle
+        self._handle, self._key = handle, key
         self._find = find
         self._own_name, self._renames_at = own_name, 0.0
         self._first = secrets.randbits(63 - RAY_CALL_BITS) << RAY_CALL_BITS
@@ -64,7 +70,7 @@ class RayChannel(Channel):
         on_failure: OnFailure,
         timeout_s: float | None = None,
     ) -> int:
-        if self._handle is None:
+        if self._handle is None or self._key is None:
             on_failure(Failure.UNSENT)
             return 0
         if self._reading_ms and time.monotonic() >= self._rereads_at:
@@ -76,7 +82,9 @@ class RayChannel(Channel):
         self._calls += 1
         call = self._first + self._calls % (1 << RAY_CALL_BITS)
         request = msgpack.packb((call, kind, *fields))
-        work = self._call(self._handle, request, on_reply, on_failure, timeout_s or CALL_S)
+        work = self._call(
+            self._handle, self._key, request, on_reply, on_failure, timeout_s or CALL_S
+        )
         self._spawn(work).add_done_callback(partial(_fail_if_cancelled, on_failure))
         return call
 
@@ -89,9 +97,10 @@ class RayChannel(Channel):
         while self._handle is None and ray.is_initialized():  # or the lookup would start a Ray
             try:
                 handle = await in_daemon_thread(self._find)  # blocks while Ray's GCS is down
+                self._key = await in_daemon_thread(partial(ray_key.get, [handle]))
                 await self._read_clock(handle)
                 self._handle = handle
-            except ClusterNotFoundError, ray.exceptions.RayError, TimeoutError:
+            except ClusterNotFoundError, StepFailedError, ray.exceptions.RayError, TimeoutError:
                 await asyncio.sleep(backoff.next_s())
 
     async def _read_clock(self, handle: Any) -> None:
@@ -128,15 +137,15 @@ class RayChannel(Channel):
     async def _call(
         self,
         handle: Any,
+        key: Key,
         request: bytes,
         on_reply: OnReply,
         on_failure: OnFailure,
         timeout_s: float,
     ) -> None:
         try:
-            answer = await asyncio.wait_for(
-                asyncio.wrap_future(handle.handle.remote(request, *OWN).future()), timeout_s
-            )
+            call = handle.handle.remote(key.seal(request), *OWN)
+            answer = await asyncio.wait_for(asyncio.wrap_future(call.future()), timeout_s)
         except TimeoutError:
             on_failure(Failure.TIMED_OUT)
         except ray.exceptions.RayError as error:
@@ -145,7 +154,7 @@ class RayChannel(Channel):
                 self._spawn(self._find_actor())
             on_failure(Failure.LOST)
         else:
-            _, kind, *fields = msgpack.unpackb(answer, raw=False)
+            _, kind, *fields = msgpack.unpackb(key.open(answer), raw=False)
             if kind == Refused.KIND and fields[:1] == [Code.EXPIRED]:
                 # The actor may have been restarted on a machine with a different monotonic time.
                 with contextlib.suppress(ray.exceptions.RayError, TimeoutError):
@@ -193,7 +202,8 @@ def ray_channels(
         )
     lookups = {one: partial(_find_own, name, cluster_id, one) for one in names}
     handles = members(name, COORDINATOR)
-    channels = {one: RayChannel(handles.get(one), lookups[one], own_name) for one in names}
+    key = ray_key.get(handles.values())
+    channels = {one: RayChannel(handles.get(one), lookups[one], own_name, key) for one in names}
     clocks = {one: handle.reading.remote() for one, handle in handles.items() if one in channels}
     for one, reading_ms in replies(clocks, READ_S).items():
         channels[one].take_reading(reading_ms)

@@ -4,9 +4,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from dynamo_ray.actors.calls.sealing import Key
 from dynamo_ray.actors.ray_cluster import placement
 from dynamo_ray.actors.ray_cluster.scheduling import Environment
-from dynamo_ray.actors.ray_state import pool_setting
+from dynamo_ray.actors.ray_state import current_secrets, pool_setting
 from dynamo_ray.core.membership.cluster_config import ClusterConfig, config_from
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import View, view_from
@@ -20,6 +21,7 @@ from dynamo_ray.wire.keys import client_token
 MemberSpec = dict[str, Any]
 """The first argument of a member's actor. Ray keeps it across upgrades, so its keys must stay."""
 RELEASE = "release"  # the key under which a spec or a member's status names its author's release
+SEALED = "sealed_secrets"  # takes the place of "secrets" in a spec that travels through Ray
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +39,7 @@ class ClusterInfo:
     environment: Environment | None = field(default=None, repr=False)
 
     def member_spec(self) -> MemberSpec:
-        """Return the first argument of a new member's actor."""
+        """Return the first argument of a new member's actor, which Ray may get only `sealed`."""
         return {
             RELEASE: [*OWN],
             "charter": self.config.to_dict(),
@@ -66,6 +68,15 @@ class ClusterInfo:
     def addresses(self) -> list[str]:
         records = [*serving(self.view), *self.view.nodes().values()]
         return [f"{record.host}:{record.port}" for record in records]
+
+
+def sealed(spec: MemberSpec, key: Key) -> MemberSpec:
+    rest = {name: value for name, value in spec.items() if name != "secrets"}
+    return rest | {SEALED: current_secrets.sealed(spec["secrets"], key)}
+
+
+def opened(spec: MemberSpec, key: Key) -> MemberSpec:
+    return spec | {"secrets": current_secrets.opened(spec[SEALED], key)}
 
 
 def info_from(spec: Mapping[str, Any]) -> ClusterInfo:

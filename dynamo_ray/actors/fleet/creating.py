@@ -13,13 +13,14 @@ from typing import Any
 import ray
 
 from dynamo_ray.actors.fleet import cluster_info, registry
-from dynamo_ray.actors.fleet.cluster_info import ClusterInfo
+from dynamo_ray.actors.fleet.cluster_info import ClusterInfo, MemberSpec
 from dynamo_ray.actors.fleet.registry import COORDINATOR, NODE
 from dynamo_ray.actors.hosting.actor_stub import KEEPER, restartable
 from dynamo_ray.actors.keeper import roster
 from dynamo_ray.actors.ray_cluster import placement, scheduling
 from dynamo_ray.actors.ray_cluster.job_environment import members_environment
 from dynamo_ray.actors.ray_cluster.scheduling import Where
+from dynamo_ray.actors.ray_state import ray_key
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import placed
@@ -61,7 +62,9 @@ def create_coordinator(
     return create(info, COORDINATOR, name, where, info.member_spec(), name, host)
 
 
-def create(info: ClusterInfo, role: str, name: str, where: Where, *args: Any) -> Any:
+def create(
+    info: ClusterInfo, role: str, name: str, where: Where, spec: MemberSpec, *args: Any
+) -> Any:
     """Create a member's actor and return its handle, without waiting for it to start.
 
     Raises ClusterExistsError if the name is taken.
@@ -69,7 +72,7 @@ def create(info: ClusterInfo, role: str, name: str, where: Where, *args: Any) ->
     entry = roster.Entry(info.config.name, role, name, os.urandom(8).hex())
     environment = members_environment() if info.environment is None else info.environment
     life = roster.Life(entry.key, where, environment, entered_ms=time.time_ns() // 1_000_000)
-    if (handle := _start(entry, life, *args)) is None:
+    if (handle := _start(entry, life, cluster_info.sealed(spec, ray_key.get()), *args)) is None:
         raise ClusterExistsError(
             f"{role} {name!r} of cluster {entry.cluster!r} exists already, perhaps because another"
             " process has just started it; use `attach` to get the running cluster"

@@ -16,7 +16,7 @@ from dynamo_ray.actors.fleet.cluster_info import ClusterInfo
 from dynamo_ray.actors.fleet.registry import COORDINATOR, NODE
 from dynamo_ray.actors.keeper import roster
 from dynamo_ray.actors.ray_cluster import attaching, scheduling
-from dynamo_ray.actors.ray_state import current_secrets
+from dynamo_ray.actors.ray_state import current_secrets, ray_key
 from dynamo_ray.core.cluster_state import InRay, State, refusal
 from dynamo_ray.errors import ClusterNotFoundError
 from dynamo_ray.profiles.lookup import SilentClusterError
@@ -41,13 +41,16 @@ def locate(cluster: str, first: Collection[str] = ()) -> ClusterInfo:
     random.shuffle(members)  # spreads the clients' lookups
     members.sort(key=lambda member: (member[1] not in first, member[0] == NODE))
     calls: list[Any] = []
+    asked: dict[Any, Any] = {}  # the member of each call
     info = None
     deadline = time.monotonic() + timeouts.CALL_S
     while (members or calls) and (left_s := deadline - time.monotonic()) > 0:
         if members:
             role, name = members.pop(0)
             try:
-                calls.append(registry.find(cluster, role, name).introduce.remote())
+                member = registry.find(cluster, role, name)
+                calls.append(member.introduce.remote())
+                asked[calls[-1]] = member
             except ClusterNotFoundError:  # it has just left, or is about to be restarted
                 if name in registry.member_names(cluster, role) and registry.actor_names(cluster):
                     members.append((role, name))
@@ -59,7 +62,7 @@ def locate(cluster: str, first: Collection[str] = ()) -> ClusterInfo:
                 spec = result_of(call)
                 identity.check(cluster, [spec["charter"]["cluster_id"]])
                 cluster_info.check_cluster_release(cluster_info.release_in(spec))
-                info = cluster_info.info_from(spec)
+                info = cluster_info.info_from(spec | {"secrets": _secrets_in(spec, [asked[call]])})
                 # While a cluster moves from one machine to several, only the members that have
                 # restarted know `spread_dir`. So an answer without it is used only as a last
                 # resort.
@@ -138,8 +141,14 @@ def tokens_on_roster(cluster: str) -> list[str]:
     """Return the client tokens of the cluster that has this name on the roster."""
     if not (spec := _spec_on_roster(cluster)):
         return []
-    secrets = current_secrets.read(bytes.fromhex(spec["charter"]["cluster_id"]))
-    return [*map(client_token, secrets or spec["secrets"])]
+    return [*map(client_token, _secrets_in(spec))]
+
+
+def _secrets_in(spec: cluster_info.MemberSpec, members: Sequence[Any] = ()) -> list[bytes]:
+    """Return the current secrets of the cluster in `spec`. `members` are as for `ray_key.get`."""
+    key = ray_key.get(members) if cluster_info.SEALED in spec else None
+    first: list[bytes] = (cluster_info.opened(spec, key) if key else spec)["secrets"]
+    return current_secrets.read(bytes.fromhex(spec["charter"]["cluster_id"]), key) or first
 
 
 def _spec_on_roster(cluster: str) -> cluster_info.MemberSpec | None:

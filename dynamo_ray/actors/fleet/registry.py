@@ -1,6 +1,8 @@
 """Finds the actors of a cluster by their names in Ray, without calling any of them."""
 
 import contextlib
+import random
+from collections.abc import Iterator
 from typing import Any
 
 import ray
@@ -33,6 +35,16 @@ def members(cluster: str, *roles: str) -> dict[str, Any]:
             with contextlib.suppress(ClusterNotFoundError):  # the actor has just exited
                 found[name] = find(cluster, role, name)
     return found
+
+
+def some_members(cluster: str, count: int, but: str = "") -> Iterator[Any]:
+    """Yield the handles of up to `count` random members, other than the one named `but`."""
+    names = [
+        one for member, one in actor_names(cluster).items() if member not in (but, KEEPER_ACTOR)
+    ]
+    for name in random.sample(names, min(count, len(names))):
+        with contextlib.suppress(ValueError):  # the actor has just exited
+            yield scheduling.named_actor(name)
 
 
 def member_names(cluster: str, role: str) -> list[str]:

@@ -7,6 +7,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from dynamo_ray.actors.calls.sealing import Key
 from dynamo_ray.actors.ray_cluster import temporary_files
 from dynamo_ray.actors.ray_state import copy_updates, current_secrets, live_settings, rate_limits
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
@@ -28,8 +29,10 @@ class Watchers:
     def __init__(self, cluster_id: bytes, stopping: threading.Event) -> None:
         self._cluster_id, self._stopping = cluster_id, stopping
 
-    def watch_secrets(self, apply: Callable[[list[bytes]], None]) -> None:
-        in_background(current_secrets.follow, self._cluster_id, _in_loop(apply), self._stopping)
+    def watch_secrets(self, key: Key, apply: Callable[[list[bytes]], None]) -> None:
+        in_background(
+            current_secrets.follow, self._cluster_id, key, _in_loop(apply), self._stopping
+        )
 
     def watch_settings(self, apply: Callable[[live_settings.LiveSettings], None]) -> None:
         in_background(live_settings.follow, self._cluster_id, _in_loop(apply), self._stopping)

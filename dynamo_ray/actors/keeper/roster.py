@@ -10,7 +10,6 @@
 
 ENTRY is random, and new whenever the member gets new arguments. A keeper adds no entry when it
 restarts a member, so one that was paused cannot bring back what a command has ended or changed.
-Ray keeps the arguments of actors in the same place, so nobody gains access to secrets by this.
 """
 
 import time

@@ -35,6 +35,7 @@ HEAD = "node:__internal_head__"
 ON_HEAD: Where = {"head": True}  # looked up at each use, since a restarted head has a new id
 NEAR = "near"  # in a `Where`, the id of a Ray node to use while it is alive
 SHARE = 0.0001  # the least that Ray can reserve of a resource
+TURNS = 4
 CLIENT_S = 120.0
 # Ray's workers read these from their environment, so they need no change to Ray, and no privileges.
 PRIORITY = {"RAY_worker_niceness": "0"}  # other people's tasks have 15
@@ -60,10 +61,16 @@ def helper(where: Where, name: str = "") -> dict[str, Any]:
     return {**_common(where), "max_task_retries": 0, "enable_task_events": False, **named}
 
 
-def task(function: Callable[..., Any], where: Where) -> Any:
+def task(function: Callable[..., Any], where: Where, needs: Where | None = None) -> Any:
     """Return `function` as a Ray task, ready for `.remote`."""
     options = {"max_retries": 0, "runtime_env": {"env_vars": PRIORITY}, **_common(where)}
+    options |= needs or {}
     return SimpleNamespace(remote=partial(_caller().options(**options).remote, function))
+
+
+def task_in_turn(function: Callable[..., Any], where: Where) -> Any:
+    """Return a task of which a Ray node runs only a few at once, so that they share workers."""
+    return task(function, where, _own_resource(f"{NAMESPACE}_turn", 1 / TURNS))
 
 
 @cache  # Ray stores each new function for as long as the job's actors live
@@ -95,6 +102,14 @@ def head_id() -> str:
     for node in (one for one in nodes if one["Alive"] and HEAD in one["Resources"]):
         return str(node["NodeID"])
     raise StepFailedError("Ray's head runs no task; check that it is up")
+
+
+def is_on_head() -> bool:
+    """Return whether this process belongs to the Ray node that is the head."""
+    if ray_internals.is_client():
+        return False
+    own = ray.get_runtime_context().get_node_id()
+    return any(one["NodeID"] == own and HEAD in one["Resources"] for one in ray_internals.nodes())
 
 
 def on_new_machine(present: Collection[str], labels: Mapping[str, str]) -> Where:

@@ -1,5 +1,6 @@
 """Rebuilds a lost or outdated CLUSTER.json from its copies on the machines that hold the data."""
 
+import json
 import logging
 import secrets
 import time
@@ -34,6 +35,9 @@ class DiskReport:
     nodes: list[str]
     view: list[Any]
 
+    def with_shares(self, shares: dict[str, str]) -> DiskReport:
+        return replace(self, copy=replace(self.copy, shares=shares))
+
 
 @dataclass(frozen=True, slots=True)
 class Rebuilt:
@@ -54,6 +58,24 @@ def report(folder: Path) -> DiskReport | None:
     return DiskReport(copy.decrypted(), nodes, view) if nodes else None
 
 
+def _sealed_report(folder: Path, public: bytes) -> tuple[DiskReport, bytes] | None:
+    """Return a data directory's report without its shares, and those sealed for `public`."""
+    from dynamo_ray.actors.calls.sealing import seal_for
+
+    if (found := report(folder)) is None:
+        return None
+    return found.with_shares({}), seal_for(public, json.dumps(found.copy.shares).encode())
+
+
+def _reports(folder: Path) -> list[DiskReport | None]:
+    """Return the reports of Ray's machines. Their shares travel sealed, as two give a secret."""
+    from dynamo_ray.actors.calls.sealing import Recipient
+
+    me = Recipient()
+    answers = filter(None, actors.placement.do_on_each(_sealed_report, folder, me.public))
+    return [one.with_shares(json.loads(me.open(sealed))) for one, sealed in answers]
+
+
 def find(name: str, folder: Path) -> Rebuilt | None:
     """Return the cluster on Ray's machines, unless `folder` has it as new. Writes nothing."""
     folder, placement = folder.absolute(), actors.placement
@@ -61,7 +83,7 @@ def find(name: str, folder: Path) -> Rebuilt | None:
     if own and not own.machines:
         return None
     is_alone = len(placement.alive_ids()) < 2 and not placement.has_labels()
-    reports = [report(folder)] if is_alone else placement.do_on_each(report, folder)
+    reports = [report(folder)] if is_alone else _reports(folder)
     disks = [one for one in reports if one and one.copy.content["name"] == name]
     if own:
         disks = [d for d in disks if d.copy.content["cluster_id"] == own.config.cluster_id.hex()]

@@ -19,6 +19,7 @@ from dynamo_ray.core.messages.watches import ClientPoll
 from dynamo_ray.wire.keys import PEER
 from dynamo_ray.wire.options import ignore
 from tests.support.loopback import Loopback, run
+from tests.support.sealing import KEY
 
 DAY_S = 86_400
 
@@ -44,8 +45,10 @@ def test_estimate_is_not_ahead_of_a_slower_clock_after_a_day_and_a_call_renews_i
         return 1000 + int(clock.now * 1000 * (1 - 50e-6))
 
     async def scenario():
-        handle = SimpleNamespace(reading=method(remote_ms), handle=method(lambda: b"\x92\x01\x02"))
-        channel = RayChannel(handle, lambda: handle)
+        handle = SimpleNamespace(
+            reading=method(remote_ms), handle=method(lambda: KEY.seal(b"\x92\x01\x02"))
+        )
+        channel = RayChannel(handle, lambda: handle, key=KEY)
         channel.take_reading(remote_ms())
         clock.now = DAY_S
         assert channel.earliest_remote_ms() <= remote_ms() < channel.remote_expiry(0)
@@ -61,9 +64,11 @@ def test_activity_tells_clients_apart_by_their_names(tmp_path, clock):
         async with Loopback(tmp_path, 3, 1) as cluster:
 
             def remote(request, *release):
-                (call, kind, *fields), reply = msgpack.unpackb(request), Future()
+                (call, kind, *fields), reply = msgpack.unpackb(KEY.open(request)), Future()
+                sealed = Future()
+                reply.add_done_callback(lambda _: sealed.set_result(KEY.seal(reply.result())))
                 cluster.coordinators["c1"].handle(_Caller(PEER, reply), call, kind, fields)
-                return SimpleNamespace(future=lambda: reply)
+                return SimpleNamespace(future=lambda: sealed)
 
             handle = SimpleNamespace(handle=SimpleNamespace(remote=remote))
             sampling = asyncio.create_task((await cluster.connect()).activity(1.0))
@@ -71,7 +76,7 @@ def test_activity_tells_clients_apart_by_their_names(tmp_path, clock):
             names = ClientName("web", 7), ClientName("etl", 8)
             for name, keys in zip(names, ([b"a", b"b"], [b"c"]), strict=True):
                 get = 1 << 50, *to_fields(ClientGet(keys, RequestOptions(2, False)))
-                channel = RayChannel(handle, lambda: handle, lambda name=name: name)
+                channel = RayChannel(handle, lambda: handle, lambda name=name: name, KEY)
                 channel.call(ClientGet.KIND, get, ignore, ignore)
             found = [(one.client, one.reads_per_s) for one in (await sampling).clients]
             assert found == [(names[0], 2), (names[1], 1)]
