@@ -102,10 +102,10 @@ class StartOptions:
     )
 
     encrypt: str | None = option(
-        "Enable TLS, using the cluster's secret, Ray's certificates, "
+        "Choose TLS with the cluster's secret, Ray's certificates, "
         "or the certificates in DIR. You can change it at each start.",
         metavar="secret|ray|DIR|off",
-        show_default="off",
+        show_default="secret beyond loopback, else off",
         empty=True,
         rich_help_panel=NETWORK,
     )

@@ -16,10 +16,10 @@ w: 2
 # memory, written or synced.
 durability: synced
 
-# TLS with a key from the cluster's secret.
-encryption: false
+# TLS with a key from the cluster's secret. Without it, values cross the network in clear text.
+encryption: true
 
-# The port for Redis clients, usually 6379, or 0 for none. It cannot be combined with encryption.
+# The port for Redis clients, usually 6379, or 0 for none. It needs `encryption: false`.
 redisPort: 0
 
 storage:

@@ -1,6 +1,7 @@
 """The ports on which members may listen, and whether one is free here. Needs no Ray."""
 
 import socket
+from ipaddress import ip_address
 
 
 def bind_error(host: str, port: int) -> OSError | None:
@@ -12,6 +13,14 @@ def bind_error(host: str, port: int) -> OSError | None:
     except OSError as error:
         return error
     return None
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether only this machine can reach a member that listens at `host`."""
+    try:
+        return all(ip_address(one[4][0]).is_loopback for one in socket.getaddrinfo(host, 0))
+    except OSError, ValueError:
+        return False
 
 
 def port_range(text: str) -> range:

@@ -144,9 +144,9 @@ def start(
 
     - `host` is the address at which members listen. The default is 127.0.0.1 in a local Ray
       cluster, and the address of Ray's head in one that other machines can join.
-    - `encrypt` turns on TLS for all connections (docs/operating/security.md). It is "secret" for
-      a key derived from the cluster's secret, "ray" for Ray's certificates,
-      the path of a folder with certificates, or "off".
+    - `encrypt` chooses the TLS of all connections (docs/operating/security.md). It is "secret" for
+      a key derived from the cluster's secret, "ray" for Ray's certificates, the path of a folder
+      with certificates, or "off". The default is "secret" if members listen beyond loopback.
     - `ports` limits the members to a range of ports, such as "7400-7499", for a firewall. With
       "off", they take any free port.
     - `redis_port` is the port on which the coordinators serve Redis clients (docs/using/redis.md),

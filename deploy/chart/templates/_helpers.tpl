@@ -97,7 +97,7 @@ resources: {requests: {cpu: {{ .cpu | quote }}, memory: {{ .memory }}}, limits: 
 {{- fail "r, w, n and replicas do not fit together; choose r and w up to n, and n up to replicas" }}
 {{- end }}
 {{- if and $v.encryption $v.redisPort }}
-{{- fail "Redis clients cannot use this encryption; switch either encryption or redisPort off" }}
+{{- fail "Redis clients cannot use this encryption; set redisPort=0, or encryption=false, which lets values and tokens cross the network in clear text" }}
 {{- end }}
 {{- if and $v.backup.schedule (eq (empty $v.backup.uri) (empty $v.backup.claim)) }}
 {{- fail "a scheduled backup needs one place; set either backup.uri or backup.claim" }}

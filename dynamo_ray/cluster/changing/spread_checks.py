@@ -156,10 +156,7 @@ def risks(stored: StoredCluster, arguments: StartArguments) -> list[str]:
     """Return the warnings that a user should see before the cluster spreads."""
     warnings, settings = [], stored.config.settings
     if not arguments.encrypted(stored.encrypt):
-        warnings.append(
-            "the members will talk over the network without encryption; if you do not trust it,"
-            " use `dynamo-ray upgrade --encrypt`"
-        )
+        warnings.append("the members will talk over the network without encryption")
     if port := arguments.redis(stored.redis_port):
         warnings.append(f"the Redis port {port} will move to the machines' network addresses")
     if settings.n < 3:

@@ -1,7 +1,8 @@
 """Spreads a cluster that began on one machine over Ray's machines, while it serves.
 
 1. The first machine's disk gets a name, and CLUSTER.json records that the change has begun.
-2. The members start, or restart one at a time, with that name and at the machine's Ray address.
+2. The members start, or restart one at a time, with that name, at the machine's Ray address, and
+   by default with TLS.
 3. Nodes and coordinators start on the other machines.
 4. The first machine's surplus nodes are emptied by ordinary transfers, and removed.
 5. CLUSTER.json records that the change has ended.
@@ -71,10 +72,12 @@ def run(
         stored = preparing.to_spread(folder, cluster.name, arguments)
         if stored is None:  # another process has finished it, or the nodes' disks said so
             return
+        arguments = preparing.spreading(arguments, stored)
         is_checked = stored.spread and not before.spread  # by `prepare_start`
         to = (spread_checks.find if is_checked else spread_checks.checked)(stored, arguments)
         try:
             _restart_members(stored, to, arguments)
+            cluster.encrypt = arguments.encrypted(stored.encrypt)
             for add_on in PORTS:  # an interrupted start may not have come that far
                 add_on.publish(add_on.to_start_with(stored, arguments))
             _move(cluster, folder, to, arguments, coordinators)
@@ -98,7 +101,7 @@ def _begin(folder: Path, first: Machine, arguments: StartArguments) -> None:
 def _restart_members(stored: StoredCluster, to: Destination, arguments: StartArguments) -> None:
     """Begin the change in a running cluster, and restart the members that do not know of it."""
     name, folder = stored.config.name, stored.folder.absolute()
-    rollout = _Rollout(name, folder, to.first)
+    rollout = _Rollout(name, folder, to.first, arguments.encrypted(stored.encrypt))
     has_others = {one.machine for one in to.ring.members} - {"", to.first.name}
     if has_others or not rollout.is_needed():
         return
@@ -115,8 +118,8 @@ def _restart_members(stored: StoredCluster, to: Destination, arguments: StartArg
 class _Rollout(upgrading.Rollout):
     """A rolling restart of the members that are not yet tied to the disk of the first machine."""
 
-    def __init__(self, cluster: str, folder: Path, first: Machine) -> None:
-        super().__init__(cluster, STALL_S, task="command")
+    def __init__(self, cluster: str, folder: Path, first: Machine, encrypt: str) -> None:
+        super().__init__(cluster, STALL_S, encrypt, task="command")
         self._folder, self._first = folder, first
         self._target = "the settings for several machines"
 

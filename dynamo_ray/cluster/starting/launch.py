@@ -23,7 +23,7 @@ from dynamo_ray.cluster.starting import preparing
 from dynamo_ray.cluster.starting.start_arguments import StartArguments, check_no_host
 from dynamo_ray.core.membership.health import WORK, problems
 from dynamo_ray.core.membership.machines import Machine
-from dynamo_ray.core.membership.membership import View, view_from
+from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.pool import with_leave_records
 from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.errors import DynamoError, parts_of
@@ -106,8 +106,7 @@ def default_host(arguments: StartArguments, folder: Path) -> str | None:
     """Return the address for a cluster on one machine that was given none; None means loopback."""
     if not (address := head.joinable_address()):
         return None
-    rows = placement.do_on("", directory.views_in, folder.absolute())
-    hosts = {one.host for one in view_from(rows).nodes().values()}
+    hosts = preparing.last_hosts(folder, placement.do_on)
     why = "the cluster listened there before" if hosts == {placement.LOOPBACK} else ""
     try:
         preparing.check_host(address, placement.do_on)

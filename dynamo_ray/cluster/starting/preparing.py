@@ -13,7 +13,7 @@ from tempfile import TemporaryFile
 from typing import Any
 
 from dynamo_ray.actors.disk_names import RESTORE_SPREAD
-from dynamo_ray.actors.ports import bind_error
+from dynamo_ray.actors.ports import bind_error, is_loopback
 from dynamo_ray.cluster.directory import (
     StoredCluster,
     do_here,
@@ -25,13 +25,20 @@ from dynamo_ray.cluster.directory import (
     read_stored,
     remaining_founders,
     save_defaults,
+    views_in,
     write_stored,
 )
 from dynamo_ray.cluster.finding.choice import Choice, described, parse_address
-from dynamo_ray.cluster.starting.start_arguments import OFF, StartArguments, secret_with_redis
+from dynamo_ray.cluster.starting.start_arguments import (
+    IN_CLEAR,
+    OFF,
+    StartArguments,
+    secret_with_redis,
+)
 from dynamo_ray.cluster.starting.start_rules import mismatch
 from dynamo_ray.core.membership.cluster_config import ClusterConfig, data_id
 from dynamo_ray.core.membership.machines import MACHINE, Machine
+from dynamo_ray.core.membership.membership import view_from
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.setting_changes import differences
 from dynamo_ray.core.settings import SettingsError
@@ -64,7 +71,7 @@ def check_start(folder: Path, name: str, arguments: StartArguments) -> ClusterCo
     stored = read_stored(folder, name)
     encrypt, port = (stored.encrypt, stored.redis_port) if stored else ("", None)
     if arguments.encrypted(encrypt) == SECRET and arguments.redis(port):
-        raise secret_with_redis(f"use --encrypt DIR, or --redis-port {OFF}")
+        raise secret_with_redis(f"use --encrypt DIR, or --redis-port {OFF}, or else {IN_CLEAR}")
     arguments.check_redis_port(port, stored.ports if stored else "")
     if stored is None:
         if folder.exists() and not folder.is_dir():
@@ -85,6 +92,32 @@ def check_start(folder: Path, name: str, arguments: StartArguments) -> ClusterCo
         except (StorageError, OSError) as error:
             raise DataDirectoryError(str(error)) from error
     return config
+
+
+def listening_at(
+    arguments: StartArguments, folder: Path, host: str | None, do_on: Callable[..., Any] = do_here
+) -> StartArguments:
+    """Return `arguments` for members that listen at `host`, or else on `arguments.machines`.
+
+    A cluster that enters a network is encrypted by default. One that was there keeps its mode.
+    """
+    stored = read_stored(folder)
+    if arguments.machines:
+        enters = stored is None
+    else:
+        enters = bool(host) and not is_loopback(host or "")
+        enters = enters and (stored is None or all(map(is_loopback, last_hosts(folder, do_on))))
+    return replace(arguments, enters_network=enters)
+
+
+def spreading(arguments: StartArguments, stored: StoredCluster) -> StartArguments:
+    """Return `arguments` for a cluster that spreads. It is encrypted by default as it begins."""
+    return replace(arguments, enters_network=not stored.spread)
+
+
+def last_hosts(folder: Path, do_on: Callable[..., Any]) -> set[str]:
+    """Return the addresses at which the nodes of a cluster on one machine listened last."""
+    return {one.host for one in view_from(do_on("", views_in, folder.absolute())).nodes().values()}
 
 
 def to_spread(folder: Path, name: str, arguments: StartArguments) -> StoredCluster | None:
@@ -187,6 +220,8 @@ def create_or_read(folder: Path, name: str, arguments: StartArguments) -> Stored
         for setting, values in differences(stored.config.settings, config.settings).items():
             _log.warning("%s changes from %s to %s", setting, *values)
         stored = replace(stored, config=config)
+        if arguments.enters_network:  # after an interruption, it would no longer seem to enter
+            stored = replace(stored, encrypt=arguments.encrypted(stored.encrypt))
         save_defaults(stored)  # before any member uses the new settings
         return replace(with_options(stored, arguments), deleting={})
     config, secret = arguments.config(name), secrets.token_bytes(SECRET_BYTES)
@@ -217,16 +252,15 @@ def check_encryption(folder: Path, arguments: StartArguments, host: str) -> None
 
     Certificates are checked only if `host`, the address at which members will listen, is given.
     """
-    encrypt = arguments.encrypted(encryption_in(folder))
+    encrypt = arguments.encrypted(before := encryption_in(folder))
     try:
         if host or encrypt == SECRET:
             check_method(encrypt, host)
     except CertificateError as error:
         problem = str(error)
         if not arguments.encrypt:
-            problem += (
-                f"; encrypt={encrypt!r} is from an earlier start: give another value, or {OFF!r}"
-            )
+            origin = "from an earlier start" if before else "the default on a network"
+            problem += f"; encrypt={encrypt!r} is {origin}: give another value, or {OFF!r}"
         raise SettingsError(problem) from error
 
 

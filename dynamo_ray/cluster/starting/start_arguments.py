@@ -54,6 +54,7 @@ CANNOT_FOLLOW = (
     "a cluster on one machine cannot follow Ray's machines; start it with --spread in a Ray"
     " cluster of several machines, or omit --follow-machines and --max-machines"
 )
+IN_CLEAR = f"--encrypt {OFF}, which lets values and tokens cross the network in clear text"
 PORTS = f'a number from 1 to 65535, or "{OFF}"'
 
 
@@ -83,6 +84,9 @@ class StartArguments:
     spot: bool | None = None
     keeps_size: bool = False  # `spread` was given, even if labels have made it needless
     coordinators: Sequence[str] = ()  # their names, if a number was given
+    enters_network: bool = (
+        False  # this start takes the cluster beyond loopback, or to more machines
+    )
 
     @property
     def is_empty(self) -> bool:
@@ -272,7 +276,10 @@ class StartArguments:
                 yield name, given, getattr(config.settings, name)
 
     def encrypted(self, before: str) -> str:
-        return encryption_mode(self.encrypt) if self.encrypt else before
+        """Return the encryption mode to use, or "" for none. `before` is the cluster's old one."""
+        if self.encrypt:
+            return encryption_mode(self.encrypt)
+        return before or (SECRET if self.enters_network else "")
 
     def redis(self, before: int | None) -> int | None:
         """Return the Redis port to use, or None for off. The default is the old port, `before`."""
@@ -294,7 +301,7 @@ class StartArguments:
     def check_running(self, name: str, memory: str, encrypt: str = "", ports: str = "") -> None:
         """Raise SettingsError if an argument differs from these values of a running cluster."""
         for what, actual, wanted, unset in (
-            ("encrypt", encrypt, self.encrypted(encrypt), OFF),
+            ("encrypt", encrypt, self.encrypted(encrypt) if self.encrypt else encrypt, OFF),
             ("node_memory", memory, self.node_memory or memory, "its default"),
             ("ports", ports, self.member_ports(ports), OFF),
         ):
@@ -374,8 +381,8 @@ def check_max_machines(most: int | None, copies: int) -> None:
 def secret_with_redis(advice: str) -> SettingsError:
     """Return a SettingsError saying that a Redis port cannot be combined with encrypt="secret"."""
     return SettingsError(
-        f"a Redis port cannot be combined with encrypt={SECRET}, because Redis clients need"
-        f" certificates for TLS; {advice}"
+        f"a Redis port cannot be combined with encrypt={SECRET}, the default on a network, because"
+        f" Redis clients need certificates for TLS; {advice}"
     )
 
 

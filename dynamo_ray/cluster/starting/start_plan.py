@@ -204,8 +204,10 @@ def plan_members(request: Request) -> Plan:
         arguments = launch.with_machines(arguments, folder, host)
         if not (host or arguments.machines):
             host = launch.default_host(arguments, folder)
+        arguments = preparing.listening_at(arguments, folder, host, actors.placement.do_on)
     else:
         preparing.check_host(host or LOOPBACK)
+        arguments = preparing.listening_at(arguments, folder, host)
     config = preparing.check_start(folder, name, arguments)
     if not arguments.machines:
         preparing.check_not_running(folder, name)
@@ -271,7 +273,8 @@ def _summary(
 
 
 def _with_spreading(plan: Plan, stored: StoredCluster, ray_address: str) -> Plan:
-    request, arguments = plan.request, plan.request.arguments
+    arguments = preparing.spreading(plan.request.arguments, stored)
+    request = replace(plan.request, arguments=arguments)
     check_no_host(request.host, True)
     preparing.check_token(request.choice, stored.folder)
     preparing.check_start(stored.folder, stored.config.name, arguments)
@@ -285,7 +288,8 @@ def _with_spreading(plan: Plan, stored: StoredCluster, ray_address: str) -> Plan
     summary = launch.spread_plan(stored, arguments, ray_address, with_checks)
     risks = [] if stored.spread else spread_checks.risks(stored, arguments)
     risks += spread_checks.find(stored, arguments).warnings(stored)
-    return replace(plan, summary=summary, warnings=[*plan.warnings, *risks], spreads=stored)
+    warnings = [*plan.warnings, *risks]
+    return replace(plan, request=request, summary=summary, warnings=warnings, spreads=stored)
 
 
 def _check_is_own(request: Request) -> None:
@@ -357,7 +361,11 @@ def plan_running(request: Request, attach: Callable[[], Cluster]) -> Plan:
             " here; to spread it, run the command on that machine, with --data-dir"
         )
     warnings = arguments.check(cluster.config, placed(info.config, info.view).ring.members)
-    arguments.check_running(name, info.node_memory, info.encrypt, info.ports)
+    # Spreading restarts the members, and changes their encryption on the way.
+    encrypt = info.encrypt
+    if stored:
+        encrypt = stored.encrypt if stored.spread else arguments.encrypted(stored.encrypt)
+    arguments.check_running(name, info.node_memory, encrypt, info.ports)
     arguments.check_redis_port(None, info.ports)
     pool = {*actors.fleet.registry.member_names(name, actors.fleet.COORDINATOR)}
     if arguments.coordinators and not pool:

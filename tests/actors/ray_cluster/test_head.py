@@ -46,7 +46,7 @@ def test_members_leave_loopback_only_if_others_can_join(nodes, tmp_path, monkeyp
 
 def test_cluster_that_was_on_loopback_stays_there_and_says_so(tmp_path, monkeypatch, caplog):
     view = View().with_records([MemberRecord(b"1", 1, bytes(8), "node", "n1", "127.0.0.1", 1)])
-    monkeypatch.setattr(launch.directory, "views_in", lambda _: view.to_rows())
+    monkeypatch.setattr(preparing, "views_in", lambda _: view.to_rows())
     assert launch.default_host(ARGUMENTS, tmp_path) is None
     assert "--host localhost" in caplog.text
 

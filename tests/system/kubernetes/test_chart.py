@@ -178,8 +178,10 @@ def test_values_change_the_settings_and_add_metrics_and_backups(store):
     claim = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "backups"}}
     store.platform.apply(claim | {"spec": spec})
     pods, backup = uids(store), {"backup__schedule": "0 3 1 1 *", "backup__claim": "backups"}
-    store.apply("upgrade", durability="synced", redisPort=6379, metrics__enabled=True, **backup)
-    store.wait_until_healthy(lambda x: x["durability"] == "synced" and x["redis"]["port"] == 6379)
+    assert (status := store.status())["encrypted"] and status["durability"] == "synced"
+    redis = {"redisPort": 6379, "encryption": False}
+    store.apply("upgrade", durability="written", metrics__enabled=True, **redis, **backup)
+    store.wait_until_healthy(lambda x: x["durability"] == "written" and x["redis"]["port"] == 6379)
     assert uids(store) == pods
     ping = "import socket; s = socket.create_connection(('carts', 6379)); s.send(b'PING\\r\\n')"
     assert (

@@ -13,7 +13,7 @@ from dynamo_ray.cluster.kubernetes.state import values_from
 
 ROOT = Path(__file__).parents[3]
 CHART = ROOT / "deploy/chart"
-EVERYTHING = "metrics.enabled=true,redisPort=6379,backup.schedule=@daily,backup.claim=backups"
+EVERYTHING = "metrics.enabled=true,redisPort=6379,encryption=false,backup.schedule=@daily,backup.claim=backups"
 pytestmark = [
     pytest.mark.extended,
     pytest.mark.skipif(not shutil.which("helm"), reason="needs helm"),
@@ -65,7 +65,7 @@ def test_existing_secrets_are_used_and_no_others_are_made():
 
 
 def test_hook_gets_the_values():
-    objects = rendered("replicas=5,r=1,durability=synced,encryption=true")
+    objects = rendered("replicas=5,r=1")
     [hook] = objects["Job", "carts-prepare"]["spec"]["template"]["spec"]["containers"]
     noted = objects["StatefulSet", "carts"]["metadata"]["annotations"]
     both = noted["dynamo-ray/values"], noted["dynamo-ray/disks"]
@@ -81,7 +81,7 @@ def test_hosts_count_as_zones_if_pods_share_them_or_cannot_read_their_labels(val
 
 
 def test_settings_of_the_store_do_not_change_its_pods():
-    before, after = rendered(), rendered(f"replicas=4,r=1,durability=synced,{EVERYTHING}")
+    before, after = rendered(), rendered(f"replicas=4,r=1,durability=written,{EVERYTHING}")
     for name in "carts", "carts-head":
         pod = [one["StatefulSet", name]["spec"]["template"] for one in (before, after)]
         assert pod[0] == pod[1]
@@ -108,7 +108,7 @@ def test_all_pods_pass_pod_security_restricted():
         ("durability=always", "durability"),
         ("storage.memory=8GB", "memory"),
         ("redisPort=7400", "redisPort"),
-        ("redisPort=6379,encryption=true", "Redis clients"),
+        ("redisPort=6379", "encryption=false"),
         ("backup.schedule=@daily", "backup.uri"),
         ("backup.schedule=daily,backup.claim=backups", "schedule"),
     ],

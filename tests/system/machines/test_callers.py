@@ -21,6 +21,8 @@ def changes():
         cluster.restart(["n1"])
         cluster.change_settings(limits={"repair_bytes": 2**20})
         cluster.rotate_secret()
+        assert cluster.status().encrypted
+        cluster.upgrade(encrypt="off")
         cluster.set_redis_port(6380)
         cluster.snapshot()
         cluster.restore(cluster.backup("/tmp/backups"))

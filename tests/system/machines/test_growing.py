@@ -50,9 +50,10 @@ def check_client(client: subprocess.Popen[str], since: float = 0.0) -> None:
     assert not [error for at, error in result["failed"] if at > since]
 
 
-def spread_until(carts: Machines, text: str) -> None:
+def spread_until(carts: Machines, text: str, options: str = "") -> None:
     """Run `start --spread`, and kill it as soon as it has printed `text`."""
-    line = f"echo $$ >/tmp/pid; exec dynamo-ray {SPREAD} --ray-address {carts.ray} >/tmp/out 2>&1"
+    spread = f"dynamo-ray {SPREAD} --ray-address {carts.ray} {options}"
+    line = f"echo $$ >/tmp/pid; exec {spread} >/tmp/out 2>&1"
     output = carts.head.folder / "tmp/out"
     output.write_text("")
     command = subprocess.Popen(carts.head.command(line), stdin=subprocess.DEVNULL)
@@ -93,13 +94,14 @@ def test_default_cluster_moves_to_the_workers_of_another_ray(carts: Machines) ->
 
 
 def test_running_cluster_takes_two_workers_and_outlives_its_first_machine(carts: Machines) -> None:
-    store(carts, f"{CREATE} --redis-port 6380")
+    store(carts, f"{CREATE} --redis-port 6380 --encrypt off")
     join(carts, carts.hosts["m1"])
-    assert "needs 3 machines" in carts.head.refused(f"dynamo-ray {SPREAD}")
+    assert "needs 3 machines" in carts.head.refused(f"dynamo-ray {SPREAD} --encrypt off")
     join(carts, carts.hosts["m2"])
+    assert "--encrypt off" in carts.head.refused(f"dynamo-ray {SPREAD}")
     profile(carts, "m3")
     client = start_client(carts, "m3")
-    spread_until(carts, "n2 is restarting")
+    spread_until(carts, "n2 is restarting", "--encrypt off")
     call = 'dynamo_ray.start("carts", spread=True, exist_ok=True)'
     carts.head.run(f"python -c 'import dynamo_ray; {call}'", 500)
     expect(carts, {1: carts.head, 4: carts.hosts["m1"], 5: carts.hosts["m2"]})

@@ -114,7 +114,10 @@ def test_coordinator_is_added_and_removed_with_its_node_unless_the_pool_is_fixed
 
 
 def test_every_machine_serves_the_redis_port_after_a_rolling_upgrade(carts: Machines) -> None:
-    store(carts, "start carts --redis-port 6380 --yes")
+    line = "start carts --redis-port 6380 --yes"
+    assert "--encrypt off" in carts.head.refused(f"RAY_ADDRESS={carts.ray} dynamo-ray {line}")
+    store(carts, "upgrade --encrypt off --yes")
+    store(carts, line)
     store(carts, "upgrade --all --yes")
     expect(carts, first(carts))
     output = store(carts, "status")

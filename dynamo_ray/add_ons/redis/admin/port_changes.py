@@ -28,6 +28,7 @@ from dynamo_ray.cluster.directory import StoredCluster
 from dynamo_ray.cluster.finding.ownership import acting_on
 from dynamo_ray.cluster.finding.redirection import check_may_manage
 from dynamo_ray.cluster.starting.start_arguments import (
+    IN_CLEAR,
     OFF,
     StartArguments,
     plain_port,
@@ -143,7 +144,7 @@ def change(cluster: str, port: int | None, dry_run: bool = False) -> RedisStatus
 def _check_encryption(described: Described) -> None:
     """Raise an error if the members' encryption rules out a Redis port."""
     if any(one.get("tls", {}).get("by") == SECRET for one in described.values()):
-        raise secret_with_redis("first run `dynamo-ray upgrade --encrypt DIR`")
+        raise secret_with_redis(f"first run `dynamo-ray upgrade` with --encrypt DIR, or {IN_CLEAR}")
 
 
 def _check_coordinators(cluster: str, port: int, described: Described) -> None:

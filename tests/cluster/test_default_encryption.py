@@ -1,0 +1,86 @@
+"""A cluster is encrypted by default as it enters a network, and otherwise keeps its mode."""
+
+from dataclasses import replace
+
+import pytest
+
+from dynamo_ray.cluster import directory
+from dynamo_ray.cluster.starting import preparing
+from dynamo_ray.cluster.starting.start_arguments import StartArguments
+from dynamo_ray.core.membership.machines import Machine
+from dynamo_ray.core.membership.membership import MemberRecord, View
+from dynamo_ray.core.settings import SettingsError
+
+PLAIN = StartArguments({}, 3, (), ())
+MACHINES = [Machine(f"m{i}", "", f"192.0.2.{i}") for i in (1, 2, 3)]
+NETWORK = "192.0.2.1"
+
+
+def start(folder, host=None, last_host=None, **given):
+    """Return the mode with which members would start, whose nodes last listened at `last_host`."""
+    records = [MemberRecord(b"1", 1, bytes(8), "node", "n1", last_host, 1)] if last_host else []
+    rows = View().with_records(records).to_rows()
+    arguments = preparing.listening_at(replace(PLAIN, **given), folder, host, lambda *_: rows)
+    return preparing.create_or_read(folder, "carts", arguments).encrypt
+
+
+@pytest.mark.parametrize(
+    ("where", "mode"),
+    [
+        ({}, ""),
+        *(({"host": host}, "") for host in ("127.0.0.1", "127.0.0.2", "::1", "localhost")),
+        *(({"host": host}, "secret") for host in (NETWORK, "0.0.0.0", "::", "2001:db8::1")),
+        ({"machines": MACHINES}, "secret"),
+    ],
+)
+def test_new_cluster_is_encrypted_beyond_loopback_unless_that_is_switched_off(
+    tmp_path, where, mode
+):
+    assert start(tmp_path / "default", **where) == mode
+    assert start(tmp_path / "off", **where, encrypt="off") == ""
+    assert start(tmp_path / "ray", **where, encrypt="ray") == "ray"
+
+
+@pytest.mark.parametrize("where", [{"host": NETWORK}, {"machines": MACHINES}])
+def test_cluster_that_was_on_a_network_keeps_its_mode(tmp_path, where):
+    start(tmp_path, **where, encrypt="off")
+    assert start(tmp_path, **where, last_host=NETWORK) == ""
+
+
+def test_cluster_that_leaves_loopback_is_encrypted_even_if_that_start_is_interrupted(tmp_path):
+    assert start(tmp_path) == ""
+    assert start(tmp_path, NETWORK, last_host="127.0.0.1") == "secret"
+    assert start(tmp_path, NETWORK, last_host=NETWORK) == "secret"
+
+
+@pytest.mark.parametrize(
+    ("before", "given", "has_begun", "mode"),
+    [
+        ("", "", False, "secret"),
+        ("", "off", False, ""),
+        ("ray", "", False, "ray"),
+        ("", "", True, ""),  # it began with "off"
+    ],
+)
+def test_cluster_is_encrypted_as_it_begins_to_spread(tmp_path, before, given, has_begun, mode):
+    start(tmp_path, encrypt=before)
+    stored = replace(directory.read_stored(tmp_path), spread=has_begun)
+    arguments = preparing.spreading(replace(PLAIN, encrypt=given), stored)
+    assert preparing.with_options(stored, arguments).encrypt == mode
+
+
+@pytest.mark.parametrize("where", [{"host": NETWORK}, {"machines": MACHINES}])
+def test_redis_port_in_clear_text_on_a_network_must_be_chosen(tmp_path, where):
+    with pytest.raises(SettingsError, match=r"--encrypt DIR.*--encrypt off"):
+        start(tmp_path / "new", **where, redis_port=6380)
+    assert not (tmp_path / "new").exists()
+    assert start(tmp_path / "new", **where, redis_port=6380, encrypt="off") == ""
+
+
+def test_redis_port_of_a_cluster_on_loopback_does_not_move_to_a_network_unasked(tmp_path):
+    assert start(tmp_path, redis_port=6380) == ""
+    with pytest.raises(SettingsError, match="--encrypt off"):
+        start(tmp_path, NETWORK, last_host="127.0.0.1")
+    spreading = preparing.spreading(PLAIN, directory.read_stored(tmp_path))
+    with pytest.raises(SettingsError, match="--encrypt off"):
+        preparing.check_start(tmp_path, "carts", spreading)
