@@ -9,12 +9,11 @@
 #
 # Replace: the image, the zones, the market types (`on-demand` or `spot`) and the sizes.
 #
-# To encrypt all connections of the store (docs/operating/security.md), add `--encrypt ray` where KubeRay gives
-# the pods certificates (RayClusterMTLS, which sets RAY_TLS_SERVER_CERT and the like), or `--encrypt
-# secret`.
+# The store encrypts its connections with its secret (docs/operating/security.md). Add `--encrypt ray` to use
+# the certificates that KubeRay gives the pods (RayClusterMTLS, which sets RAY_TLS_SERVER_CERT and the like).
 #
-# For Redis clients, add `--redis-port 6379` and a Service (docs/reference/kuberay.md). They connect to the
-# workers' pods: port 6379 of the head's pod is Ray's.
+# For Redis clients, add `--redis-port 6379` and a Service (docs/reference/kuberay.md). They need those
+# certificates, or else `--encrypt off`. They connect to the workers' pods: port 6379 of the head's pod is Ray's.
 
 # Lets Kubernetes evict one storage pod at a time. Keep minAvailable at their number less one:
 # maxUnavailable and percentages do not work for the pods of a RayCluster.

@@ -13,7 +13,8 @@ from dynamo_ray.cluster.kubernetes.state import values_from
 
 ROOT = Path(__file__).parents[3]
 CHART = ROOT / "deploy/chart"
-EVERYTHING = "metrics.enabled=true,redisPort=6379,encryption=false,backup.schedule=@daily,backup.claim=backups"
+REDIS = "redisPort=6379,encryption=false"
+EVERYTHING = f"metrics.enabled=true,{REDIS},backup.schedule=@daily,backup.claim=backups"
 pytestmark = [
     pytest.mark.extended,
     pytest.mark.skipif(not shutil.which("helm"), reason="needs helm"),
