@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import islice
@@ -15,14 +15,17 @@ import pyarrow as pa
 from dynamo_ray.add_ons.rows import catalog
 from dynamo_ray.add_ons.rows.column_types import ColumnTypes
 from dynamo_ray.add_ons.rows.row_codecs import row_converter
-from dynamo_ray.admin.scan import open_reader
+from dynamo_ray.admin.scan import Reader, open_reader
 from dynamo_ray.client.results import shown_at
+from dynamo_ray.client.transport.session import Session
 from dynamo_ray.cluster.connecting import ConnectArguments, admin_session, iterate, open_async
 from dynamo_ray.codecs import Codec, CodecLike, CodecName
 from dynamo_ray.codecs import codec as codec_named
 from dynamo_ray.codecs.add_ons import SHARED
-from dynamo_ray.errors import ConflictError, DynamoError, UnavailableError, WrongTypeError
+from dynamo_ray.core.scan.partition_scan import lacking_writes
+from dynamo_ray.errors import ConflictError, DynamoError, UnavailableError, WrongTypeError, reword
 from dynamo_ray.resolvers import Sibling, conflict_of, resolved_bytes
+from dynamo_ray.wire.keys import Credentials
 
 if TYPE_CHECKING:  # it needs numpy, which only Ray Data brings
     from dynamo_ray.add_ons.rows.reading import TableBuilder
@@ -44,6 +47,7 @@ class ReadSpec:
     codec: AnyCodec | None
     prefix: bytes = b""
     rows: TableBuilder | None = None  # for whole rows, instead of keys and values
+    may_be_partial: bool = False
 
     @property
     def decodes(self) -> bool:
@@ -111,6 +115,20 @@ def _found_types(read: ReadSpec, partitions: Sequence[int]) -> Iterator[pa.Table
     return iterate(_tables(read, partitions, readable, describe))
 
 
+@asynccontextmanager
+async def _reader(
+    read: ReadSpec, session: Session, credentials: Credentials
+) -> AsyncIterator[Reader]:
+    async with open_reader(session, credentials, must_be_whole=not read.may_be_partial) as reader:
+        try:
+            yield reader
+        except UnavailableError as error:
+            if reader.is_partial and not read.may_be_partial:
+                why = f"the dataset {lacking_writes(reader.missing_names)}"
+                reword(error, why, "start those nodes, or pass partial=True to accept that")
+            raise
+
+
 async def _tables(
     read: ReadSpec,
     partitions: Sequence[int],
@@ -118,7 +136,7 @@ async def _tables(
     table_of: Callable[..., pa.Table],
 ) -> AsyncGenerator[pa.Table]:
     async with admin_session(read.arguments) as (session, credentials):
-        async with open_reader(session, credentials) as reader:
+        async with _reader(read, session, credentials) as reader:
             keys: list[bytes] = []
             values: list[Any] = []
             size, has_shared, clock = 0, False, await reader.clock()

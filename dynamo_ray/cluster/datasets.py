@@ -1,9 +1,9 @@
 """Ray Data integration: read a cluster into a Dataset, or write a Dataset to a cluster."""
 
+import functools
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import fields, replace
-from functools import partial
 from numbers import Integral
 from typing import Any, Unpack, cast
 
@@ -55,6 +55,7 @@ def read_dataset(
     prefix: Key = b"",
     key: str | Sequence[str] | None = None,
     schema: pa.Schema | None = None,
+    partial: bool = False,
 ) -> Any:
     """Return a Ray Dataset that reads a cluster's data.
 
@@ -70,10 +71,11 @@ def read_dataset(
     is chosen by Ray Data, or is one per CPU if `prefix` is given.
 
     The dataset contains each key once, and includes every write that W nodes acknowledged before
-    the read began, even if nodes fail or join. With W or more nodes down, that holds only for
-    strict writes, and a warning is logged. If W owners of a partition are down,
-    UnavailableError is raised. The dataset is lazy: each pass over it reads the cluster again.
-    Errors from a codec or resolver name the key. Needs `pip install 'ray[data]'`.
+    the read began, even if nodes fail or join. With W or more nodes down, a pass raises
+    UnavailableError. With `partial`, it goes on unless W owners of a partition are down, and
+    may lack writes and deletes that were not strict. The dataset is lazy: each pass over it reads
+    the cluster again. Errors from a codec or resolver name the key. Needs
+    `pip install 'ray[data]'`.
 
     A shared set, dict or flag (a CRDT) is read as one bytes value, which `write_dataset` can copy.
     With a codec other than "bytes", it becomes a frozenset, dict or bool. If the CRDT is damaged or
@@ -92,12 +94,13 @@ def read_dataset(
         raise BadRequestError('a row cannot hold siblings="list"; pass a resolver, or omit key=')
     if schema is not None and not (names and isinstance(schema, pa.Schema)):
         raise BadRequestError("schema must be a pyarrow.Schema, and needs key= to read whole rows")
+    partial = bool_of("partial", partial)
     arguments = arguments_for_tasks(cluster, address, token)
-    read = ReadSpec(arguments, siblings, codec, key_prefix)
+    read = ReadSpec(arguments, siblings, codec, key_prefix, may_be_partial=partial)
     from dynamo_ray.actors.ray_data.datasets import dataset_of
 
     given = types_of(schema or ())
-    partitions = run_in_thread(_partitions(arguments))
+    partitions = run_in_thread(_partitions(read))
 
     def in_tasks(task: Any) -> Any:
         return dataset_of(task, partitions, read.schema, blocks, bool(key_prefix), cluster)
@@ -105,7 +108,7 @@ def read_dataset(
     if names:
         read = run_in_thread(for_whole_rows(read, names, given))
         read = with_one_schema(read, partitions, in_tasks)
-    return in_tasks(partial(tables, read))
+    return in_tasks(functools.partial(tables, read))
 
 
 def write_dataset(
@@ -152,7 +155,7 @@ def write_dataset(
 
     if names:
         run_in_thread(_prepare_prefix(writing))
-    return sum_counts(write_to(dataset, partial(write_tables, writing)))
+    return sum_counts(write_to(dataset, functools.partial(write_tables, writing)))
 
 
 def _resolved(codec: AnyCodec | None) -> AnyCodec | None:
@@ -234,12 +237,12 @@ def arguments_for_tasks(
     return with_address(arguments) if arguments.address is None else arguments
 
 
-async def _partitions(arguments: ConnectArguments) -> int:
-    async with admin_session(arguments) as (session, credentials):
-        # The tasks warn too, but their logs may not reach the caller.
-        with suppress(DynamoError):
-            known = await status(session, credentials)
-            is_in_reach = any(one.pid for one in known.nodes)
-            if is_in_reach and len(known.absent.nodes) >= known.w:
-                warn_of_partial_result(known.absent.nodes)
+async def _partitions(read: ReadSpec) -> int:
+    async with admin_session(read.arguments) as (session, credentials):
+        if read.may_be_partial:  # the tasks warn too, but their logs may not reach the caller
+            with suppress(DynamoError):
+                known = await status(session, credentials)
+                is_in_reach = any(one.pid for one in known.nodes)
+                if is_in_reach and len(known.absent.nodes) >= known.w:
+                    warn_of_partial_result(known.absent.nodes)
         return session.config.settings.partitions

@@ -115,8 +115,10 @@ def test_read_with_too_few_nodes_raises_unavailable_error(tmp_path: Path) -> Non
         threaded.run(threaded.cluster.kill_node("n1"))
         assert rows_of(ReadSpec(arguments(threaded), "error", None)) == []
         threaded.run(threaded.cluster.kill_node("n2"))
-        with pytest.raises(UnavailableError, match="1 of 3 owners"):
+        with pytest.raises(UnavailableError, match="1 of 3 nodes"):
             rows_of(ReadSpec(arguments(threaded), "error", None))
+        with pytest.raises(UnavailableError, match="1 of 3 owners"):
+            rows_of(ReadSpec(arguments(threaded), "error", None, may_be_partial=True))
 
 
 @pytest.mark.extended

@@ -1,6 +1,7 @@
 """Tests of backups, dumps and datasets while a zone is down."""
 
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -70,17 +71,29 @@ def test_partial_dump_goes_beside_an_existing_file(
     assert (exact.code, exact.json["keys"]) == (0, 1)
 
 
+def test_dataset_is_partial_only_on_request(
+    zoned: Threaded, caplog: pytest.LogCaptureFixture
+) -> None:
+    whole = ReadSpec(by_address.arguments_for(zoned.address, zoned.cluster.token), "error", None)
+    partial = replace(whole, may_be_partial=True)
+    kill(zoned, "n1")
+    assert sum(map(len, tables(whole, range(4)))) == 20
+    kill(zoned, "n4")
+    with pytest.raises(UnavailableError, match=f"{LACKS}.*partial=True"):
+        list(tables(whole, range(4)))
+    partitions = range(zoned.run(datasets._partitions(partial)))
+    assert caplog.text.count(LACKS) == 1
+    assert sum(map(len, tables(partial, partitions))) == 20
+    assert caplog.text.count(LACKS) == 2
+
+
 def test_programs_are_warned_and_cannot_overwrite_without_a_zone(
-    zoned: Threaded, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    zoned: Threaded, tmp_path: Path
 ) -> None:
     cluster = zoned.cluster
     inside = ClusterInternals(cluster.config, cluster.view(), cluster.secrets)
     arguments = by_address.arguments_for(zoned.address, cluster.token)
     kill(zoned, "n1", "n4")
-    partitions = range(zoned.run(datasets._partitions(arguments)))
-    assert caplog.text.count(LACKS) == 1
-    assert sum(map(len, tables(ReadSpec(arguments, "error", None), partitions))) == 20
-    assert caplog.text.count(LACKS) == 2
     with pytest.warns(RuntimeWarning, match=LACKS):
         where = backups.back_up(arguments, tmp_path / "backups", exact=False)
     assert opened(where)[1].counts.keys == 20
