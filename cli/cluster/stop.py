@@ -34,7 +34,7 @@ from ..attach import announce_managed, attached_to, check_known, managed
 from ..confirm import confirmed
 from ..exits import CommandError, Exit
 from ..monitor.status_warnings import lost_files
-from ..options import JSON, NAME, Change, Target
+from ..options import JSON, NAME, Change, Target, flag
 
 if TYPE_CHECKING:
     from dynamo_ray.cluster.finding.signs import Seen
@@ -43,7 +43,13 @@ if TYPE_CHECKING:
 NO_MEMBER = ClusterNotFoundError, OtherReleaseError
 
 
-def stop(target: Target, change: Change, name: str | None = NAME, as_json: bool = JSON) -> None:
+def stop(
+    target: Target,
+    change: Change,
+    name: str | None = NAME,
+    force: bool = flag("Stop even if that loses data, because nodes have lost their files."),
+    as_json: bool = JSON,
+) -> None:
     """Stop a cluster, and its Ray instance if `start` launched one. The data is kept."""
     from dynamo_ray.cluster.finding.running import clear_abandoned, clusters_sharing, is_connected
     from dynamo_ray.cluster.finding.signs import look
@@ -77,7 +83,7 @@ def stop(target: Target, change: Change, name: str | None = NAME, as_json: bool 
             attached_to(name, profile)
     with suppress(*NO_MEMBER):  # without a profile, it asks the members
         announce_managed(name, profile)
-    for warning in (losses := _lost_files(name, profile)):
+    for warning in (losses := _lost_files(name, profile, force)):
         render.log(f"! {warning}", "yellow")
     plan = f"stop cluster {name}"
     if others:
@@ -137,20 +143,19 @@ def _check_is_here(name: str, profile: Profile | None) -> None:
         )
 
 
-def _lost_files(name: str, profile: Profile | None) -> list[str]:
+def _lost_files(name: str, profile: Profile | None, force: bool) -> list[str]:
+    """Return the warnings of lost files. Without `force`, refuse a stop that would lose data."""
     from dynamo_ray.cluster.connecting import ConnectArguments
-    from dynamo_ray.cluster.connecting.by_address import status_and_token
-    from dynamo_ray.cluster.finding.running import any_listening
+    from dynamo_ray.cluster.last_copies import check_can_stop, status_before_stop
 
-    arguments = ConnectArguments(name)
-    if profile is not None:
-        if not any_listening(profile.addresses):
-            return []
+    if profile is None:
+        status = status_before_stop(ConnectArguments(name))
+    else:
         arguments = ConnectArguments(None, ",".join(profile.addresses), profile.token)
-    with suppress(DynamoError):  # a cluster that does not answer must still be stopped
-        status, _ = status_and_token(arguments, members_only=True)
-        return lost_files(status)
-    return []
+        status = status_before_stop(arguments, profile.addresses)
+    if not force:
+        check_can_stop(status, "--force")
+    return lost_files(status) if status else []
 
 
 def _stop_stopped(seen: Seen, change: Change, as_json: bool) -> None:
@@ -218,7 +223,7 @@ def _attached_or_silent(name: str, profile: Profile | None) -> Callable[[], None
     from dynamo_ray.cluster.finding.running import end_silent, is_on_roster
 
     try:
-        return attached_to(name, profile).stop
+        return partial(attached_to(name, profile).stop, force=True)  # `stop` has checked
     except NO_MEMBER:
         if not is_on_roster(name, profile):
             raise

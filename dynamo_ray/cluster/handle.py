@@ -17,7 +17,7 @@ from dynamo_ray.admin.status import Status
 from dynamo_ray.client.arguments import Key, bool_of, key_bytes, seconds_of
 from dynamo_ray.client.blocking.client import Client
 from dynamo_ray.client.options import ClientOptions, T, TypedCodec
-from dynamo_ray.cluster import directory, rotating
+from dynamo_ray.cluster import directory, last_copies, rotating
 from dynamo_ray.cluster.add_ons import ClusterAddOns
 from dynamo_ray.cluster.arguments import plain_list, plain_text
 from dynamo_ray.cluster.connecting import ConnectArguments, connect_found, run_in_thread
@@ -266,16 +266,22 @@ class Cluster(NodeChanges, ClusterAddOns):
             " nodes, and `dynamo-ray restart NODE` restarts a frozen one"
         )
 
-    def stop(self) -> None:
+    def stop(self, *, force: bool = False) -> None:
         """Stop all members, keeping their data. Calling it again does nothing.
 
         If a local Ray cluster was launched for this cluster and no other cluster uses it, Ray is
         shut down too, at the latest when this process exits. Raises ClusterNotFoundError if
         another cluster has the name by now; the end of a `with` block then only logs that.
+
+        Without `force`, raises DataDirectoryError if W nodes have lost their files, so that only
+        their memory has the data, unless this process launched Ray, and so ends them anyway.
         """
         if self._is_stopped:
             return
         check_may_manage()
+        if not (bool_of("force", force) or self._owns_ray):
+            status = last_copies.status_before_stop(self._arguments(), self.addresses)
+            last_copies.check_can_stop(status, "force=True")
         from dynamo_ray.actors.ray_cluster import attaching
 
         own_id = self.config.cluster_id.hex()

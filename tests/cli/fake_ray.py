@@ -65,7 +65,7 @@ class FakeRay:
             class config:
                 cluster_id = bytes.fromhex(fake.cluster_id)
 
-            def stop(self) -> None:
+            def stop(self, *, force: bool = False) -> None:
                 fake.stopped.append(name)
 
             def snapshot(self, timeout_s: float, *, nodes: list[str] | None) -> Any:

@@ -13,7 +13,7 @@ from dynamo_ray.actors.ray_cluster.attaching import RayMismatchError
 from dynamo_ray.cluster.directory import read_stored
 from dynamo_ray.cluster.finding import running
 from dynamo_ray.core.cluster_state import InRay
-from dynamo_ray.errors import ClusterNotFoundError
+from dynamo_ray.errors import ClusterNotFoundError, DataDirectoryError
 from dynamo_ray.profiles.files import Profile, list_profiles, load_profile, note_start, save_profile
 from dynamo_ray.wire.keys import client_token, read_only_token
 from tests.cli.conftest import Command
@@ -171,6 +171,23 @@ def test_stop_and_kill_warn_if_memory_is_the_last_copy(dr, fragile, monkeypatch)
     (fragile.cluster.folder / "n1/IDENTITY").unlink()
     for words in (["stop"], ["node", "kill", "n1"]):
         assert "n1 has data that a restart would lose" in dr(*words, "--dry-run").err
+
+
+@pytest.mark.extended
+def test_stop_that_would_lose_data_needs_force(dr, fragile, monkeypatch):
+    monkeypatch.setenv("RAY_ADDRESS", "127.0.0.1:1")
+    for node in ("n1", "n2"):
+        (fragile.cluster.folder / node / "IDENTITY").unlink()
+    for words in (["--yes"], ["--dry-run"]):
+        done = dr("stop", *words)
+        assert done.code == 8 and "n1, n2" in done.err and "--force" in done.err
+    assert dr("stop", "--force", "--dry-run").code == 0
+    handle = dynamo_ray.Cluster(fragile.cluster.config, fragile.address, fragile.cluster.token)
+    monkeypatch.setattr("dynamo_ray.cluster.handle.acting_on", lambda _: 1 / 0)  # it needs Ray
+    with pytest.raises(DataDirectoryError, match="force=True"):
+        handle.stop()
+    with pytest.raises(ZeroDivisionError):
+        handle.stop(force=True)
 
 
 @pytest.fixture
