@@ -10,7 +10,7 @@ import pytest
 import dynamo_ray
 from dynamo_ray import AuthenticationError, BadRequestError, DataDirectoryError, ReadOnlyTokenError
 from dynamo_ray.actors import fleet
-from dynamo_ray.actors.ray_cluster import address_lookup, attaching, ray_selection
+from dynamo_ray.actors.ray_cluster import address_lookup, attaching, ray_selection, temporary_files
 from dynamo_ray.cluster import connecting, directory, lifecycle
 from dynamo_ray.cluster.datasets import arguments_for_tasks
 from dynamo_ray.cluster.starting import launch
@@ -174,6 +174,26 @@ def test_old_copy_is_not_served_in_place_of_lost_data(run, copied, lose):
     lose(copied[1])
     with pytest.raises(DataDirectoryError, match="larger"):
         run()
+
+
+def test_no_empty_cluster_is_created_in_place_of_a_moved_one(run, home, monkeypatch):
+    monkeypatch.setattr(temporary_files, "FOLDERS", [str(home / "scratch")])
+    default = home / ".dynamo_ray/data/carts"
+    run(data_dir=home / "first").rename(home / "second")
+    with pytest.raises(DataDirectoryError, match=f"first, which is gone.*--data-dir {default}"):
+        run()
+    assert not default.exists()
+    assert run(data_dir=home / "second") == run() == home / "second"
+    shutil.rmtree(home / "second")
+    assert run(data_dir=default) == default
+
+
+@pytest.mark.parametrize("place", ["scratch/carts", "deleted", ".dynamo_ray/data/carts"])
+def test_name_is_free_once_its_data_was_plainly_discarded(run, home, monkeypatch, place):
+    monkeypatch.setattr(temporary_files, "FOLDERS", [str(home / "scratch")])
+    folder = run(data_dir=home / place)
+    dynamo_ray.delete_cluster("carts") if place == "deleted" else shutil.rmtree(folder)
+    assert run() == home / ".dynamo_ray/data/carts"
 
 
 def test_directory_may_move_back_to_the_default(run, copied):

@@ -14,6 +14,7 @@ from typing import Any
 
 from dynamo_ray.actors.disk_names import RESTORE_SPREAD
 from dynamo_ray.actors.ports import bind_error, is_loopback
+from dynamo_ray.actors.ray_cluster.temporary_files import is_temporary
 from dynamo_ray.cluster.directory import (
     StoredCluster,
     do_here,
@@ -137,6 +138,19 @@ def check_token(choice: Choice, folder: Path) -> None:
     """Refuse a given token that does not give full access to the cluster in `folder`, if any."""
     if choice.token and (stored := read_stored(folder, choice.name)):
         choice.check_full_access(stored.secrets)
+
+
+def check_not_gone(choice: Choice, folder: Path) -> None:
+    """Refuse to create a cluster in the default `folder` in place of one that may have moved."""
+    last = last_record(choice.name)
+    if choice.given_dir or not last or not last.data_dir or last.is_unfinished or last.is_deleted:
+        return
+    place = Path(last.data_dir)
+    if os.path.realpath(place) != os.path.realpath(folder) and not is_temporary(place):
+        raise DataDirectoryError(
+            f"cluster {choice.name!r} ran last in {place}, which is gone; give its new place with"
+            f" --data-dir (data_dir=...), or for a new, empty cluster, --data-dir {folder}"
+        )
 
 
 def notices(choice: Choice, folder: Path) -> Iterator[str]:

@@ -209,6 +209,8 @@ def plan_members(request: Request) -> Plan:
         preparing.check_host(host or LOOPBACK)
         arguments = preparing.listening_at(arguments, folder, host)
     config = preparing.check_start(folder, name, arguments)
+    if config is None:
+        preparing.check_not_gone(request.choice, folder)
     if not arguments.machines:
         preparing.check_not_running(folder, name)
         preparing.check_writable(folder)
