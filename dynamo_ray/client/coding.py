@@ -38,6 +38,14 @@ class Coding:
     def encode_all(self, items: Mapping[Any, Any]) -> Mapping[Any, Any]:
         return items_of(items)
 
+    def check_can_count(self) -> None:
+        """Refuse `exact.add` if the codec would take a counter's text for another number."""
+        if self.codec and self.codec.name == "msgpack":
+            raise BadRequestError(
+                'a counter is decimal text, which the codec "msgpack" mistakes for another number'
+                " (1 for 49); count and read with client.with_options(codec=int).exact"
+            )
+
     def result(self, key: Key, found: R) -> R:
         return found
 

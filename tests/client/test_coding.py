@@ -196,6 +196,17 @@ async def test_codec_is_not_applied_to_counters_deduplication_sets_or_crdt_sets(
         await client.put(key, 1)
 
 
+@with_both_clients()
+async def test_msgpack_client_refuses_to_count_since_it_would_read_1_as_49(client, raw, key):
+    packed = client.with_options(codec="msgpack").exact
+    await packed.put(key, 50)  # stored as the digit 2
+    with pytest.raises(dynamo_ray.BadRequestError, match="codec=int"):
+        await packed.add(key)
+    with pytest.raises(dynamo_ray.BadRequestError, match="codec=int"):
+        await packed.add_many({key: 1})
+    assert (await packed.get(key)).value == 50
+
+
 def test_value_that_was_changed_in_place_can_be_put_back(blocking):
     blocking.put(key := fresh(), [])
     found = blocking.get(key)

@@ -98,7 +98,7 @@ class AsyncExactKeys[V = bytes](ExactWriter, AsyncExactAddOns):
     async def wait(self, key: Key, *, after: int, timeout_s: float | None = None) -> ExactFound[V]:
         """Wait until the key has changed from version `after`, and return its latest state.
 
-        A higher version, a deletion and an expiry all count as changes. With `after=0`, wait until
+        Any other version, a deletion and an expiry all count as changes. With `after=0`, wait until
         the key has a value. The result is the same as from `get`, so it may skip states in between.
 
         By default, the wait has no limit and outlasts failures of the cluster. After `timeout_s`,
@@ -158,6 +158,7 @@ class AsyncExactKeys[V = bytes](ExactWriter, AsyncExactAddOns):
         Raises NotANumberError if the value is not an integer or the sum does not fit in 64 bits.
         Also raises the same errors as `put`.
         """
+        self._coding.check_can_count()
         return sum_of(await self._write(add_of(key, amount, ttl_s), timeout_s))
 
     async def renew(
@@ -326,6 +327,7 @@ class AsyncExactKeys[V = bytes](ExactWriter, AsyncExactAddOns):
         timeout_s: float | None = None,
     ) -> dict[Key, int]:
         """Add an amount to each key and return the sums by key. Raises BatchError if some fail."""
+        self._coding.check_can_count()
         texts: dict[Key, bytes] = {}
         invalid: dict[Any, DynamoError] = {}
         for key, amount in items_of(amounts, "add_many").items():
@@ -498,6 +500,7 @@ class ExactKeys[V = bytes](ExactAddOns):
 
     @wraps_async(AsyncExactKeys.add)
     def add(self, key: Key, amount: int = 1, **options: Any) -> Any:
+        self._coding.check_can_count()
         if result := self._write_here(add_of, key, amount, **options):
             return sum_of(result)
         return self._call(AsyncExactKeys.add, key, amount, **options)
@@ -557,6 +560,7 @@ class ExactKeys[V = bytes](ExactAddOns):
 
     @wraps_async(AsyncExactKeys.add_many)
     def add_many(self, amounts: Mapping[Any, int], **options: Any) -> Any:
+        self._coding.check_can_count()
         return self._call_many(AsyncExactKeys.add_many, items_of(amounts, "add_many"), **options)
 
     @documented_like(AsyncExactKeys.lock)
