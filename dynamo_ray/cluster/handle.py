@@ -33,7 +33,11 @@ from dynamo_ray.cluster.finding.redirection import check_may_manage
 from dynamo_ray.cluster.finding.running import end_leftover_ray, kill_error
 from dynamo_ray.cluster.maintenance import backups
 from dynamo_ray.cluster.node_changes import NodeChanges
-from dynamo_ray.cluster.starting.start_arguments import check_no_host, coordinator_pool
+from dynamo_ray.cluster.starting.start_arguments import (
+    check_no_host,
+    check_stays_private,
+    coordinator_pool,
+)
 from dynamo_ray.codecs import CodecName
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.pool import AUTO, Scaling, serving
@@ -238,6 +242,8 @@ class Cluster(NodeChanges, ClusterAddOns):
             if dry_run:
                 return plan
             check_no_host(host, place.has_machines)
+            if host:
+                check_stays_private(host, place.host, place.encrypt)
             if not serving(place.view):  # its first start may have been interrupted
                 folders = directory.folders_of(self.name, actors.fleet.lookup.survey(self.name)[1])
                 directory.note_in_use(folders, place.config.cluster_id)

@@ -1,15 +1,19 @@
 """A cluster is encrypted by default as it enters a network, and otherwise keeps its mode."""
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
+from dynamo_ray import actors
 from dynamo_ray.cluster import directory
+from dynamo_ray.cluster.changing import upgrading
 from dynamo_ray.cluster.starting import preparing
-from dynamo_ray.cluster.starting.start_arguments import StartArguments
+from dynamo_ray.cluster.starting.start_arguments import StartArguments, check_stays_private
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.core.settings import SettingsError
+from dynamo_ray.errors import BadRequestError, DataDirectoryError
 
 PLAIN = StartArguments({}, 3, (), ())
 MACHINES = [Machine(f"m{i}", "", f"192.0.2.{i}") for i in (1, 2, 3)]
@@ -84,3 +88,19 @@ def test_redis_port_of_a_cluster_on_loopback_does_not_move_to_a_network_unasked(
     spreading = preparing.spreading(PLAIN, directory.read_stored(tmp_path))
     with pytest.raises(SettingsError, match="--encrypt off"):
         preparing.check_start(tmp_path, "carts", spreading)
+
+
+def test_new_coordinator_does_not_take_a_cluster_in_clear_text_to_a_network():
+    with pytest.raises(BadRequestError, match="upgrade --encrypt secret"):
+        check_stays_private(NETWORK, "127.0.0.1", "")
+    check_stays_private(NETWORK, "127.0.0.1", "secret")
+    check_stays_private(NETWORK, "192.0.2.2", "")
+    check_stays_private("localhost", "127.0.0.1", "")
+
+
+def test_change_of_the_mode_that_the_next_start_would_undo_is_refused(tmp_path, monkeypatch):
+    monkeypatch.setattr(actors.rolling_restart, "folder_of", lambda observed: tmp_path)
+    monkeypatch.setattr(actors.placement, "do_on_each", lambda *call: [])
+    observed = SimpleNamespace(place=SimpleNamespace(config=PLAIN.config("carts")))
+    with pytest.raises(DataDirectoryError, match="where the cluster was started"):
+        upgrading._save_encryption(observed, "secret")

@@ -14,7 +14,7 @@ from dynamo_ray import actors
 from dynamo_ray.actors.ray_cluster.signal_shield import uninterrupted
 from dynamo_ray.cluster.add_ons import PORTS
 from dynamo_ray.cluster.directory import keep_encryption, save_anywhere
-from dynamo_ray.cluster.starting.start_arguments import OFF, check_encrypt, encryption_mode
+from dynamo_ray.cluster.starting.start_arguments import check_encrypt, encryption_mode
 from dynamo_ray.core.membership.health import Problem
 from dynamo_ray.core.membership.membership import NODE_ROLE
 from dynamo_ray.core.membership.rolling import (
@@ -35,7 +35,7 @@ from dynamo_ray.core.membership.rolling import (
 )
 from dynamo_ray.core.release import OWN, PROTOCOL, VERSION, Release
 from dynamo_ray.core.settings import SettingsError
-from dynamo_ray.errors import BadRequestError, StepFailedError, steps
+from dynamo_ray.errors import BadRequestError, DataDirectoryError, StepFailedError, steps
 from dynamo_ray.profiles.files import CONFIG_FILE, save_addresses
 
 if TYPE_CHECKING:
@@ -342,13 +342,12 @@ def _restart_together(observed: ObservedCluster, modes: dict[MemberState, str]) 
 
 def _save_encryption(observed: ObservedCluster, encrypt: str) -> None:
     folder = actors.rolling_restart.folder_of(observed)
-    if not save_anywhere([folder], keep_encryption, observed.place.config.cluster_id, encrypt):
-        return steps.note("saved the encryption mode for later starts")
-    _log.warning(
-        "%s was not found on any Ray node; give --encrypt %s when you start the cluster again",
-        folder / CONFIG_FILE,
-        encrypt or OFF,
-    )
+    if why := save_anywhere([folder], keep_encryption, observed.place.config.cluster_id, encrypt):
+        raise DataDirectoryError(
+            f"the next start would undo the change, because {folder / CONFIG_FILE} could not be"
+            f" saved ({why}); repeat the command on the machine where the cluster was started"
+        )
+    steps.note("saved the encryption mode for later starts")
 
 
 def upgrade(

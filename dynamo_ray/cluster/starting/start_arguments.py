@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from dynamo_ray.actors.ports import port_range
+from dynamo_ray.actors.ports import is_loopback, port_range
 from dynamo_ray.cluster.arguments import (
     plain_dict,
     plain_list,
@@ -424,6 +424,15 @@ def coordinator_pool(count: int | str) -> tuple[str, ...]:
         return pool_names(whole_number("coordinators", count))
     except PoolError as error:
         raise BadRequestError(str(error)) from error
+
+
+def check_stays_private(host: str, own_host: str, encrypt: str) -> None:
+    """Refuse a member at `host`, if it would take a cluster without TLS beyond loopback."""
+    if not encrypt and is_loopback(own_host) and not is_loopback(host):
+        raise BadRequestError(
+            f"at {host}, values would cross the network in clear text; first run `dynamo-ray"
+            f" upgrade --encrypt {SECRET}`, or start the cluster with --host and --encrypt {OFF}"
+        )
 
 
 def check_no_host(host: str | None, has_machines: bool) -> None:

@@ -100,7 +100,7 @@ def test_life_of_a_cluster_that_a_worker_starts(carts, tmp_path):
         assert len(known) == 2
 
         # With all members dead, only Ray's head can hand the secret out.
-        carts.store("token")
+        carts.store("token -c carts")
         before = carts.status()
         for one in (*before["nodes"], *before["coordinators"]):
             host = next(x for x in workers.values() if one["address"].startswith(f"{x.address}:"))
