@@ -135,6 +135,8 @@ class Plan:
     """If True, all members restart in turn during the run (faults/rolling_restart.py)."""
     redis_clients: int = 0
     """The number of simulated Redis clients. They use the run's linearizable keys."""
+    redis_readers: int = 0
+    """The number of further Redis clients, which read the keys that yet another one pipelines."""
     shared_clients: int = 0
     shared_kinds: tuple[str, ...] = ("set",)
     """The type of each CRDT in the run: set, dict or flag. Most calls use the first CRDT."""
@@ -424,6 +426,7 @@ def _with_any_settings(world: World) -> Plan:
         redis = world.stream("redis")
         if redis.random() < REDIS_SHARE:
             plan = replace(plan, redis_clients=redis.randint(2, 5))
+            plan = replace(plan, redis_readers=redis.choice((0, 2)))
     if not plan.redis_clients:  # WATCH needs a tombstone to outlast the transaction
         tombstone_ms = world.stream("tombstones").choice((100, 400, ID_RETENTION_MS))
         plan = replace(plan, tombstone_ms=tombstone_ms)

@@ -66,6 +66,8 @@ class ClientRange:
     r: int = 0
     exact: bool = False
     with_sizes: bool = False
+    with_ballots: bool = False
+    """For exact keys: list only committed values, and return the keys' ballots."""
 
 
 @value
@@ -84,6 +86,7 @@ class RangeDone:
     received: int  # the lowest number of replies that any partition got from undoubted owners
     incomplete: int = 0
     sizes: Sequence[int] = ()  # about the bytes of each key's values, if asked for
+    ballots: Sequence[Sequence[bytes]] = ()  # (key, ballot), also of tombstones, if asked for
 
 
 def strip_values(state: bytes) -> bytes:

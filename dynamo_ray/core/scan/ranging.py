@@ -65,6 +65,8 @@ class PrefixListing:
         self._retries = StaleRingRetries()
         self._pages: dict[bytes, Ranged] = {}
         self._silent: set[bytes] = set()
+        self._held: dict[bytes, bytes] = {}  # the latest summary of each exact key
+        self._votes: list[tuple[bytes, bytes]] = []  # each owner's summary of each exact key
         self._ring, self._unreachable = ring, away
 
     def start(self) -> list[RangeEffect]:
@@ -118,6 +120,20 @@ class PrefixListing:
             page = replace(page, received=0, incomplete=len(partitions))
         return replace(page, keys=[key for key in page.keys if key not in absent], expired=())
 
+    def with_uncommitted(self, page: KeyPage) -> KeyPage:
+        """Return `page`, with a get also for the exact keys whose value no majority has shown."""
+        owners = Counter(key for key, state in self._votes if _exists(state))
+        doubtful = {*page.expired, *(k for k in page.keys if 2 * owners[k] <= self._ring.copies)}
+        return replace(page, expired=sorted(doubtful))
+
+    def ballots_of(self, page: KeyPage) -> list[tuple[bytes, bytes]]:
+        """Return the latest ballot of each exact key in the range of `page`, even if deleted."""
+        return [
+            (key, ballot)
+            for key, state in self._held.items()
+            if (page.last or key <= page.end) and (ballot := summary_from(state).ballot)
+        ]
+
     def sizes_of(self, keys: Sequence[bytes]) -> list[int]:
         """Return the largest size that a node has reported for each listed key, if asked to."""
         sizes = dict.fromkeys(keys if self._request.with_sizes else (), 0)
@@ -133,7 +149,7 @@ class PrefixListing:
         if request.dead_at_ms:
             after = request.after if end is None else max(request.after, _just_before(end))
             return KeyPage([], after, end is None, *self._coverage(self._pages))
-        held: dict[bytes, bytes] = {}
+        held = self._held = {}
         keys = self._exact_keys(held, end) if request.exact else self._ordinary_keys(end)
         keys.sort()
         is_last = end is None and len(keys) <= request.most
@@ -159,7 +175,7 @@ class PrefixListing:
 
     def _exact_keys(self, held: dict[bytes, bytes], end: bytes | None) -> list[bytes]:
         """Return the keys up to `end` that may exist, and put their latest summaries in `held`."""
-        votes: list[tuple[bytes, bytes]] = []
+        votes = self._votes = []
         listed = [*{*chain.from_iterable(page.keys for page in self._pages.values())}]
         partitions = dict(zip(listed, partitions_of(listed, self._ring.partitions), strict=True))
         for node, page in self._pages.items():

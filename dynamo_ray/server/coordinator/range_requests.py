@@ -75,12 +75,16 @@ class RangeRequests:
             message.prefix, message.after, most, message.exact, bool(message.with_sizes)
         )
         machine, span = await self._list(request, needed, until)
+        ballots: Sequence[Sequence[bytes]] = ()
+        if message.with_ballots:
+            span, ballots = machine.with_uncommitted(span), machine.ballots_of(span)
         if span.expired:
             span = machine.without_expired(span, await self._get(span.expired, expires))
         if not (span.keys or span.last or span.incomplete or message.exact):
             span = await self._skip_dead(request, span, needed, until)
         counts = needed, span.received, span.incomplete
-        answer(RangeDone(span.keys, span.end, span.last, *counts, machine.sizes_of(span.keys)))
+        sizes = machine.sizes_of(span.keys)
+        answer(RangeDone(span.keys, span.end, span.last, *counts, sizes, ballots))
 
     async def _skip_dead(self, request: Range, span: KeyPage, needed: int, until: float) -> KeyPage:
         """Extend a page without keys over all following keys that are dead at every node."""
