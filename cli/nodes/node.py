@@ -5,6 +5,7 @@ import os
 import signal
 
 from dynamo_ray.cluster.finding.redirection import check_may_manage
+from dynamo_ray.core.membership.health import grouped_advice
 
 from .. import render
 from ..attach import attached
@@ -90,7 +91,7 @@ def remove(
     wait: float = WAIT,
     as_json: bool = JSON,
 ) -> None:
-    """Move a storage node's data to other nodes, then remove it. Its directory is not deleted."""
+    """Move a storage node's data to other nodes, erase it from its files, and remove the node."""
     from dynamo_ray.cluster.changing.node_plans import remove_planner
 
     cluster = attached(target)
@@ -100,7 +101,7 @@ def remove(
     again = f"run `dynamo-ray node remove {node}` again to finish the removal"
     with progress_bar(again) as moved:
         cluster.remove_node(node, force=force, timeout_s=wait, moved=moved)
-    message = f"{node} has left {cluster.name}; its directory is kept"
+    message = f"{node} has left {cluster.name}; you can delete its directory"
     report(as_json, "node_remove/1", plan, message, name=cluster.name, node=node)
 
 
@@ -129,6 +130,7 @@ def replace(
     notes: list[str] = []
     with progress_bar(f"{STATUS} shows how much {name} still has to copy") as moved:
         node_changes.replace(cluster.name, old, site, force, wait, moved, notes.append)
+    notes.append(f"the directory of {old} keeps its values; delete it once you need none of them")
     for note in notes:
         render.log(note, "yellow")
     message = f"{name} has replaced {old}; keep the other nodes up until {STATUS} says HEALTHY"
@@ -178,9 +180,10 @@ def snapshot(
     ),
     as_json: bool = JSON,
 ) -> None:
-    """Take a snapshot on one storage node, or on all of them, and wait until it is written.
+    """Take new snapshots, and erase deleted, replaced and expired values from all disks.
 
-    Nodes also take snapshots automatically. A recent snapshot speeds up the next restart.
+    Nodes also do that by themselves, within a day. With NODE, only that node rewrites its files,
+    and keeps a value whose delete it has missed. A recent snapshot speeds up the next restart.
     """
     taken = attached(target).snapshot(wait, nodes=[node] if node else None)
     failed = sorted(name for name, one in taken.items() if "problem" in one)
@@ -192,5 +195,6 @@ def snapshot(
                 written = f"{one['records']:,} records, {render.size(one['bytes'])}"
                 render.show(f"{name}: {written}, in {one['seconds']:.1f} s")
     if failed:
-        reasons = "; ".join(f"{name}: {taken[name]['problem']}" for name in failed)
+        problems = {name: [f"{name}: {taken[name]['problem']}"] for name in failed}
+        reasons = "; ".join([*grouped_advice(problems), "deleted values may still be on the disks"])
         raise CommandError(Exit.FAILED if len(failed) == len(taken) else Exit.DEGRADED, reasons)

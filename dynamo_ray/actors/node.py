@@ -21,6 +21,7 @@ from dynamo_ray.actors.ray_cluster.placement import own_machine
 from dynamo_ray.actors.ray_state import copy_updates
 from dynamo_ray.core.membership.membership import View, merge_views
 from dynamo_ray.core.membership.ring import Member
+from dynamo_ray.core.node.erasure_steps import Step
 from dynamo_ray.core.settings import Durability
 from dynamo_ray.profiles import stop_marks
 from dynamo_ray.server.host import ENVIRONMENT
@@ -94,19 +95,29 @@ class NodeActor(MemberActor):
         self.hosted.call(server.weigh, weight, if_record)
         return bool(self.hosted.run(server.save_view(server.view)))
 
-    def snapshot(self, timeout_s: float) -> dict[str, Any]:
-        """Write the map to an Arrow snapshot. Return its statistics, or `{"problem": message}`."""
+    def snapshot(self, timeout_s: float, step: int | None = None) -> dict[str, Any]:
+        """Replace the files by Arrow snapshots. Return statistics, or `{"problem": message}`.
+
+        With `step`, do that step of an erasure by all nodes (core/node/erasure_steps.py).
+        """
+        from dynamo_ray.storage import former_nodes
+
         server = self.hosted.server
         if server is None:
             return {"problem": "it has not started yet"}
-
-        async def take() -> Any:
-            return await server.snapshot()  # even the call must be made in the server's loop
-
+        if step not in (None, Step.FILES):
+            work = server.erasure.run(Step(step), timeout_s)
+            return dict(self.hosted.run(work, timeout_s + REQUEST_S))
         try:
-            return dict(self.hosted.run(take(), timeout_s))
+            written = dict(self.hosted.run(server.erasure.run(Step.FILES, timeout_s), timeout_s))
         except TimeoutError:
             return {"problem": f"the snapshot is still running after {timeout_s:g} s"}
+        data_dir, removed = Path(self.data_dir).parent, server.view.removals
+        if step and (left := former_nodes.with_values(data_dir, removed)):
+            folders = ", ".join(map(str, left))
+            problem = f"former nodes have left data in {folders} on {self.host}; delete that"
+            written.setdefault("problem", problem)
+        return written
 
     def stop(self, timeout_s: float = REQUEST_S) -> bool:
         """Close the log and stop the server. Raises TimeoutError after `timeout_s`."""

@@ -337,13 +337,13 @@ def doubted(name: str, node: str) -> int:
 
 
 def _wait_until_empty(name: str, node: str, timeout_s: float) -> None:
-    """Wait until a drained node has published that it is empty, or warn that it has not."""
+    """Wait until a drained node is known to be empty and has erased its files, or warn."""
 
     def remaining() -> str:
         placement, _, described = observe(name)
         awaited = [one.name for one in placement.ring.members if one.node not in placement.empty]
         if node not in awaited:
-            return ""
+            return f"{node} is erasing its files" if described.get(node, {}).get("erasing") else ""
         if any(described.get(one, {}).get("state") != "up" for one in awaited):
             raise TimeoutError
         return f"{node} is not empty yet"
@@ -352,9 +352,19 @@ def _wait_until_empty(name: str, node: str, timeout_s: float) -> None:
         _wait_while(remaining, timeout_s)
     except TimeoutError:
         _warn(
-            f"{node} owns nothing, but not all nodes know it to be empty, so deleted keys would"
-            " stay while it is down; repeat the drain when the cluster is healthy"
+            f"{node} owns nothing, but has yet to erase its files or to tell all nodes that it is"
+            " empty, so deleted keys would stay while it is down; repeat the drain when the"
+            " cluster is healthy"
         )
+
+
+def _left_to_leave(node: str, status: dict[str, Any], forced: bool) -> str:
+    """Describe what a node without partitions must do before its removal, or return ""."""
+    if not holds_nothing({**status, "erasing": False}):
+        return f"{node} still holds copies for other nodes"
+    if status.get("erasing") and not (forced and status.get("failing_writes")):
+        return f"{node} has yet to erase its files; if its disk fails, force the removal"
+    return ""
 
 
 def _may_leave_unasked(name: str, node: str, forced: bool) -> bool:
@@ -473,13 +483,14 @@ class NodeChanges:
         timeout_s: float = 600.0,
         moved: OnTransfers = no_progress,
     ) -> None:
-        """Move a node's data to other nodes, then remove it from the cluster. Its files are kept.
+        """Move a node's data to other nodes, erase it from the node's files, and remove the node.
 
         Raises TimeoutError if the node still holds data after `timeout_s`, such as copies for an
         owner that is down. Raises UnsafeChangeError if a partition has fewer than W live copies and
         `force` is false. `moved` is a callback that receives the progress.
 
-        A drained node may be down. Unless it has reported that it is empty, that needs `force`.
+        A drained node may be down. Unless it has reported that it is empty, that needs `force`, and
+        its directory keeps its values. So does a node whose disk keeps failing.
         """
         check_may_manage()
         force, timeout_s = _checked_arguments(force, timeout_s, moved)
@@ -490,10 +501,9 @@ class NodeChanges:
 
             def remaining() -> str:
                 placement, _, described = observe(self.name)
-                is_empty = is_absent or holds_nothing(described.get(name, {}))
-                if is_empty and not placement.owned(member_of(placement.ring, name).node):
-                    return ""
-                return f"{name} still holds copies for other nodes"
+                if placement.owned(member_of(placement.ring, name).node):
+                    return f"{name} still holds copies for other nodes"
+                return "" if is_absent else _left_to_leave(name, described.get(name, {}), force)
 
             _wait_while(remaining, timeout_s, spent_s=time.monotonic() - began)
             placement = observe(self.name)[0]
@@ -519,7 +529,8 @@ class NodeChanges:
         """Replace a permanently lost node with a new one, and return the new node's name.
 
         The data is copied from the other owners, and `moved` is called with the progress. The
-        replacement is final: if the old node returns, it is ignored.
+        replacement is final: if the old node returns, it is ignored. Its directory is kept, because
+        it may have the only copy of a write.
 
         Raises BadRequestError if the old node is up, or if a key's copies would span fewer machines
         or zones. Raises UnsafeChangeError if fewer than W other copies are live. `force` skips

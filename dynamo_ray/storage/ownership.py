@@ -88,10 +88,10 @@ def _store_has_records(folder: Path) -> bool:
     if not folder.is_dir():
         return folder.is_symlink() or folder.exists()  # such as a link to an unmounted disk
     with closing(RealDisk(folder, create=False)) as disk:
-        return bool(list_snapshots(disk) or quarantine.names_in(disk)) or _log_has_records(disk)
+        return bool(list_snapshots(disk) or quarantine.names_in(disk)) or log_has_records(disk)
 
 
-def _log_has_records(disk: Disk) -> bool:
+def log_has_records(disk: Disk) -> bool:
     numbers, identity = list_segments(disk), identities.load(disk)
     if identity is None:
         return bool(numbers)

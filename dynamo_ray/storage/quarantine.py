@@ -4,20 +4,22 @@ Damaged byte ranges are copied there, and wholly unusable files are moved there.
 data from this folder. If a copy or move fails, a starting node carries on, because it must be able
 to start on a full disk. An offline repair raises an error instead.
 
-A running node deletes the files after a week, or sooner if it needs their space.
+A running node deletes the files after a while (core/node/erasure.py), or if it needs their space.
 """
 
 from contextlib import suppress
 
+from dynamo_ray.core.node.erasure import ONLY_COPY_S
 from dynamo_ray.process.leftovers import is_leftover
-from dynamo_ray.storage.checksummed import read_checksummed, write_checksummed
+from dynamo_ray.storage.checksummed import TEMP_SUFFIX, read_checksummed, write_checksummed
 from dynamo_ray.storage.disk import Disk, size_or_zero
 from dynamo_ray.storage.errors import StorageError, UnsafePathError, WriteFailedError
+from dynamo_ray.storage.markers import SEGMENT_NAME
 from dynamo_ray.storage.snapshot import MANIFEST, directory
 
 FOLDER = "quarantine"
 SINCE = "SINCE"  # when each file was first found here; a moved file keeps its older time
-KEEP_MS = 7 * 24 * 3600 * 1000
+KEEP_MS = int(1000 * ONLY_COPY_S)
 
 
 def path_for(path: str) -> str:
@@ -26,6 +28,10 @@ def path_for(path: str) -> str:
 
 def names_in(disk: Disk) -> list[str]:
     return [name for name in disk.names(FOLDER) if not is_leftover(name)]
+
+
+def has_files(disk: Disk) -> bool:
+    return any(not name.startswith(SINCE) for name in names_in(disk))
 
 
 def copy(disk: Disk, name: str, content: bytes) -> None:
@@ -38,6 +44,13 @@ def move(disk: Disk, path: str) -> None:
     with suppress(StorageError):
         disk.make_dir(FOLDER)
         disk.rename(path, path_for(path))
+
+
+def move_unfinished_segments(disk: Disk) -> None:
+    """Move the copies that an interrupted rewrite of a log segment has left. Nothing reads them."""
+    for name in disk.names(""):
+        if name.endswith(TEMP_SUFFIX) and SEGMENT_NAME.fullmatch(name.removesuffix(TEMP_SUFFIX)):
+            move(disk, name)
 
 
 def move_snapshot(disk: Disk, number: int) -> None:
@@ -68,11 +81,13 @@ def replace(disk: Disk, path: str, successor: str) -> None:
     disk.sync_dir("")
 
 
-def sweep(disk: Disk, now_ms: int, free_bytes: int | None, is_rebuilt: bool) -> list[str]:
+def sweep(
+    disk: Disk, now_ms: int, free_bytes: int | None, is_rebuilt: bool, keep_ms: int = KEEP_MS
+) -> list[str]:
     """Delete the files that are due, and return their names.
 
-    All are due if they exceed the disk's `free_bytes`. Otherwise those that have been here for a
-    week are due, provided that the node's data `is_rebuilt`.
+    All are due if they exceed the disk's `free_bytes`. Otherwise those that have been here for
+    `keep_ms` are due, provided that the node's data `is_rebuilt`.
     """
     names = [name for name in names_in(disk) if not name.startswith(SINCE)]
     known: dict[str, int] = {}
@@ -82,11 +97,13 @@ def sweep(disk: Disk, now_ms: int, free_bytes: int | None, is_rebuilt: bool) -> 
     size = sum(size_or_zero(disk, path_for(name)) for name in names)
     is_tight = free_bytes is not None and free_bytes < size
     for name in names:
-        if is_tight or (is_rebuilt and now_ms - since[name] >= KEEP_MS):
+        if is_tight or (is_rebuilt and now_ms - since[name] >= keep_ms):
             with suppress(StorageError):  # such as a folder that an operator has put here
                 disk.remove(path_for(name))
                 del since[name]
     with suppress(WriteFailedError):
+        if len(since) < len(names):
+            disk.sync_dir(FOLDER)  # or a power loss could bring erased values back
         if not since:
             disk.remove(path_for(SINCE))
             disk.remove(FOLDER)

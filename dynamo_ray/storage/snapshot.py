@@ -53,6 +53,7 @@ class SnapshotInfo(NamedTuple):
     position: int
     segment: int
     files: dict[int, FileChecksum]
+    began_ms: int = 0  # the wall time, or 0 if it is unknown
 
 
 class FileChecksum(NamedTuple):
@@ -88,6 +89,7 @@ class SnapshotWriter:
     number: int
     position: int
     segment: int
+    began_ms: int = 0
     is_aborted: bool = False
     is_finished: bool = False
     _files: dict[int, FileChecksum] = field(default_factory=dict)
@@ -115,7 +117,7 @@ class SnapshotWriter:
 
     @property
     def info(self) -> SnapshotInfo:
-        return SnapshotInfo(self.number, self.position, self.segment, self._files)
+        return SnapshotInfo(self.number, self.position, self.segment, self._files, self.began_ms)
 
     def finish(self) -> None:
         """Complete the snapshot by writing its manifest, then remove all other snapshots."""
@@ -153,6 +155,7 @@ class SnapshotWriter:
             "generation": self.number,
             "position": self.position,
             "segment": self.segment,
+            "began_ms": self.began_ms,
             "partitions": self._partitions,
             "files": format_checksums(self._files),
         }
@@ -199,7 +202,9 @@ def read_manifest(disk: Disk, owner: StoreId, partitions: int, number: int) -> S
                 f" but is in the folder of snapshot {number}; check whether the folder was renamed"
             )
         position, segment = _count(content["position"], path), _count(content["segment"], path)
-        return SnapshotInfo(number, position, segment, files)
+        return SnapshotInfo(
+            number, position, segment, files, _count(content.get("began_ms", 0), path)
+        )
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise DamagedFileError(
             f"the snapshot manifest {path} is corrupt: a field is missing or invalid ({error});"

@@ -34,7 +34,14 @@ from dynamo_ray.storage.errors import (
 from dynamo_ray.storage.frames import StoreId
 from dynamo_ray.storage.identity import Identity
 from dynamo_ray.storage.loader import OnReplaced
-from dynamo_ray.storage.log import SEGMENT_BYTES_MAX, BorrowedLog, Log, LogEnd, segment_path
+from dynamo_ray.storage.log import (
+    SEGMENT_BYTES_MAX,
+    BorrowedLog,
+    Log,
+    LogEnd,
+    list_segments,
+    segment_path,
+)
 from dynamo_ray.storage.markers import (
     EARLIER,
     REACHED,
@@ -351,7 +358,7 @@ class Store:
         if loss := self.check_log():
             raise WriteFailedError(self._disk.name, 0, loss, "see `dynamo-ray status`")
 
-    def begin_snapshot(self) -> SnapshotWriter:
+    def begin_snapshot(self, now_ms: int = 0) -> SnapshotWriter:
         """Abort any unfinished snapshot, and return a writer for a new snapshot of all data."""
         self._refuse_if_lost()
         if self._snapshot is not None:
@@ -364,7 +371,7 @@ class Store:
         # An empty segment stays open and takes later frames, so the snapshot does not replace it.
         ended = self._ready.number - (not self._ready.starts_segment)
         self._snapshot = SnapshotWriter(
-            self._disk, self.owner, self.identity.partitions, number, position, ended
+            self._disk, self.owner, self.identity.partitions, number, position, ended, now_ms
         )
         self._snapshot.begin()
         return self._snapshot
@@ -393,6 +400,24 @@ class Store:
                 self._closed_at = -1  # the frame of the last clean stop leaves with its segment
                 self._ready.begin_segment()
         return removed + self.cut_log()
+
+    def finish_erasure(self) -> None:
+        """Make the deletion of all files before the last snapshot durable, after `release_log`.
+
+        Raises StorageError if one of them is still there.
+        """
+        self._update_covered()
+        newest = self._last_snapshot.number if self._last_snapshot else 0
+        left = [directory(one) for one in list_snapshots(self._disk) if one < newest]
+        oldest = min((one.number for one in self._ready.segments), default=0)
+        left += [segment_path(one) for one in list_segments(self._disk) if one < oldest]
+        if left:
+            raise StorageError(
+                f"{self._disk.name}/{left[0]} is outdated, but the node cannot delete it; check the"
+                " disk and its permissions, and delete it yourself"
+            )
+        with self._sync_guard():
+            self._disk.sync_dir("")
 
     def proved(self, partitions: Iterable[int]) -> None:
         """Durably mark partitions as complete: no longer suspected of missing any writes."""

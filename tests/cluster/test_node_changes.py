@@ -1,6 +1,7 @@
 """Tests of node changes and ring commits: the transfers they request and the input they refuse."""
 
 from collections.abc import Callable
+from contextlib import nullcontext
 from typing import Any
 from unittest.mock import Mock
 
@@ -182,6 +183,7 @@ def test_node_removal_is_published_together_with_the_full_membership_and_ring_st
     assert sent_views == [placement.learn(View(removals={b"\x06" * 8: b""})).view]
 
 
+FAILING = {"snapshot": "Input/output error"}
 CALLS: list[Callable[..., Any]] = [
     lambda cluster, **given: cluster.add_node(**given),
     lambda cluster, **given: cluster.drain_node("n1", **given),
@@ -258,6 +260,26 @@ def test_drained_node_that_is_down_is_removed_if_it_was_empty_or_by_force(
             cluster.remove_node("n6")
     cluster.remove_node("n6", force=needs_force)
     assert [list(view.removals) for view in sent_views] == [[record.member]]
+
+
+@pytest.mark.parametrize(
+    ("force", "failing", "leaves"),
+    [(False, {}, False), (True, {}, False), (False, FAILING, False), (True, FAILING, True)],
+)
+def test_node_leaves_before_it_has_erased_its_files_only_by_force_and_with_a_failing_disk(
+    monkeypatch: pytest.MonkeyPatch, sent_views: list[Any], force: bool, failing: Any, leaves: bool
+) -> None:
+    status = {"n6": {"state": "up", "erasing": True, "failing_writes": failing}}
+    monkeypatch.setattr(changing, "observe", lambda name: (unbalanced(), None, status))
+    monkeypatch.setattr(NodeChanges, "_move_surplus", Mock())
+    for module, name in (fleet.stopping, "end"), (changing.autoscaling, "on_resize"):
+        monkeypatch.setattr(module, name, Mock())
+    monkeypatch.setattr(changing.time, "sleep", Mock())
+    cluster = NodeChanges()
+    cluster.name, cluster.config = "carts", CONFIG
+    with nullcontext() if leaves else pytest.raises(TimeoutError, match="yet to erase"):
+        cluster.remove_node("n6", force=force, timeout_s=0.001)
+    assert len(sent_views) == leaves
 
 
 def test_drain_warns_if_an_absent_node_cannot_learn_that_the_node_is_empty(

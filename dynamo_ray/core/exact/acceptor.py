@@ -105,6 +105,8 @@ class Acceptor:
         """The cutoff of each partition in `voting` that has one (compaction.py)."""
         self.retained: set[int] = set()
         """The partitions of other nodes whose registers this node keeps (retained_votes.py)."""
+        self.abandoned: set[int] = set()
+        """Others that it keeps in the same way, although their registers are not all votes."""
         self.founding: dict[int, OwnedSlot] = {}
         """The slots of a new node that never had votes, kept until that fact is fsynced."""
         self.timers = Timers()
@@ -127,6 +129,7 @@ class Acceptor:
                 return []
         self._placed = placement.view.slots, placement.ring
         self.retained.clear()
+        self.abandoned.clear()
         self._update_slots(placement)
         rows: list[Row] = []
         for partition, stored in compress(enumerate(self.registers.maps), self.registers.maps):
@@ -170,10 +173,23 @@ class Acceptor:
 
     def drop_retained(self, partition: int) -> list[Row]:
         """Delete the Paxos state kept for a partition no longer owned. Return changes to log."""
-        return self._drop(partition) if partition in self.retained else []
+        return self._drop(partition) if partition in self.retained | self.abandoned else []
+
+    def drop_leftovers(self, partition: int) -> list[Row]:
+        """Delete the registers of an abandoned transfer to this node. Return the changes to log.
+
+        The caller must know that the node neither owns the partition nor is receiving it.
+        """
+        if partition in self.retained or self.meta(partition).has_votes:
+            return []
+        if self._copies == 1:  # they may be the only copy
+            self.abandoned.add(partition)
+            return []
+        return self._drop(partition)
 
     def _drop(self, partition: int) -> list[Row]:
         assert partition not in self.voting, "registers that count as votes are never dropped"
+        self.abandoned.discard(partition)
         revoked = self.store(partition, self.meta(partition)._replace(voting_as=b""))
         return [*self.deletions(partition), revoked]
 

@@ -86,6 +86,11 @@ class PartitionMeta(NamedTuple):
         return has_slot and self.voter < acceptor_id_of(self.acceptor_ids, copy)
 
     @property
+    def has_votes(self) -> bool:
+        """Whether the registers are a slot's votes, which the node has not given up yet."""
+        return bool(self.voting_as) and self.voting_as[0] == VOTING
+
+    @property
     def voter(self) -> bytes:
         """The acceptor id in `voting_as`."""
         return self.voting_as[SLOT.size :]

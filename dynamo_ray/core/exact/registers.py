@@ -23,6 +23,11 @@ Keys = dict[bytes, int]  # an ordered set of keys, each with its partition
 Updates = tuple[list[int], list[bytes], list[bytes | None], list[bytes | None]]
 
 
+def has_keys(registers: dict[bytes, bytes]) -> bool:
+    """Return whether a partition's map has more than its metadata."""
+    return len(registers) > (META_KEY in registers)
+
+
 def store_registers(
     maps: list[dict[bytes, bytes]],
     updates: Updates,

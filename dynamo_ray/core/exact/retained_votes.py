@@ -21,7 +21,8 @@ class RetainedVotes:
 
     def on_tick(self, ring: Ring, unreachable: frozenset[bytes]) -> list[Effect]:
         out: list[Effect] = []
-        for partition in sorted(self._acceptor.retained - self._open_requests.keys()):
+        kept = self._acceptor.retained | self._acceptor.abandoned
+        for partition in sorted(kept - self._open_requests.keys()):
             (owner,) = ring.owners(partition)
             if owner not in unreachable:
                 ids = self._acceptor.meta(partition).acceptor_ids

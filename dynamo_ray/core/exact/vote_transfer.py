@@ -96,6 +96,7 @@ def on_transfer_registers(
     partition = page.partition
     if partition in acceptor.retained:  # it may be the only copy, and a transfer would overwrite it
         return [Reply(to, RETAINS_VOTES)]
+    acceptor.abandoned.discard(partition)
     meta, incoming = acceptor.meta(partition), dict(zip(page.keys, page.registers, strict=True))
     rows: list[tuple[int, bytes, bytes | None]] = []
     if page.first:

@@ -1,9 +1,11 @@
 """Passes a node's events to the state machines of its exact keys."""
 
 from collections.abc import Sequence
+from itertools import filterfalse
 
 from dynamo_ray.core.exact.lease_dates import LeaseClock
 from dynamo_ray.core.exact.owner import ExactOwner
+from dynamo_ray.core.exact.registers import has_keys
 from dynamo_ray.core.exact.watches import OwnerWatches
 from dynamo_ray.core.exact_repair.repairer import Repairer
 from dynamo_ray.core.membership.cluster_time import ClusterTime
@@ -56,6 +58,7 @@ class ExactKeys:
         settings: Settings,
     ) -> None:
         self._owner = owner
+        self._replica = replica
         self._admission = admission
         self._target = background.target
         # Exact keys go first, because without their votes one more failure stops them.
@@ -65,6 +68,7 @@ class ExactKeys:
         self._watches = OwnerWatches(owner.acceptor)
         self._log_wait = LogWait(settings.times)
         self.pending: list[Effect] = []
+        self._may_have_leftovers = True  # keys in partitions of other nodes
         background.source.begin_votes(owner.acceptor)
 
     def on_request(
@@ -88,6 +92,7 @@ class ExactKeys:
         self._target.on_activity(message.partition, now_ms)
         if offered is None:
             return [Reply(to, UNKNOWN_TRANSFER)]
+        self._may_have_leftovers = True
         return self._owner.on_transfer_registers(to, message, *offered)
 
     def on_poll(self, to: ReplyTo, poll: Poll, now_ms: int) -> Sequence[Effect]:
@@ -129,7 +134,19 @@ class ExactKeys:
         effects = self._owner.on_tick(now_ms, wall_ms, unreachable)
         has_room = self._has_room and not self._log_wait.is_stuck
         repair = self.repairer.on_tick(now_ms, unreachable, has_room)
-        return [*effects, *self._owner.route_local(repair), *self._watches.on_tick(now_ms)]
+        effects += self._owner.route_local(repair)
+        return [*effects, *self._watches.on_tick(now_ms), *self._drop_leftovers()]
+
+    def _drop_leftovers(self) -> list[Effect]:
+        """Delete what abandoned transfers have brought, because no delete would ever reach it."""
+        if not self._may_have_leftovers:
+            return []
+        registers, owned = self._owner.registers, self._replica.owned
+        held = [at for at, of in enumerate(registers.maps) if at not in owned and has_keys(of)]
+        self._may_have_leftovers = bool(held)
+        unneeded = filterfalse(self._target.must_keep, held)
+        rows = [row for at in unneeded for row in self._owner.acceptor.drop_leftovers(at)]
+        return [registers.put(rows)] if rows else []
 
     def on_wake(self, now_ms: int) -> list[Effect]:
         return [*self._owner.on_wake(now_ms), *self._watches.on_wake(now_ms)]
@@ -142,6 +159,7 @@ class ExactKeys:
 
     def on_placement(self, placement: Placement, has_new_ring: bool) -> None:
         self.pending += self._owner.on_placement(placement)
+        self._may_have_leftovers |= has_new_ring
         if has_new_ring:
             self.repairer.on_ring(placement.ring)
 

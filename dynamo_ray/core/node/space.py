@@ -21,8 +21,6 @@ RECORD_OVERHEAD, FILE_OVERHEAD = 16, 8192
 RESUME_RATIO = 1.1
 CHEAP_SNAPSHOT = MIB // 4
 REWRITE_DIVISOR = 16  # a scheduled snapshot requires a log of 1/16 of the last one's size
-# Deleted values leave the disk only with a snapshot, so none is put off for longer than this.
-MOST_INTERVALS = 24
 
 
 @value
@@ -94,9 +92,10 @@ def is_scheduled(age_s: float, interval_s: float, grown: int, replaced: int) -> 
     """Return whether the schedule asks for a snapshot of data that has changed.
 
     The last snapshot is `age_s` old and has `replaced` bytes. The log has `grown` bytes since.
+    erasure.py limits the wait for a snapshot that is not worthwhile.
     """
     is_worthwhile = replaced <= max(CHEAP_SNAPSHOT, grown * REWRITE_DIVISOR)
-    return age_s >= interval_s * (1 if is_worthwhile else MOST_INTERVALS)
+    return is_worthwhile and age_s >= interval_s
 
 
 def for_admission(spaces: Iterable[DiskSpace | None], unfinished: int) -> DiskSpace | None:

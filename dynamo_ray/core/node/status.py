@@ -17,7 +17,9 @@ def partitions_of(node: Node) -> Partitions:
 
 
 def is_rebuilt(node: Node) -> bool:
-    return not node.replica.in_doubt
+    """Return whether a node has made up for all ordinary keys and votes that it has lost."""
+    lacks_votes = node.exact is None or node.exact.acceptor.without_votes
+    return not (node.replica.in_doubt or lacks_votes)
 
 
 def last_acknowledged(node: Node) -> int:

@@ -29,17 +29,15 @@ from dynamo_ray.core.node.disk_history import (
     decode_bookmark,
     history_in_place_of_lost,
 )
-from dynamo_ray.core.node.status import is_rebuilt, partitions_of
+from dynamo_ray.core.node.status import partitions_of
 from dynamo_ray.process import runtime
 from dynamo_ray.server.member_server import MemberServer, monotonic_ms, reply_to, wall_ms
 from dynamo_ray.server.node.log_driver import LogDriver
 from dynamo_ray.server.node.register_store import RegisterStore
-from dynamo_ray.storage import quarantine
 from dynamo_ray.wire.keys import PEER
 
 FAN_OUT = 4  # how many nodes get a changed bookmark every `times.sync_s`
 TIMEOUT_S = 5.0
-SWEEP_MS = 10_000
 USUAL_WAIT_MS = 5000  # every restart waits a moment, which is no news
 NOTICE_MS = 24 * 3600 * 1000
 CHECKING = Refused(
@@ -76,7 +74,7 @@ class DiskCheckDriver:
         self._member, self._node, self._storage = member, log.node, log.storage
         self._registers, self._on_change = registers, on_change
         store, times = log.storage.store, member.settings.times
-        self._began_ms = self._polled_ms = self._swept_ms = monotonic_ms()
+        self._began_ms = self._polled_ms = monotonic_ms()
         self._random = int.from_bytes(runtime.random_bytes(RUN_RANDOM_BITS // 8))
         self._is_blank = not store.identity.incarnation
         state, w = self._recovered(), member.settings.w
@@ -150,19 +148,13 @@ class DiskCheckDriver:
         return is_checked and is_required and None not in self._told.values()
 
     def on_tick(self) -> None:
-        now_ms, check = monotonic_ms(), self.check
+        now_ms = monotonic_ms()
         self._require_due()
         self._advance()
         if now_ms >= self._next_round_ms:
             self._next_round_ms = now_ms + self._every_ms
             self._round()
             self._save_soon()
-        if now_ms - self._swept_ms >= SWEEP_MS:
-            self._swept_ms, is_whole = now_ms, check.may_serve and is_rebuilt(self._node)
-            for log in self._storage, self._registers.log:
-                if log is not None and log.disk.exists(quarantine.FOLDER):
-                    sweep = partial(log.sweep_quarantine, wall_ms(), is_whole)
-                    self._member.spawn(asyncio.to_thread(sweep))
 
     def _advance(self) -> None:
         check = self.check

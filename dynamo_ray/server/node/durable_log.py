@@ -7,11 +7,13 @@ ends the process. The methods block; the caller decides in which thread they run
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from math import inf
 from typing import Any, NoReturn
 
 from dynamo_ray.core.membership.failing_writes import FailingWrites
 from dynamo_ray.core.messages.effects import Persist, PersistVotes
 from dynamo_ray.core.metrics.histogram import Histogram
+from dynamo_ray.core.node.erasure import ErasureSchedule
 from dynamo_ray.core.node.space import DiskSpace, is_scheduled
 from dynamo_ray.errors import parts_of
 from dynamo_ray.process import runtime
@@ -35,7 +37,7 @@ class DurableLog:
 
     Snapshots are normally `snapshot_s` seconds apart. A short log lengthens that interval, and a
     long one shortens it, down to `min_gap_s`. If recovery found damaged files, the first snapshot
-    is due at once. A failed snapshot stays due.
+    is due at once. A failed snapshot stays due. `erasure` limits all these waits.
     """
 
     def __init__(
@@ -60,7 +62,13 @@ class DurableLog:
         self._snapshot_bytes = sum(entry.size for entry in loaded)
         self._needs_snapshot = found.suspect or bool(found.quarantined)
         # The end of the log if the last snapshot covers all of it; else -1.
-        self._covered_to = store.position if not found.frames else -1
+        self._covered_to = store.position if not (found.frames or found.damages) else -1
+        began_ms = found.generation.began_ms if found.generation else store.identity.created_ms
+        age_s = (runtime.wall_ms() - began_ms) / 1000  # negative if a clock was wrong
+        self.erasure = ErasureSchedule(
+            snapshot_s, self._snapshot_at - (age_s if age_s >= 0 else inf)
+        )
+        quarantine.move_unfinished_segments(disk)
 
     @property
     def fsynced(self) -> int:
@@ -141,11 +149,11 @@ class DurableLog:
             self._needs_snapshot |= bool(self._older_loss)
         return self._older_loss
 
-    def sweep_quarantine(self, now_ms: int, is_rebuilt: bool) -> None:
+    def sweep_quarantine(self, now_ms: int, is_rebuilt: bool, keep_ms: int) -> None:
         """Delete the quarantined files that are old, or whose space is needed."""
         with suppress(StorageError):
             free = room[0] if (room := self.disk.room()) else None
-            if names := durably(quarantine.sweep, self.disk, now_ms, free, is_rebuilt):
+            if names := durably(quarantine.sweep, self.disk, now_ms, free, is_rebuilt, keep_ms):
                 _log.warning("deleted %d files in %s/quarantine", len(names), self.disk.name)
 
     def close(self, has_unlogged: bool = False) -> None:
@@ -178,10 +186,27 @@ class DurableLog:
 
     @property
     def is_snapshot_overdue(self) -> bool:
-        age_s = runtime.monotonic() - self._snapshot_at
-        interval_s = self._snapshot_s * self.interval_share
+        now_s, share = runtime.monotonic(), self.interval_share
+        if not self.has_changed:
+            self.erasure.on_unchanged(now_s)
+            return self._needs_snapshot
+        age_s, interval_s = now_s - self._snapshot_at, self._snapshot_s * share
         is_old = is_scheduled(age_s, interval_s, self.log_bytes, self._snapshot_bytes)
-        return self._needs_snapshot or (is_old and self.store.position > self._covered_to)
+        return self._needs_snapshot or is_old or self.erasure.is_snapshot_due(now_s, share)
+
+    @property
+    def has_changed(self) -> bool:
+        """Whether the log has records that the last snapshot does not cover."""
+        return self.store.position > self._covered_to
+
+    @property
+    def may_hold_old_values(self) -> bool:
+        """Whether the files may have values that are no longer in memory."""
+        return self.has_changed or self.store.has_covered or self.is_snapshotting
+
+    @property
+    def is_release_overdue(self) -> bool:
+        return self.erasure.is_release_due(runtime.monotonic()) and self.store.has_covered
 
     def wants_snapshot(self, space: DiskSpace | None) -> bool:
         """Return whether to take a snapshot now, given the disk space and the size of the log."""
@@ -193,7 +218,7 @@ class DurableLog:
         is_long = self.log_bytes > max(SNAPSHOT_BYTES, snapshot_bytes) * self.interval_share
         # After a mass delete, the last snapshot mostly holds keys that are gone.
         has_shrunk = space is not None and space.replaced > 2 * space.held + SNAPSHOT_BYTES
-        is_outdated = has_shrunk and self.store.position > self._covered_to
+        is_outdated = has_shrunk and self.has_changed
         return (
             is_long or is_outdated
         ) and runtime.monotonic() - self._snapshot_at >= self._min_gap_s
@@ -201,7 +226,7 @@ class DurableLog:
     def begin_snapshot(self) -> SnapshotWriter:
         """Start a new log segment and a snapshot. Must not run concurrently with an append."""
         self._snapshot_at, self._needs_snapshot = runtime.monotonic(), True
-        return durably(self.store.begin_snapshot)
+        return durably(self.store.begin_snapshot, runtime.wall_ms())
 
     def open_segments(self) -> list[FileHandle]:
         """Return handles of the log's oldest files, as far as they can be opened."""
@@ -216,6 +241,7 @@ class DurableLog:
     def on_snapshot(self, taken: SnapshotWriter) -> None:
         self._covered_to, self._needs_snapshot = taken.position, False
         self._older_loss = ""
+        self.erasure.on_snapshot(self._snapshot_at)
         self.failing.on_written("snapshot")
         self._snapshot_bytes = sum(entry.size for entry in taken.checksums)
 

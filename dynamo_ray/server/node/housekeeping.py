@@ -93,15 +93,21 @@ class Housekeeping:
             _log.warning("%s", self._shortage_message(shortage))
 
     def snapshot(self) -> asyncio.Future[dict[str, Any]]:
-        self._registers.snapshots.retry_now()
         return self._snapshots.take(self._storage)
+
+    async def erase(self) -> dict[str, Any]:
+        """Replace all files of the ordinary keys by a new snapshot, and return its statistics."""
+        return await self._snapshots.erase(self._storage, self._release_log)
 
     async def truncate_log(self) -> None:
         """Delete the log segments whose data is already in the last snapshot."""
-        if self._snapshots.is_tight():
-            await self._writer.run(self._storage.release_log, self._storage.puts.all())
+        if self._snapshots.is_tight() or self._storage.is_release_overdue:
+            await self._release_log()
         else:
             await self._writer.run(self._storage.cut_log)
+
+    async def _release_log(self) -> None:
+        await self._writer.run(self._storage.release_log, self._storage.puts.all())
 
     async def close(self) -> None:
         await self._snapshots.close()

@@ -156,9 +156,15 @@ class RegisterStore:
 
     def on_tick(self) -> None:
         """Take a snapshot if one is due, so that even an idle node reclaims disk space."""
-        needs_space = self.snapshots.is_tight() or self.snapshots.owes_truncation
-        if self.log is not None and (self.log.is_snapshot_overdue or needs_space):
+        log, needs_space = self.log, self.snapshots.is_tight() or self.snapshots.owes_truncation
+        if log is not None and (log.is_snapshot_overdue or log.is_release_overdue or needs_space):
             self._maybe_snapshot()
+
+    async def erase(self) -> dict[str, Any]:
+        """Replace all files of the exact keys by a new snapshot, and return its statistics."""
+        if self.log is None:
+            return {"problem": "the disk is too full to open their files; free some disk space"}
+        return await self.snapshots.erase(self.log, self._release_log)
 
     @property
     def is_writing(self) -> bool:

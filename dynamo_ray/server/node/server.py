@@ -70,6 +70,7 @@ from dynamo_ray.server.member_server import MemberServer, monotonic_ms, reply_to
 from dynamo_ray.server.node.backup_driver import BackupConnection, BackupDriver
 from dynamo_ray.server.node.command_driver import Slice, SliceDriver
 from dynamo_ray.server.node.disk_check import CHECKING, DiskCheckDriver
+from dynamo_ray.server.node.erasure_driver import ErasureDriver
 from dynamo_ray.server.node.exact_keys import ExactKeyDriver
 from dynamo_ray.server.node.fast_path import NodeFastPath
 from dynamo_ray.server.node.file_watch import FileWatch
@@ -149,6 +150,15 @@ class NodeServer(MemberServer):
         self._files = FileWatch(self, self.log, registers)
         self.housekeeping = Housekeeping(self, self.log, registers, budget)
         self.log.on_logged = self.housekeeping.on_logged
+        self.erasure = ErasureDriver(
+            self,
+            self.log,
+            registers,
+            self.housekeeping,
+            self.disk_check,
+            self._unreachable,
+            self._name,
+        )
 
         # The drivers that deal with other members and with commands.
         is_new_cluster = not self._had_data and not storage.store.doubted
@@ -464,6 +474,7 @@ class NodeServer(MemberServer):
         self._fsyncs.on_tick()
         self._files.on_tick()
         self.disk_check.on_tick()
+        self.erasure.on_tick()
         if self.disk_check.may_serve:
             self._tick_node()
 
@@ -537,6 +548,7 @@ class NodeServer(MemberServer):
             "incarnation": self.incarnation.hex(),
             **self._census.count(self.time.wall_ms()).status(),
             "checks_disk": not self.disk_check.may_serve,
+            "erasing": self.erasure.is_erasing,
             "had_data": self._had_data,
             "has_logged": self.storage.store.has_logged,
             "weight": self.record.weight if self.record else 0,

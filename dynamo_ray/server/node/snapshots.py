@@ -26,7 +26,7 @@ from dynamo_ray.core.replica.blocks import BLOCK_BYTES, BLOCK_KEYS, read_block
 from dynamo_ray.core.replica.hints import Hints
 from dynamo_ray.native import keys_of
 from dynamo_ray.process import runtime
-from dynamo_ray.server.node.durable_log import DurableLog
+from dynamo_ray.server.node.durable_log import DurableLog, durably
 from dynamo_ray.server.node.writer import Writer
 from dynamo_ray.storage.codec import Columns
 from dynamo_ray.storage.disk import RealDisk
@@ -90,7 +90,10 @@ class SnapshotScheduler:
         elif now < self._truncate_at:
             return
         elif (
-            needs_truncation or self.owes_truncation or (self.is_tight() and log.store.has_covered)
+            needs_truncation
+            or self.owes_truncation
+            or log.is_release_overdue
+            or (self.is_tight() and log.store.has_covered)
         ):
             self._start(self._try_truncate(log))
 
@@ -106,9 +109,20 @@ class SnapshotScheduler:
             self._start(task.take(wait_s)).add_done_callback(partial(self._finish, log, task))
         return asyncio.shield(self._result)
 
-    def retry_now(self) -> None:
-        """End the pause after failed snapshots."""
-        self._snapshot_at = self._urgent_snapshot_at = 0.0
+    async def erase(
+        self, log: DurableLog, release: Callable[[], Awaitable[object]]
+    ) -> dict[str, Any]:
+        """Replace all of a log's files by a new snapshot, and return what `take` does.
+
+        `release` deletes the whole log that it covers. Raises StorageError if an old file is left.
+        """
+        if self.running is not None:  # it may have copied a value before its deletion
+            await asyncio.shield(self._result)
+        written = await self.take(log)
+        if "problem" not in written:
+            await release()
+            await self._writer.run(durably, log.store.finish_erasure)
+        return written
 
     def cancel(self) -> None:
         for task in self._tasks:

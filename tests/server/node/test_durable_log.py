@@ -33,6 +33,7 @@ class Machine:
 
     def __init__(self, kind):
         self.kind, self.folders, self.boots, self.now = kind, {}, 0, 0.0
+        self.wall_ms = 1_800_000_000_000  # at the monotonic time 0
 
     def disk_at(self, path):
         return self.folders.setdefault(path, MemoryDisk())
@@ -60,6 +61,7 @@ def machine(request, monkeypatch):
     monkeypatch.setattr(disks, "disk_at", machine.disk_at)
     monkeypatch.setattr(disks, "boot_id", lambda: f"boot {machine.boots}")
     monkeypatch.setattr(runtime, "monotonic", lambda: machine.now)
+    monkeypatch.setattr(runtime, "wall_ms", lambda: int(machine.now * 1000) + machine.wall_ms)
     monkeypatch.setattr(runtime, "end_process", end_process)
     machine.restart_after_power_loss()
     return machine
@@ -144,8 +146,8 @@ def test_snapshot_replaces_the_log_and_is_not_repeated_without_new_records(machi
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-@pytest.mark.parametrize(("logged", "due_h"), [(10, 24), (50_000, 24), (70_000, 1)])
-def test_snapshot_waits_a_day_unless_a_sixteenth_was_logged(machine, logged, due_h, restarts):
+@pytest.mark.parametrize(("logged", "due_h"), [(10, 12), (50_000, 12), (70_000, 1)])
+def test_snapshot_waits_half_a_day_unless_a_sixteenth_was_logged(machine, logged, due_h, restarts):
     machine.append(b"a")
     snapshot = machine.log.begin_snapshot()
     snapshot.write_columns(0, [Columns([0, 0], [b"a", b"b"], [STATE, b"s" * 10**6], [])])
@@ -157,6 +159,17 @@ def test_snapshot_waits_a_day_unless_a_sixteenth_was_logged(machine, logged, due
     for hour in range(26):
         assert machine.log.wants_snapshot(None) == (hour >= due_h), hour
         machine.now += 3600
+
+
+@pytest.mark.parametrize(("clock_step_h", "is_due"), [(11, False), (12, True), (-1, True)])
+def test_restarted_node_counts_from_the_date_of_its_snapshot(machine, clock_step_h, is_due):
+    machine.wall_ms += 100 * 3_600_000
+    machine.log.begin_snapshot().finish()
+    machine.append(b"a")
+    machine.log.sync()
+    machine.wall_ms += clock_step_h * 3_600_000
+    machine.restart_after_power_loss()
+    assert machine.log.wants_snapshot(None) == is_due
 
 
 def test_closing_syncs_the_log_and_a_late_sync_does_nothing(machine):

@@ -37,11 +37,11 @@ class WatchedLog:
     def _watch(self, name: str) -> list[float]:
         real, times = getattr(self.log.store, name), list[float]()
 
-        def call() -> Any:
+        def call(*args: Any) -> Any:
             times.append(runtime.monotonic())
             if name in self.failing:
                 raise self.failing[name]("the test says so")
-            return real()
+            return real(*args)
 
         self.patch.setattr(self.log.store, name, call)
         return times

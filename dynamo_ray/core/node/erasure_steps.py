@@ -1,0 +1,142 @@
+"""The steps by which `node snapshot` erases deleted and expired values from all disks at once.
+
+A snapshot writes what is in memory, and a node's memory may still have a value that was deleted
+elsewhere. So all nodes finish each step before any begins the next.
+"""
+
+from collections.abc import Callable, Iterator, Mapping
+from enum import IntEnum
+from typing import Any
+
+from dynamo_ray.core.exact.acceptor import Acceptor
+from dynamo_ray.core.exact.ballots import content_in
+from dynamo_ray.core.exact.content import has_no_margin, is_over, lifetime_of
+from dynamo_ray.core.exact.metadata import META_KEY
+from dynamo_ray.core.exact.registers import PAGE_KEYS, has_keys
+from dynamo_ray.core.node.node import Node
+from dynamo_ray.core.node.status import is_rebuilt, repair_status, strays
+from dynamo_ray.core.versions.duplicate_puts import has_marks, hidden_puts
+from dynamo_ray.core.versions.garbage import Due, Garbage, garbage_in
+from dynamo_ray.core.versions.version import decode, hide_expired, hide_puts
+
+ABSENCE_MS = 5000  # for how long a step waits for a node that is unreachable
+FOR_EVER_MS = 1 << 62
+Answers = Mapping[str, Mapping[str, Any]]  # by the name of the node
+
+
+class Step(IntEnum):
+    HANDOFF = 1  # hints may hold deleted values, or the only tombstones
+    REPAIR = 2  # an owner may have missed a delete
+    EXPIRY = 3  # an expired value stays in memory for some seconds
+    FILES = 4  # new snapshots replace all older files
+
+
+class Preparation:
+    """One node's part of a step before FILES. It is over when `advance` returns None."""
+
+    def __init__(self, node: Node, step: Step, now_ms: int, wall_ms: int) -> None:
+        self._node = node
+        self._began_ms = self._now_ms = self._all_seen_ms = now_ms
+        self._began_wall_ms = wall_ms
+        work = {Step.HANDOFF: self._hand_off, Step.REPAIR: self._repair, Step.EXPIRY: self._expire}
+        self._work = work[step]()
+        self.absent = frozenset[bytes]()
+        """The nodes for whose absence the step was given up."""
+
+    def advance(self, now_ms: int, unreachable: frozenset[bytes]) -> str | None:
+        """Do a slice of the work. Return what it waits for, or "" if it can go on at once."""
+        self._now_ms = now_ms
+        if not unreachable:
+            self._all_seen_ms = now_ms
+            return next(self._work, None)
+        if now_ms - self._all_seen_ms < ABSENCE_MS:
+            return "it cannot reach all other nodes"
+        self.absent = unreachable
+        return None
+
+    def _hand_off(self) -> Iterator[str]:
+        while len(self._node.replica.hints) or strays(self._node) or has_others_keys(self._node):
+            yield "it still holds copies for other nodes"
+
+    def _repair(self) -> Iterator[str]:
+        node, failed = self._node, -1
+        repairer, every = node.exact_keys.repairer, range(len(node.replica.maps))
+        assert repairer is not None, "a node votes before it serves"
+        while failed != repair_status(node)["failed"]:
+            while not is_rebuilt(node):  # a comparison leaves out partitions without votes
+                yield "it has not rebuilt its data yet"
+            failed = repair_status(node)["failed"]
+            repairer.on_demand(every)
+            node.background.rounds.on_demand(every, frozenset())
+            while repair_status(node)["demanded"] or repairer.status()["unhealed"]:
+                yield "it has not compared its data with the other owners yet"
+
+    def _expire(self) -> Iterator[str]:
+        for states in self._node.replica.maps:
+            while text := _left_in(states, self._began_wall_ms):
+                yield text
+            yield ""
+        assert self._node.exact is not None
+        acceptor = self._node.exact.acceptor
+        for partition, registers in enumerate(acceptor.registers.maps):
+            for number, key in enumerate(list(registers), 1):
+                while key != META_KEY and self._has_expired(acceptor, partition, key):
+                    yield "it has not removed all expired exact values yet"
+                if number % PAGE_KEYS == 0:
+                    yield ""
+
+    def _has_expired(self, acceptor: Acceptor, partition: int, key: bytes) -> bool:
+        register = acceptor.registers.maps[partition].get(key)
+        content = content_in(register) if register else b""
+        if not (ttl_ms := lifetime_of(content)[0]):
+            return False
+        age_ms = acceptor.age_ms(partition, key, content, self._now_ms)
+        return is_over(ttl_ms, has_no_margin(content), age_ms - (self._now_ms - self._began_ms))
+
+
+def _left_in(states: Any, wall_ms: int) -> str:
+    """Describe a value in a partition that is deleted or had expired at `wall_ms`, or return ""."""
+    due = Due(wall_ms, FOR_EVER_MS, FOR_EVER_MS, b"")
+    if isinstance(states, dict):
+        found = garbage_in(states, states, due)
+    else:
+        found = Garbage(*states.garbage(-1, len(states) + 1, *due)[1:])
+    for key in (*found.droppable, *found.expired):
+        if hide_expired(states[key], wall_ms, keeps_deletes=True) != states[key]:
+            return "it has not removed all expired values yet"
+    for key in found.dead:
+        state = states[key]
+        if has_marks(state) and hide_puts(state, hidden_puts(decode(state))) != state:
+            shown = key.decode(errors="backslashreplace")
+            return f"a resent put has left a hidden value in the key {shown!r}; delete it again"
+    return ""
+
+
+def has_others_keys(node: Node) -> bool:
+    """Return whether a node has keys of either kind in a partition that it does not own."""
+    registers = node.exact.registers.maps if node.exact is not None else ()
+    held = {at for at, states in enumerate(node.replica.maps) if states}
+    held.update(at for at, of in enumerate(registers) if has_keys(of))
+    return not held <= node.replica.owned
+
+
+def erase(ask: Callable[[Step], Answers]) -> dict[str, dict[str, Any]]:
+    """Lead all nodes through the steps. Return each one's statistics, with any `problem`.
+
+    `ask` returns the answers of all nodes to a step. If a step fails, the nodes still write their
+    snapshots, which erase most values and shorten their logs.
+    """
+    unprepared: dict[str, Mapping[str, Any]] = {}
+    for step in Step.HANDOFF, Step.REPAIR, Step.EXPIRY:
+        if not any("absent" in one for one in unprepared.values()):
+            unprepared = {name: one for name, one in ask(step).items() if one} | unprepared
+    results = {name: dict(one) for name, one in ask(Step.FILES).items()}
+    for name, answer in unprepared.items():
+        if "problem" in answer:
+            results[name].setdefault("problem", answer["problem"])
+    failed = {name for name, one in results.items() if "problem" in one}
+    for name, answer in unprepared.items():
+        # The absence of a node that has failed itself is reported once.
+        if absent := sorted(set(answer.get("absent", ())) - failed):
+            results[name].setdefault("problem", f"it cannot reach {', '.join(absent)}")
+    return results
