@@ -31,7 +31,7 @@ from dynamo_ray.cluster.finding import in_ray
 from dynamo_ray.cluster.finding.ownership import acting_on
 from dynamo_ray.cluster.finding.redirection import check_may_manage
 from dynamo_ray.cluster.finding.running import end_leftover_ray, kill_error
-from dynamo_ray.cluster.maintenance import backups
+from dynamo_ray.cluster.maintenance import backups, erasing
 from dynamo_ray.cluster.node_changes import NodeChanges
 from dynamo_ray.cluster.starting.start_arguments import (
     check_no_host,
@@ -190,12 +190,14 @@ class Cluster(NodeChanges, ClusterAddOns):
     def snapshot(
         self, timeout_s: float = 600.0, *, nodes: Sequence[str] | None = None
     ) -> dict[str, dict[str, Any]]:
-        """Make all storage nodes, or those in `nodes`, write a snapshot of their data to disk.
+        """Make all storage nodes, or those in `nodes`, replace their files by new snapshots.
+
+        Without `nodes`, this erases all deleted, replaced and expired values from the disks, unless
+        a node reports a `problem` (docs/operating/erasing.md).
 
         Returns a dict per node name, with statistics such as `records`, `bytes`, `files` and
-        `seconds`, or with an error message under `problem`. If a node is already taking a snapshot,
-        the call waits for that one. After `timeout_s` the call returns, and unfinished snapshots
-        continue in the background. Raises BadRequestError for an unknown node name.
+        `seconds`, or with an error message under `problem`. After `timeout_s` the call returns, and
+        unfinished snapshots continue in the background. Raises BadRequestError for an unknown node.
         """
         check_may_manage()
         wanted = plain_list("nodes", nodes, 'a list of names, as ["n1"]', plain_text)
@@ -212,9 +214,9 @@ class Cluster(NodeChanges, ClusterAddOns):
                         f"cluster {self.name!r} has no node {name!r}; its nodes are"
                         f" {', '.join(known)}"
                     )
-            return actors.fleet.node_calls.snapshot(
-                self.name, known if nodes is None else wanted, timeout_s
-            )
+            if nodes is None:
+                return erasing.erase_all(self.name, known, timeout_s)
+            return actors.fleet.node_calls.snapshot(self.name, wanted, timeout_s)
 
     def scale_coordinators(
         self, count: int | str, *, host: str | None = None, dry_run: bool = False

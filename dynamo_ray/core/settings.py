@@ -72,7 +72,7 @@ class Times:
     - `grace_s`: how long a tombstone is kept if a backup may contain its key.
     - `repair_s`: the interval between anti-entropy comparisons of each pair of owners.
     - `snapshot_s`: the interval between a node's snapshots; up to 24 times as long if little
-      has changed.
+      has changed, but at most 12 hours.
 
     For `purge_s` and `grace_s`, see the rules majority-time and backup-grace in
     docs/internals/invariants.md.

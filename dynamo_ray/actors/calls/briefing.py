@@ -20,7 +20,7 @@ from dynamo_ray.process.polling import announce_change
 
 FIELDS = (
     *("state", "problem", "pid", "data_dir", "version", "suspected"),
-    *("handover", "owned", "doubted", "hints", "strays", "exact", "memory", "ephemeral"),
+    *("handover", "owned", "doubted", "hints", "strays", "erasing", "exact", "memory", "ephemeral"),
 )
 GROWING = "view", "heard", "connected"  # the fields with an entry for each member
 BUCKETS = 128

@@ -105,11 +105,16 @@ def set_weight(cluster: str, node: str, weight: float, if_record: bytes = b"") -
     steps.note(f"gave the weight {weight:g} to", node)
 
 
-def snapshot(cluster: str, names: Sequence[str], timeout_s: float) -> dict[str, dict[str, Any]]:
-    """Make the named nodes take a snapshot. Return each node's statistics, or its `problem`."""
+def snapshot(
+    cluster: str, names: Sequence[str], timeout_s: float, step: int | None = None
+) -> dict[str, dict[str, Any]]:
+    """Make the named nodes take a snapshot. Return each node's statistics, or its `problem`.
+
+    With `step`, they do that step of an erasure instead (core/node/erasure_steps.py).
+    """
     handles = registry.members(cluster, NODE)
     results = {name: {"problem": "it is not running"} for name in names if name not in handles}
-    calls = {n: handles[n].snapshot.remote(timeout_s) for n in names if n in handles}
+    calls = {n: handles[n].snapshot.remote(timeout_s, step) for n in names if n in handles}
     if calls:
         ray.wait(list(calls.values()), num_returns=len(calls), timeout=timeout_s + timeouts.POLL_S)
     for name, call in calls.items():

@@ -422,7 +422,9 @@ class _Change:
         self, found: Found, should_compact: bool, must_compact: bool
     ) -> Collection[Entry]:
         compacted, change, removed = self._plan(found)
-        if should_compact:
+        # Removed items stay in the older siblings, and on the disks, until a compaction.
+        held = sum(len(part.entries) for part in compacted.parts.values())
+        if should_compact or 0 < held <= 2 * len(removed):
             try:
                 await self._replace(found, _changed(compacted, change))
                 return removed

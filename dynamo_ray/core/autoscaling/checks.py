@@ -149,8 +149,8 @@ class Observation:
 
 
 def holds_nothing(status: Mapping[str, Any]) -> bool:
-    """Return whether a node's status shows that it is up, and has no copy of any key."""
-    has_copies = any(status.get(what) for what in ("owned", "hints", "strays"))
+    """Return whether a node's status shows that it is up, and has no key in memory or on disk."""
+    has_copies = any(status.get(what) for what in ("owned", "hints", "strays", "erasing"))
     return status.get("state") == "up" and not has_copies
 
 
