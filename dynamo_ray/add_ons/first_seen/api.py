@@ -42,7 +42,10 @@ class AsyncFirstSeen:
         one gets True. Within a call, only a key's first occurrence can get True. A rerun of a Ray
         task, or a call repeated with the same `call_id`, gets True for the same keys as before.
 
-        Raises the errors of `put`. A call that fails may have added some keys. If this client
+        Without `call_id`, raises BadRequestError where a rerun could not be recognised: in Ray
+        Data, nested tasks, async actors, and a task's own threads and subprocesses.
+
+        Also raises the errors of `put`. A call that fails may have added some keys. If this client
         repeats the call with the same `keys`, those added keys are still reported as new.
         """
         return await self._first_seen(prepare_call(keys, name, call_id), timeout_s)

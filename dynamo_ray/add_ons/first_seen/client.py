@@ -25,7 +25,7 @@ from dynamo_ray.add_ons.first_seen.logic.messages import (
     KeysAdded,
 )
 from dynamo_ray.add_ons.first_seen.logic.segments import digests_that_fit
-from dynamo_ray.add_ons.first_seen.ray_task import current_run, warn
+from dynamo_ray.add_ons.first_seen.ray_task import current_run
 from dynamo_ray.add_ons.first_seen.stored_sets import DamagedSetError, RawExactKeys, StoredSet
 from dynamo_ray.client.arguments import Key, key_bytes, types_of
 from dynamo_ray.client.bounds import check_length, read_into, text_bytes
@@ -57,9 +57,9 @@ MAX_UNFINISHED = 10_000
 REPEAT = "some keys may have been claimed; repeat the call with the same keys to get its answer"
 NO_MAJORITY = "a part of the set's log has no majority of its owners (see `dynamo-ray status`)"
 TOO_MANY = "a set of first_seen holds about 100 million keys; spread these over several names"
-FORGOTTEN_CALLS = (
-    f"first_seen has over {MAX_UNFINISHED:,} failed calls that were not repeated, so a repetition"
-    " of the oldest ones will find its own keys seen; pass call_id"
+TOO_MANY_FAILED = (
+    f"first_seen has {MAX_UNFINISHED:,} failed calls that were not repeated, and could not"
+    " recognise the repetition of another; repeat those with the same keys, or pass call_id"
 )
 
 
@@ -151,19 +151,19 @@ class Unfinished:
         self._count = 0
 
     def resume(self, call: PreparedCall) -> PreparedCall:
+        """Return `call`, with its earlier id if it has failed. Refuse it if no room is left."""
         signature = _signature(call) if self._count else None
-        if signature not in self._callers:
-            return call
-        return call._replace(caller=self._take(signature))
+        if signature in self._callers:
+            return call._replace(caller=self._take(signature))
+        if self._count >= MAX_UNFINISHED and not isinstance(call.run, bytes):
+            raise BadRequestError(TOO_MANY_FAILED)
+        return call
 
     def remember(self, call: PreparedCall) -> None:
         if isinstance(call.run, bytes):  # a call_id gives the same caller anyway
             return
         self._callers.setdefault(_signature(call), []).append(call.caller)
         self._count += 1
-        if self._count > MAX_UNFINISHED:
-            self._take(next(iter(self._callers)))
-            warn(FORGOTTEN_CALLS)
 
     def _take(self, signature: object) -> bytes:
         earlier = self._callers[signature].pop(0)

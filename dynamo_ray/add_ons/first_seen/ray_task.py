@@ -1,7 +1,7 @@
 """Identifies the Ray task that the calling thread is running, without importing Ray.
 
-A retried task keeps its id, which is the only way to recognise repeated work. The caller gets a
-warning in situations where Ray could repeat the work under a new id.
+A retried task keeps its id, which is the only way to recognise repeated work. The call is
+refused in situations where Ray could repeat the work under a new id.
 """
 
 import os
@@ -11,10 +11,11 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any, NamedTuple
 
+from dynamo_ray.errors import BadRequestError
 from dynamo_ray.process import forks, runtime, subprocesses
 from dynamo_ray.ray_adapter import ray_internals
 
-CANNOT_KNOW = "first_seen cannot recognise a rerun, which would find its own keys seen, because "
+CANNOT_KNOW = "first_seen could not recognise a rerun here, which would drop its own keys, because "
 NO_TASK = (
     "Ray does not know this thread as part of a task; call it from the task's own thread, use"
     " dynamo_ray.drop_seen for a Dataset, or pass call_id"
@@ -26,6 +27,7 @@ IN_RAY_DATA = (
 CHILD_PROCESS = "this process was started by a Ray task and may outlive it; pass call_id"
 SUBTASK = "a task submitted this task, and would submit a new one if it ran again; pass call_id"
 ASYNC_ACTOR = "Ray does not count the attempts of an async actor's methods; pass call_id"
+NAME_THE_BATCH = ", a name for the batch that is the same in a rerun"
 REMIND_S = 600  # a driver may have connected, or begun other work, since the last warning
 TELL_S = 60.0  # importing Ray is slow on a busy machine
 
@@ -41,7 +43,7 @@ class TaskRun(NamedTuple):
 def current_run() -> TaskRun | None:
     """Return the attempt of the Ray task that this thread is running, or None outside a task.
 
-    Warns if Ray could repeat the caller's work under a different task id.
+    Raises BadRequestError if Ray could repeat the caller's work under a different task id.
     """
     ray = sys.modules.get("ray")
     context = ray.get_runtime_context() if ray is not None and ray.is_initialized() else None
@@ -57,13 +59,13 @@ def current_run() -> TaskRun | None:
         run = TaskRun(task.encode(), attempt, context.get_worker_id().encode())
         doubt = _doubt(context)
     if doubt:
-        warn(CANNOT_KNOW + doubt, stacklevel=5)
+        raise BadRequestError(CANNOT_KNOW + doubt + NAME_THE_BATCH)
     return run
 
 
-def warn(text: str, stacklevel: int = 2) -> None:
+def warn(text: str) -> None:
     """Issue a RuntimeWarning. Inside a Ray task, also send the warning to the job's driver."""
-    warnings.warn(text, RuntimeWarning, stacklevel=stacklevel)
+    warnings.warn(text, RuntimeWarning, stacklevel=2)
     worker = None if forks.has_inherited_ray() else ray_internals.task_worker()
     if worker is not None or _descends_from_a_task():
         _tell_driver_once(worker, text, int(runtime.monotonic() // REMIND_S))

@@ -363,13 +363,17 @@ def test_forked_process_does_not_resume_a_failed_deduplication_call_of_its_paren
     assert unfinished.resume(again) == again
 
 
-def test_client_warns_and_drops_the_oldest_failed_deduplication_call_if_too_many_await_a_retry(
+def test_client_refuses_new_deduplication_calls_while_too_many_await_a_retry(
     monkeypatch,
 ):
     monkeypatch.setattr(first_seen, "MAX_UNFINISHED", 2)
-    with pytest.warns(RuntimeWarning, match="were not repeated"):
-        unfinished, calls, again = failed_calls(3)
-    assert [unfinished.resume(again) for _ in range(3)] == [*calls[1:], again]
+    unfinished, calls, again = failed_calls(3)
+    other, named = (first_seen.prepare_call(["other"], "default", one) for one in (None, "batch"))
+    with pytest.raises(BadRequestError, match="were not repeated"):
+        unfinished.resume(other)
+    assert unfinished.resume(named) == named
+    assert [unfinished.resume(again) for _ in range(4)] == [*calls, again]
+    assert unfinished.resume(other) == other
 
 
 def test_key_hashes_match_the_stored_format():

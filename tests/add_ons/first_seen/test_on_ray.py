@@ -7,7 +7,6 @@ import os
 import subprocess
 import sys
 import time
-import warnings
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -41,62 +40,49 @@ def test_retried_task_is_not_told_that_the_keys_of_its_first_attempt_are_duplica
         assert ray.get(work.remote(client), timeout=120) == [[False, False], [False, False]]
 
 
-def test_deduplication_warns_of_a_missing_idempotency_key_in_a_ray_tasks_background_thread(
-    cluster,
-):
+def test_deduplication_needs_a_call_id_in_a_ray_tasks_background_thread(cluster):
     @ray.remote
     def work(client, call_id):
-        with warnings.catch_warnings(record=True) as caught, ThreadPoolExecutor(1) as thread:
-            warnings.simplefilter("always")
-            thread.submit(client.exact.first_seen, ["a"], name="thread", call_id=call_id).result()
-        return any("or pass call_id" in str(one.message) for one in caught)
+        with ThreadPoolExecutor(1) as thread:
+            call = thread.submit(client.exact.first_seen, ["a"], name="thread", call_id=call_id)
+            return call.result()
 
     with cluster.connect(timeout_s=10) as client:
-        assert ray.get(work.remote(client, None), timeout=120)
-        assert not ray.get(work.remote(client, "named"), timeout=120)
+        with pytest.raises(dynamo_ray.BadRequestError, match="or pass call_id"):
+            ray.get(work.remote(client, None), timeout=120)
+        assert ray.get(work.remote(client, "named"), timeout=120) == [True]
 
 
 @pytest.mark.slow
-def test_dataset_deduplication_loses_no_row_if_a_worker_dies_after_marking_it_as_seen(
-    cluster, tmp_path
-):
-    pytest.importorskip("pandas", reason="the extra `data` is not installed")
-    import ray.data
-
+def test_deduplication_needs_a_call_id_in_ray_data(cluster, data):
     def new_rows(rows):
-        rows = rows.filter(client.exact.first_seen(rows["url"], name="dataset"))
-        if not (tmp_path / "died").exists():
-            (tmp_path / "died").touch()
-            os._exit(1)
-        return rows
+        return rows.filter(client.exact.first_seen(rows["url"], name="dataset"))
 
-    pages = ray.data.from_items([{"url": f"/{n % 70}"} for n in range(200)], override_num_blocks=2)
     with cluster.connect(timeout_s=10) as client:
-        unique = pages.map_batches(new_rows, batch_format="pyarrow", batch_size=30).take_all()
-    assert sorted(row["url"] for row in unique) == sorted(f"/{n}" for n in range(70))
+        with pytest.raises(Exception, match="drop_seen"):
+            data.from_items([{"url": "/a"}]).map_batches(new_rows, batch_format="pyarrow").take()
+        assert client.exact.first_seen(["/a"], name="dataset") == [True]
 
 
-def test_deduplication_warns_that_it_cannot_detect_retries_of_nested_tasks_and_async_actors(
-    cluster, capfd
-):
-    def warnings_of(client):
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
+def test_deduplication_needs_a_call_id_in_nested_tasks_and_async_actors(cluster):
+    def refusal_of(client):
+        try:
             client.exact.first_seen([])
-        return " ".join(str(one.message) for one in caught)
+        except dynamo_ray.BadRequestError as error:
+            return str(error)
+        return ""
 
-    ask = ray.remote(num_cpus=0)(warnings_of)
+    ask = ray.remote(num_cpus=0)(refusal_of)
 
     @ray.remote(num_cpus=0)
     class Parent:
         async def ask(self, client):
-            return warnings_of(client), await ask.remote(client)
+            return refusal_of(client), await ask.remote(client)
 
     with cluster.connect(timeout_s=10) as client:
         assert ray.get(ask.remote(client), timeout=120) == ""
         own, of_subtask = ray.get(Parent.remote().ask.remote(client), timeout=120)
     assert "async actor" in own and "a task submitted this task" in of_subtask
-    await_output(capfd, "a task submitted this task")
 
 
 @pytest.fixture(autouse=True)
@@ -114,47 +100,36 @@ def await_output(capfd, text):
         shown += "".join(capfd.readouterr())
 
 
-def test_driver_is_warned_if_a_ray_tasks_subprocess_deduplicates_without_an_idempotency_key(
-    cluster, capfd
-):
+def test_subprocess_of_a_task_needs_a_call_id_and_its_warnings_reach_the_driver(cluster, capfd):
     @ray.remote(num_cpus=0)
     def work():
         program = (
-            "import dynamo_ray.add_ons.first_seen.client as f; f.prepare_call([], 'name', None)"
+            "import dynamo_ray.add_ons.first_seen.ray_task as f; f.warn('beware'); f.current_run()"
         )
-        subprocess.run([sys.executable, "-c", program], check=True, capture_output=True, timeout=60)
+        command = [sys.executable, "-c", program]
+        return subprocess.run(command, capture_output=True, text=True, timeout=60).stderr
 
-    ray.get(work.remote(), timeout=120)
-    await_output(capfd, "was started by a Ray task")
+    assert "BadRequestError: first_seen" in ray.get(work.remote(), timeout=120)
+    await_output(capfd, "beware")
 
 
-def test_forked_children_of_a_ray_task_deduplicate_keys_correctly_when_the_task_is_retried(
-    cluster, tmp_path, capfd
-):
-    @ray.remote(max_calls=1, max_retries=1, num_cpus=0)
+def test_forked_child_of_a_ray_task_needs_a_call_id(cluster):
+    @ray.remote(max_calls=1, num_cpus=0)
     def train(address, token):
         def work():
             import dynamo_ray
 
             exact = dynamo_ray.connect(address=address, token=token, timeout_s=10).exact
-            with warnings.catch_warnings(record=True) as caught:
-                warnings.simplefilter("always")
-                count = sum(exact.first_seen(range(100), name="forked"))
-            results.put((count, any("may outlive it" in str(one.message) for one in caught)))
+            with pytest.raises(dynamo_ray.BadRequestError, match="may outlive it"):
+                exact.first_seen(range(100), name="forked")
+            results.put(sum(exact.first_seen(range(100), name="forked", call_id="batch")))
 
         fork = multiprocessing.get_context("fork")
         results = fork.Queue()
-        for _ in range(2):
-            fork.Process(target=work, daemon=True).start()
-        counts = sorted(results.get(timeout=90) for _ in range(2))
-        if not (tmp_path / "first").exists():
-            (tmp_path / "first").write_text(repr(counts))
-            os._exit(1)
-        return repr(counts)
+        fork.Process(target=work, daemon=True).start()
+        return results.get(timeout=90)
 
-    second = ray.get(train.remote(cluster.addresses, cluster.token), timeout=180)
-    assert (tmp_path / "first").read_text() == second == "[(0, True), (100, True)]"
-    await_output(capfd, "was started by a Ray task")
+    assert ray.get(train.remote(cluster.addresses, cluster.token), timeout=180) == 100
 
 
 @pytest.fixture

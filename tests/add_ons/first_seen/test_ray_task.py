@@ -7,6 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from dynamo_ray import BadRequestError
 from dynamo_ray.add_ons.first_seen import client, ray_task
 from dynamo_ray.add_ons.first_seen.logic.callers import takes_over
 from dynamo_ray.process import runtime, subprocesses
@@ -60,18 +61,23 @@ def test_task_counts_as_a_rerun_if_its_attempt_or_worker_changed_within_the_same
         ({"function": "ray.data._internal.map_operator._map_task"}, "use dynamo_ray.drop_seen"),
     ],
 )
-def test_deduplication_without_a_call_id_warns_where_task_retries_are_undetectable(
+def test_deduplication_without_a_call_id_is_refused_where_task_retries_are_undetectable(
     caller_in, where, reason
 ):
-    with pytest.warns(RuntimeWarning, match=reason):
+    with pytest.raises(BadRequestError, match=f"{reason}.*pass call_id"):
         caller_in(**where)
-    with pytest.warns(RuntimeWarning, match=reason):
-        client.prepare_call([], "default", None)
     client.prepare_call([], "default", "named")
-    assert [reason in text for text in caller_in.pushed] == [True], "the driver is told once"
 
 
-def test_ray_task_id_lookup_warns_in_a_subprocess_of_a_task_but_not_in_a_ray_job(
+def test_driver_is_told_of_a_warning_once(caller_in):
+    caller_in()
+    for _ in range(2):
+        with pytest.warns(RuntimeWarning, match="rolled back"):
+            ray_task.warn("rolled back")
+    assert caller_in.pushed == ["rolled back"]
+
+
+def test_ray_task_id_lookup_is_refused_in_a_subprocess_of_a_task_but_not_in_a_ray_job(
     monkeypatch,
 ):
     monkeypatch.delitem(sys.modules, "ray", raising=False)
@@ -79,9 +85,11 @@ def test_ray_task_id_lookup_warns_in_a_subprocess_of_a_task_but_not_in_a_ray_job
     monkeypatch.setattr(subprocesses, "call", told := Mock(side_effect=TimeoutError))
     for now, times in ((0, 1), (1, 1), (ray_task.REMIND_S, 2)):
         monkeypatch.setattr(runtime, "monotonic", lambda now=now: now)
-        with pytest.warns(RuntimeWarning, match="started by a Ray task"):
-            assert ray_task.current_run() is None
+        with pytest.warns(RuntimeWarning):
+            ray_task.warn("rolled back")
         assert told.call_count == times
+    with pytest.raises(BadRequestError, match="started by a Ray task"):
+        ray_task.current_run()
     monkeypatch.setenv("RAY_JOB_CONFIG_JSON_ENV_VAR", "{}")
     with warnings.catch_warnings():
         warnings.simplefilter("error")
