@@ -125,23 +125,26 @@ class BaseClient:
         found: Found,
         timeout_s: float | TimeBudget | None = None,
         ttl_s: float | None = None,
+        expiry_ms: int | None = None,
     ) -> Written:
         """Write `changed`, the new value of an `update`, in place of the values in `found`.
 
         Deletes the key if `changed` is None. A timed-out write is retried with the same put id.
+        Without `ttl_s`, the value expires at `expiry_ms`, which is by default that of `found`.
         """
         budget = TimeBudget.of(timeout_s)
+        expiry_ms = found.expiry_ms if expiry_ms is None else expiry_ms
         value = None if changed is None else value_bytes(changed)
         row = put_row(key, value, found.context, None if value is None else ttl_s)
-        if value is not None and ttl_s is None and found.expiry_ms:
-            written = await self._write_expiring(row, found, budget)
+        if value is not None and ttl_s is None and expiry_ms:
+            written = await self._write_expiring(row, expiry_ms, budget)
         else:
             written = await self._write_with_retries(row, budget)
         return as_degraded(written) if found.degraded else written
 
-    async def _write_expiring(self, row: Row, found: Found, budget: TimeBudget) -> Written:
-        """Write a value that expires at the same time as the value that was read (`found`)."""
-        return await self._write_with_retries((*row[:-1], absolute_ttl(found.expiry_ms)), budget)
+    async def _write_expiring(self, row: Row, expiry_ms: int, budget: TimeBudget) -> Written:
+        """Write a value that expires at `expiry_ms`, the expiry of a value that was read."""
+        return await self._write_with_retries((*row[:-1], absolute_ttl(expiry_ms)), budget)
 
     async def _write_with_retries(self, row: Row, budget: TimeBudget) -> Written:
         """Write the new value of an `update`, which is resent after a time-out."""

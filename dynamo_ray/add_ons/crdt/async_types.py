@@ -227,7 +227,7 @@ class AsyncSharedValues:
         """Return a handle for the shared set (a CRDT) stored under `key`. This sends no request.
 
         With `ttl_s`, the whole set expires that many seconds after its last change, and every
-        change reads and rewrites it. All programs that change the set must then pass `ttl_s`.
+        change reads and rewrites it. Without it, a change keeps the expiry that the set has.
         """
         return AsyncSharedSet(self._open(key, Kind.SET, ttl_s))
 

@@ -3,14 +3,14 @@
 Each new entry (such as a set item) needs a unique id. A client therefore first puts an empty
 placeholder, and derives the ids from the unique version id that the store gives to that put.
 
-    addition     put a placeholder ─► overwrite it with the new entries
+    addition     put a placeholder ─► get the expiry ─► overwrite it with the new entries
     removal      get ─► put the ids of the entries to remove
     assignment   put a placeholder ─► get ─► put the field's new entries and remove its old ones
 
 These deltas pile up as siblings until a client merges them (*compaction*). A small value is
 compacted by every removal or assignment. Clients announce the compaction of a large value first, so
 that only one performs it (crdt/logic/policy.py). With a TTL, every edit compacts or waits for a
-compaction, so that all entries expire together.
+compaction, so that all entries expire together. Without one, it keeps the expiry that it has read.
 
 A removal that finds its item absent also compacts, because the compaction that removed the item may
 have fewer than W copies. An empty sibling then confirms a large value, so that this happens once.
@@ -35,6 +35,7 @@ from dynamo_ray.add_ons.crdt.guard import OpenedKeys
 from dynamo_ray.add_ons.crdt.logic import policy
 from dynamo_ray.add_ons.crdt.logic.compaction import compact
 from dynamo_ray.add_ons.crdt.logic.entries import Edit, finds_all, names_to_remove, shown_kind
+from dynamo_ray.add_ons.crdt.logic.expiry import kept_expiry_ms
 from dynamo_ray.add_ons.crdt.logic.header import compaction_notice, header, is_shared
 from dynamo_ray.add_ons.crdt.logic.names import BLOCK, block_of, reserved_dot
 from dynamo_ray.add_ons.crdt.logic.value import (
@@ -104,9 +105,16 @@ class RawClient(Client, Writer, Protocol):
     @property
     def _changes(self) -> Changes: ...
     async def _write_back(
-        self, key: bytes, value: bytes, found: Found, budget: TimeBudget, ttl_s: Seconds, /
+        self,
+        key: bytes,
+        value: bytes,
+        found: Found,
+        budget: TimeBudget,
+        ttl_s: Seconds,
+        expiry_ms: int,
+        /,
     ) -> Written: ...
-    async def _write_expiring(self, row: Row, found: Found, budget: TimeBudget, /) -> Written: ...
+    async def _write_expiring(self, row: Row, expiry_ms: int, budget: TimeBudget, /) -> Written: ...
     async def _delete_unchecked(self, key: bytes, context: bytes) -> None: ...
     async def _lock(self, key: bytes, budget: TimeBudget) -> UpdateLock: ...
     def _change_terms(self) -> tuple[Hashable, float | None, float]: ...
@@ -202,7 +210,7 @@ class _Change:
         self._patience_s = (budget.timeout_s or math.inf) / 2  # left for other clients' compactions
         self._lock: UpdateLock | None = None
         self._must_compact = False  # because the key has no room for another sibling
-        self._expiring: Found | None = None  # the read whose expiry puts keep, if there is no TTL
+        self._expiry_ms: int | None = None  # what puts keep, by the latest read; 0 for nothing
         self._read_at: dict[int, tuple[float, int]] = {}  # when each read began, by its `id`
 
     @property
@@ -269,12 +277,14 @@ class _Change:
 
     async def _add(self) -> None:
         assert self._reserved is not None
+        if self._expiry_ms is None:
+            await self._read_expiry()
         unknown = None
         is_due = policy.is_compaction_due(self._reserved)
         # A slow compaction leaves the key nearly full. The first client to get in must announce the
         # next one, or its further additions alone could leave no room for a notice.
         if is_due or self._was_refused:
-            # An addition must not depend on a read, so it goes on if the compaction fails.
+            # An addition needs no read quorum, so it goes on if the compaction fails.
             try:
                 await self._take_lock()
                 found, may_compact = await self._get(), False
@@ -291,6 +301,18 @@ class _Change:
             await self._put_change(self._own_part())
         except DynamoError as error:
             raise unknown or error from None  # rule known-outcomes
+
+    async def _read_expiry(self) -> None:
+        """Read the expiry that an addition keeps, from no more nodes than its puts need."""
+        client, settings = self._client, self._client.session.settings
+        r = client._get_options.request.quorum or settings.r
+        w = client._put_options.request.quorum or settings.w
+        with self._budget.step() as left_s:
+            found = await client.get(self._key, r=min(r, w), timeout_s=left_s)
+        self._expiry_ms = self._expiry_of(self._degraded.note(found))
+
+    def _expiry_of(self, found: Found) -> int:
+        return kept_expiry_ms(state_of(found), runtime.wall_ms()) if self._ttl_s is None else 0
 
     def _own_part(self) -> Value:
         """Return a CRDT delta that holds only the additions of this update, not its removals.
@@ -329,7 +351,7 @@ class _Change:
         return found, policy.first_notice(state_of(found)) == notice
 
     async def _read_and_write(self) -> Collection[Entry]:
-        found, self._expiring = await self._get(), None
+        found = await self._get()
         if not self._edit.adds and is_deleted(found):
             if await self._stays_absent(found):
                 return ()
@@ -436,7 +458,7 @@ class _Change:
         return removed
 
     def _can_renew_together(self, found: Found) -> bool:
-        if self._must_compact or (self._ttl_s is None and (self._edit.adds or not found.expiry_ms)):
+        if self._must_compact or (self._ttl_s is None and not self._expiry_ms):
             return False
         limit = self._client.session.settings.limits.value_bytes
         return all(
@@ -449,7 +471,6 @@ class _Change:
         Renewing the TTL means rewriting the whole CRDT, so only one of several concurrent writers
         does it. The others store their edits as deltas, and wait until a rewrite includes them.
         """
-        self._expiring = first if self._ttl_s is None else None
         found, may_compact = await self._announce_compaction(first)
         if may_compact:
             compacted, change, removed = self._plan(found)
@@ -599,6 +620,7 @@ class _Change:
         began = runtime.monotonic(), runtime.wall_ms()
         found = self._degraded.note(await self._reader.read())
         self._read_at[id(found)] = began
+        self._expiry_ms = self._expiry_of(found)
         return found
 
     def _age_s(self, found: Found) -> float:
@@ -611,10 +633,12 @@ class _Change:
         try:
             return await self._put(encode(change), self._context)
         except UnconfirmedError as error:
-            await self._write_again(change, error.timeout)
+            await self._write_again(change, bool(self._expiry_ms), error.timeout)
         return None
 
-    async def _write_again(self, value: Value, timeout: OperationTimeoutError) -> Dot | None:
+    async def _write_again(
+        self, value: Value, expires: bool, timeout: OperationTimeoutError
+    ) -> Dot | None:
         """Compact the key together with `value`, whose put is unconfirmed, or raise `timeout`."""
         # Planning the edit anew would be wrong: the read may show what that put has changed.
         with suppress(DynamoError):  # rule known-outcomes
@@ -622,6 +646,8 @@ class _Change:
             for tries in range(TRIES):
                 with suppress(UnconfirmedError, TooManySiblingsError, _OldReadError):
                     found = await self._get()
+                    if expires and not self._expiry_ms:  # its items have expired meanwhile
+                        break
                     compacted = compact(self._kind, state_of(found), decode)
                     return await self._put_compaction(found, _changed(compacted, value))
                 if self._budget.is_exhausted:
@@ -630,10 +656,10 @@ class _Change:
         raise timeout
 
     async def _put(self, payload: bytes, context: bytes) -> bytes:
-        if self._expiring is not None:
+        if self._expiry_ms:
             with _explaining_size(), self._unconfirmed.watch():
                 row = put_row(self._key, payload, context, None)
-                written = await self._client._write_expiring(row, self._expiring, self._budget)
+                written = await self._client._write_expiring(row, self._expiry_ms, self._budget)
             return self._degraded.note(written).context
         with _explaining_size(), self._unconfirmed.watch(), self._budget.step() as left_s:
             written = await self._client.put(
@@ -645,7 +671,7 @@ class _Change:
         try:
             return await self._put_compaction(found, whole)
         except UnconfirmedError as error:
-            return await self._write_again(whole, error.timeout)
+            return await self._write_again(whole, bool(self._expiry_of(found)), error.timeout)
 
     async def _put_compaction(self, found: Found, whole: Value) -> Dot | None:
         client, payload = self._client, encode(whole)
@@ -654,7 +680,9 @@ class _Change:
             self._was_held_up = True  # only once, or a slow client could never compact
             raise _OldReadError(0, 0, False, OLD_READ)
         with _explaining_size(), self._unconfirmed.watch():
-            written = await client._write_back(self._key, payload, found, self._budget, self._ttl_s)
+            written = await client._write_back(
+                self._key, payload, found, self._budget, self._ttl_s, self._expiry_of(found)
+            )
         self._degraded.note(written)
         if self._age_s(found) > policy.REMEMBERED_S:
             warnings.warn(LATE_WRITE.format(key=self._key), RuntimeWarning, stacklevel=2)

@@ -73,7 +73,7 @@ class SteppedClient:
         self._get_options = self._put_options
         self.session = types.SimpleNamespace(settings=Settings())
 
-    async def get(self, key, timeout_s):
+    async def get(self, key, **_):
         return await _send(GET)
 
     async def put(self, key, payload, context, is_compaction=False, **_):

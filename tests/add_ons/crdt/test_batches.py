@@ -109,7 +109,7 @@ async def test_set_additions_with_different_quorums_or_ttls_are_not_batched_toge
 async def test_set_additions_are_not_delayed_by_slow_removals_of_other_items(
     cluster, client, monkeypatch
 ):
-    delay(monkeypatch, "get", 1.5)
+    delay(monkeypatch, "_lock", 1.5)
     cart = client.shared_set("cart")
     removals = await started(cart.discard("a"), cart.discard("b"))
     await asyncio.gather(cart.add("c"), cart.add("d"))

@@ -44,12 +44,12 @@ async def test_set_item_removed_during_a_node_outage_stays_removed_after_the_nod
 
 
 @on_cluster()
-async def test_adding_to_a_crdt_sends_only_puts_and_no_gets(cluster, client):
+async def test_adding_to_a_crdt_sends_two_puts_and_a_get(cluster, client):
     client, kinds = recording(client)
     await client.shared_set("set").add("a")
     await client.shared_dict("dict").set("tags").add("a")
     await client.shared_flag("flag").set()
-    assert kinds == ["put"] * 6
+    assert kinds == ["put", "get", "put"] * 3
 
 
 @on_cluster()
