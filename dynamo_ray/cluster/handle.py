@@ -6,6 +6,7 @@ import os
 import signal
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from functools import cached_property
 from typing import Any, Unpack, overload
 
 from dynamo_ray import actors
@@ -26,6 +27,7 @@ from dynamo_ray.cluster.connecting.by_address import (
     count_nodes,
     scan_pages,
     status_and_token,
+    tokens,
 )
 from dynamo_ray.cluster.finding import in_ray
 from dynamo_ray.cluster.finding.ownership import acting_on
@@ -74,6 +76,11 @@ class Cluster(NodeChanges, ClusterAddOns):
         self.encrypt = encrypt
         self._owns_ray = self._is_stopped = False
 
+    @cached_property
+    def token(self) -> str:
+        """The token for `dynamo_ray.connect`. A pickle omits it, and its reader looks it up."""
+        return run_in_thread(tokens(self._arguments()))[0]
+
     @property
     def charter(self) -> ClusterConfig:
         """An alias of `config`: the cluster's id, name, settings and initial nodes."""
@@ -99,6 +106,8 @@ class Cluster(NodeChanges, ClusterAddOns):
 
     def _arguments(self) -> ConnectArguments:
         origin = self.name, self.config.cluster_id.hex()
+        if "token" not in vars(self):
+            return ConnectArguments(self.name, origin=origin)
         return replace(arguments_for(self.addresses, self.token), origin=origin)
 
     def status(self) -> Status:
@@ -324,6 +333,9 @@ class Cluster(NodeChanges, ClusterAddOns):
                 f"cluster {self.name!r} runs on Ray at {saved.ray_address}, but this process is"
                 f" connected to the one at {joined}; stop it with `dynamo-ray stop {self.name}`"
             )
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {name: value for name, value in vars(self).items() if name != "token"}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update({"config": state.pop("charter", None)} | state)  # its name in old pickles

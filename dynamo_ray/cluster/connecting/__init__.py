@@ -29,6 +29,7 @@ from dynamo_ray.client.transport.session import Session
 from dynamo_ray.client.transport.shared_sessions import SharedSession, share_session
 from dynamo_ray.cluster.connecting.arguments import ConnectArguments as ConnectArguments
 from dynamo_ray.cluster.connecting.arguments import connect_args as connect_args
+from dynamo_ray.cluster.connecting.arguments import hint_of
 from dynamo_ray.cluster.connecting.locations import CACHED_ADDRESS_S, locations_of
 from dynamo_ray.cluster.connecting.locations import Location as Location
 from dynamo_ray.cluster.connecting.locations import with_address as with_address
@@ -187,7 +188,8 @@ async def _connect_in_loop(arguments: ConnectArguments) -> AsyncClient:
 
 def _tied_to(client: AsyncClient, arguments: ConnectArguments) -> ConnectArguments:
     """Return arguments whose name leads only to the cluster that `client` has connected to."""
-    if not arguments.name or arguments.token or arguments.redirected:  # a token fits only one
+    has_token = arguments.token or arguments.token_hint  # which fits only one cluster
+    if not arguments.name or has_token or arguments.redirected:
         return arguments
     return replace(arguments, origin=(arguments.name, client.session.cluster_id))
 
@@ -203,12 +205,16 @@ def connect_found(
 ) -> Client[Any]:
     """Connect like `connect`, to the cluster of an earlier lookup, by default with its token."""
     name, address = None, found.address
-    if found.origin and (coordination, transport) != ("server", "wire"):
+    if found.origin and (address is None or (coordination, transport) != ("server", "wire")):
         name, address = found.origin[0], None
     token, origin = (found.token, found.origin) if token is None else (token, None)
     arguments = connect_args(name, address, token, resolver, coordination, transport, defaults)
+    if origin:  # DYNAMO_RAY_TOKEN may be that of another cluster
+        arguments = replace(arguments, token=token, token_hint=None, origin=origin)
+    elif found.origin and token:
+        arguments = replace(arguments, expected_name=found.origin[0], token_hint=hint_of(token))
     chosen = codecs.codec(bytes if codec is None else codec)
-    return client_of(replace(arguments, origin=origin)).with_options(codec=chosen)
+    return client_of(arguments).with_options(codec=chosen)
 
 
 def client_of(arguments: ConnectArguments, lazily: bool = False) -> Client:

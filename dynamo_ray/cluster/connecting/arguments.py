@@ -1,7 +1,7 @@
 """The arguments of `connect`: their checks, and their form in pickles."""
 
 from collections.abc import Hashable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from dynamo_ray.client.arguments import bool_of, quorum_of, timeout_of
@@ -14,7 +14,7 @@ from dynamo_ray.errors import (
     shown,
 )
 from dynamo_ray.resolvers import Resolver, resolver_of
-from dynamo_ray.wire.keys import is_read_only
+from dynamo_ray.wire.keys import is_read_only, token_id
 
 TRANSPORTS = "wire", "ray"
 
@@ -36,12 +36,21 @@ class ConnectArguments:
     """The name that the cluster at `address` must have, if a command was given both."""
     test: Redirection | None = None
     """The way to the cluster of a test that has used these arguments. They then find no other."""
+    token_hint: tuple[bytes, bool] | None = None
+    """The `hint_of` a given token that pickles leave out, because their reader can look it up."""
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         # The receiver may not be isolated, such as a worker that was started before the test.
-        if test := self.redirected:
-            return ConnectArguments, (*(getattr(self, one) for one in self.__slots__[:-1]), test)
-        return object.__reduce_ex__(self, protocol)
+        sent = replace(self, test=self.redirected)
+        if self.origin:
+            sent = replace(sent, name=self.origin[0], address=None, token=None)
+        elif self.token_hint:
+            sent = replace(sent, token=None)
+        return ConnectArguments, tuple(getattr(sent, one) for one in self.__slots__)
+
+    @property
+    def is_read_only(self) -> bool:
+        return self.token_hint[1] if self.token_hint else is_read_only(self.token)
 
     @property
     def redirected(self) -> Redirection | None:
@@ -56,11 +65,17 @@ class ConnectArguments:
     def way(self) -> Hashable:
         """The arguments that decide which session a client gets."""
         origin = self.token and self.origin  # which allows a lookup of a newer token
-        return self.name, self.address, self.token, self.coordination, self.transport, origin
+        token = self.token or self.token_hint
+        return self.name, self.address, token, self.coordination, self.transport, origin
 
 
 # Stored pickles of earlier releases lack the last fields, which then get their defaults.
 ConnectArguments.__setstate__ = lambda self, state: self.__init__(*state)  # type: ignore[attr-defined]
+
+
+def hint_of(token: str) -> tuple[bytes, bool]:
+    """Return what identifies a token without giving access: its id, and whether it is read-only."""
+    return token_id(token), is_read_only(token)
 
 
 def connect_args(
@@ -77,6 +92,7 @@ def connect_args(
             "connect takes a cluster's name or address=..., not both; omit one of them"
         )
     choice = choose(name, address, token)
+    is_only_way = address is not None and token is not None  # so the token must travel in pickles
     token = choice.token_for_addresses() if choice.addresses else choice.token
     are_texts = isinstance(coordination, str) and isinstance(transport, str)
     if not are_texts or coordination not in ("server", "client") or transport not in TRANSPORTS:
@@ -110,6 +126,7 @@ def connect_args(
             bool_of(option, value)
     joined = ",".join(choice.addresses) or None
     options = tuple(sorted(defaults.items()))
-    return ConnectArguments(
+    arguments = ConnectArguments(
         choice.name or None, joined, token, resolver_of(resolver), coordination, transport, options
     )
+    return replace(arguments, token_hint=hint_of(token)) if token and not is_only_way else arguments

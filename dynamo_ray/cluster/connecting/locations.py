@@ -24,7 +24,7 @@ from dynamo_ray.profiles.files import (
 )
 from dynamo_ray.profiles.lookup import missing
 from dynamo_ray.profiles.ray_addresses import other_ray
-from dynamo_ray.wire.keys import is_read_only, read_only_token
+from dynamo_ray.wire.keys import read_only_token
 
 CONNECT_S = 5.0
 CACHED_ADDRESS_S = 2.0  # shorter timeout for cached addresses, which may be out of date
@@ -50,9 +50,7 @@ def locations_of(
     if test := arguments.redirected:
         address, token = test.read()
         # An application may be configured with a real token, of which only the kind counts here.
-        yield Location(
-            [address], read_only_token(token) if is_read_only(arguments.token) else token
-        )
+        yield Location([address], read_only_token(token) if arguments.is_read_only else token)
         return
     name = check_name(arguments.name or "")
     needs_ray = arguments.coordination == "client" or arguments.transport == "ray"

@@ -65,7 +65,7 @@ CALLS = {
     "stop": [lambda one: one.stop()],
     "upgrade": [lambda one: one.upgrade()],
 }
-DESCRIBE_THE_HANDLE = {"charter", "read_only_token"}
+DESCRIBE_THE_HANDLE = {"charter", "read_only_token", "token"}
 
 
 @pytest.fixture(autouse=True)
@@ -239,8 +239,3 @@ def test_pickles_of_read_only_clients_stay_read_only(served, profile):
         with pytest.raises(dynamo_ray.ReadOnlyTokenError):
             write()
     client.close()
-
-
-def test_pickle_of_a_handle_works_without_ray_and_profile(served):
-    handle = Cluster(served.cluster.config, served.address, served.cluster.token)
-    assert len(pickle.loads(cloudpickle.dumps(handle)).status().nodes) == 3
