@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from dynamo_ray.testing.isolation import isolate
 
 __all__ = ["InProcessCluster", "isolate"]
+_isolates_run = False  # set by pytest's plugin: loading the cluster hides the real ones for good
 _load = lazy_imports.names_from(
     __name__, {"cluster": ["InProcessCluster"], "isolation": ["isolate"]}
 )
@@ -35,6 +36,10 @@ def __getattr__(name: str) -> Any:
                 " call dynamo_ray.testing.isolate() at the top of conftest.py, which loads it"
             )
         _load("InProcessCluster")
+        from dynamo_ray.testing.isolation import is_in_unittest, isolate_run
+
+        if _isolates_run or is_in_unittest():
+            isolate_run()
     return _load(name)
 
 

@@ -14,7 +14,7 @@ from dynamo_ray.core.settings import settings_from
 from dynamo_ray.errors import BadRequestError, ClosedError, ClusterExistsError, shown
 from dynamo_ray.testing.clock import Clock
 from dynamo_ray.testing.faults import FIRST_SIDE, NODES, STAND_INS, FaultyLoopback
-from dynamo_ray.testing.isolation import NAME, isolate_until
+from dynamo_ray.testing.isolation import NAME, is_in_unittest, isolate_run, isolate_until
 from dynamo_ray.testing.loopback import Threaded
 from dynamo_ray.testing.machine import own_machine
 from dynamo_ray.wire.keys import read_only_token
@@ -52,6 +52,8 @@ class InProcessCluster:
                 "an in-process cluster is already running, and a process can have only one; use"
                 " that one, or override the fixture dynamo_ray_cluster"
             )
+        if is_in_unittest():  # `unittest.main()` may have begun after the import of this class
+            isolate_run()
         clock = Clock()
         with ExitStack() as stack:
             enter = stack.enter_context

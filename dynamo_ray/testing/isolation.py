@@ -5,11 +5,13 @@ import multiprocessing
 import os
 import posix  # unlike `os`, not replaced by a test's mocks
 import shutil
+import sys
 import tempfile
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, ExitStack
 from functools import cache, partial, wraps
 from subprocess import Popen
+from types import FrameType
 from typing import Any
 from unittest.mock import patch
 
@@ -35,7 +37,9 @@ _patch_os = partial(patch.object, os)  # pyfakefs gives the name `os` another me
 
 
 def isolate() -> None:
-    """Hide all real clusters until this process ends. Call it at the top of conftest.py.
+    """Hide all real clusters until this process ends. Call it before you import the application.
+
+    pytest does that by itself if the tests use the in-process cluster.
 
     Child processes inherit this. While no in-process cluster runs, `connect` and `connect_async`
     return a client that connects on first use, so an application can connect at import.
@@ -44,6 +48,20 @@ def isolate() -> None:
     if redirection.current and (is_starting or multiprocessing.parent_process()):
         return  # a worker imports the test's modules again, and must keep the test's cluster
     isolate_until(ExitStack())  # never closed, so exit handlers find no real cluster either
+
+
+def isolate_run() -> None:
+    """Hide all real clusters for the rest of a test run, unless they are hidden already."""
+    if not redirection.current:
+        isolate()
+
+
+def is_in_unittest() -> bool:
+    """Return whether unittest's own runner, which pytest does not use, has led to this call."""
+    frame: FrameType | None = sys._getframe()
+    while frame and frame.f_globals.get("__name__") not in ("unittest.loader", "unittest.suite"):
+        frame = frame.f_back
+    return frame is not None
 
 
 def isolate_until(stack: ExitStack) -> Redirection:

@@ -8,6 +8,8 @@ import tomllib
 
 import pytest
 
+import dynamo_ray
+from tests.support.loopback import Threaded
 from tests.testing.pages import ROOT, code_of
 
 pytestmark = pytest.mark.extended
@@ -71,6 +73,61 @@ def test_cause_is_named():
         with pytest.raises(ImportError, match=cause), patch(name, mock_open()):
             from dynamo_ray.testing import InProcessCluster
 """
+REAL = "--dynamo-ray-real-clusters"
+XDIST = "--disable-plugin-autoload -p dynamo_ray.testing.plugin -p xdist.plugin -n1 --basetemp=tmp"
+WRITE = """
+import os, dynamo_ray
+
+def write(key):
+    where = {"address": os.environ["REAL_ADDRESS"], "token": os.environ["REAL_TOKEN"]}
+    try:
+        with dynamo_ray.connect(**where, timeout_s=30) as client:
+            client.put(key, b"")
+    except dynamo_ray.ClusterNotFoundError as error:
+        assert "hides" in str(error)
+"""
+FIXTURES = """
+import pytest
+from app import write
+
+@pytest.fixture(autouse=True)
+def each():
+    write("setup")
+    yield
+    write("teardown")
+"""
+EVERYWHERE = f"""{FIXTURES}
+import atexit, subprocess, sys
+write("import")
+atexit.register(write, "exit")
+
+@pytest.fixture(autouse=True, scope="session")
+def once():
+    yield
+    subprocess.run([sys.executable, "-c", "import app; app.write('child')"], check=True)
+"""
+USES, PLAIN = "def test_it(dynamo_ray_cluster): pass", "def test_it(): pass"
+SUITE = {"tests/conftest.py": EVERYWHERE, "tests/test_a.py": USES, "tests/test_b.py": PLAIN}
+THROUGH_A_PLUGIN = {
+    "own.py": "import pytest\n@pytest.fixture\ndef store(dynamo_ray_cluster): pass",
+    "conftest.py": FIXTURES,
+    "test_it.py": "def test_it(store): pass",
+}
+HELPER = "import dynamo_ray.testing as t\ndef use():\n    with t.InProcessCluster(): pass"
+THROUGH_A_HELPER = {
+    "helper.py": HELPER,
+    "test_it.py": "import app, helper\ndef test_it(): helper.use(); app.write('after')",
+}
+UNITTEST = """
+import unittest, app
+from dynamo_ray.testing import InProcessCluster
+app.write("import")
+
+class Test(unittest.TestCase):
+    def test_it(self):
+        self.addCleanup(app.write, "cleanup")
+        self.enterContext(InProcessCluster())
+"""
 
 
 def run_pytest(folder, files, **variables):
@@ -86,6 +143,7 @@ def run_pytest(folder, files, **variables):
     (folder / "installed").mkdir()
     (folder / "dynamo_ray").symlink_to(ROOT / "dynamo_ray")  # a RECORD's files must exist
     for path, text in (installed | files).items():
+        (folder / path).parent.mkdir(exist_ok=True)
         (folder / path).write_text(text)
     kept = {k: v for k, v in os.environ.items() if not k.startswith(("PYTEST", "DYNAMO_RAY_HOME"))}
     environment = {**kept, "HOME": str(home), "TMPDIR": str(home), **variables}
@@ -108,7 +166,44 @@ def test_store_is_loaded_before_the_mocks_of_the_first_test(tmp_path):
 
 
 def test_freezegun_neither_crashes_the_store_nor_stays_in_it(tmp_path):
-    assert "1 passed" in run_pytest(tmp_path, {"test_it.py": FROZEN})
+    assert "1 passed" in run_pytest(tmp_path, {"test_it.py": FROZEN}, PYTEST_ADDOPTS=REAL)
+
+
+@pytest.fixture
+def real(tmp_path_factory):
+    """The variables that lead to a cluster which stands for a real one, and a client of it."""
+    with Threaded(tmp_path_factory.mktemp("real"), nodes=3) as served:
+        address, token = ",".join(served.address), served.cluster.token
+        with dynamo_ray.connect(address=address, token=token, timeout_s=30) as client:
+            yield {"REAL_ADDRESS": address, "REAL_TOKEN": token}, client
+
+
+@pytest.mark.parametrize(
+    ("files", "options", "written"),
+    [
+        (SUITE, "", ""),
+        (SUITE, "tests/test_b.py", ""),
+        (SUITE, XDIST, ""),
+        (THROUGH_A_PLUGIN, "-p own", ""),
+        (THROUGH_A_HELPER, "", ""),
+        (SUITE, REAL, "child exit import setup teardown"),
+        (SUITE | {"tests/test_a.py": PLAIN}, "", "child exit import setup teardown"),
+    ],
+    ids=["all", "other file", "xdist", "plugin", "helper", "on purpose", "no fixture"],
+)
+def test_run_reaches_a_real_cluster_only_on_purpose(tmp_path, real, files, options, written):
+    variables, client = real
+    run_pytest(tmp_path, {"app.py": WRITE} | files, PYTEST_ADDOPTS=options, **variables)
+    assert b" ".join(client.keys()).decode() == written
+
+
+def test_run_of_unittest_reaches_no_real_cluster(tmp_path, real):
+    variables, client = real
+    (tmp_path / "app.py").write_text(WRITE)
+    (tmp_path / "test_it.py").write_text(UNITTEST)
+    command = [sys.executable, "-m", "unittest"]
+    subprocess.run(command, cwd=tmp_path, env=os.environ | variables, check=True, timeout=200)
+    assert not [*client.keys()]
 
 
 @pytest.mark.slow
