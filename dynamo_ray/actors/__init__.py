@@ -16,11 +16,16 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from dynamo_ray.actors import fleet, pool
     from dynamo_ray.actors.ray_cluster import placement
-    from dynamo_ray.actors.ray_state import additions
+    from dynamo_ray.actors.ray_state import additions, ray_key
     from dynamo_ray.actors.upgrading import rolling_restart
 
-__all__ = ["additions", "fleet", "placement", "pool", "rolling_restart"]
-_FOLDERS = {"additions": "ray_state.", "placement": "ray_cluster.", "rolling_restart": "upgrading."}
+__all__ = ["additions", "fleet", "placement", "pool", "ray_key", "rolling_restart"]
+_FOLDERS = {
+    "additions": "ray_state.",
+    "ray_key": "ray_state.",
+    "placement": "ray_cluster.",
+    "rolling_restart": "upgrading.",
+}
 
 
 def __getattr__(name: str) -> ModuleType:

@@ -36,7 +36,6 @@ from dynamo_ray.wire.keys import CLIENT, SECRET_BYTES, client_token, token_id
 from dynamo_ray.wire.tls import encryption
 
 ANSWER_S = 5.0
-ASKED = 3  # how many other members a starting one asks for the key that opens its secrets
 # After SIGTERM, a slow disk may still have to write some megabytes. Ray kills the process
 # after five seconds, Kubernetes after thirty.
 CLOSE_S = 30.0
@@ -147,7 +146,7 @@ class MemberActor:
 
     @cached_property
     def _key(self) -> Key:
-        return ray_key.get(fleet.registry.some_members(self.config.name, ASKED, but=self.name))
+        return ray_key.get(fleet.registry.some_members(self.config.name, but=self.name))
 
     def _config_status(self) -> dict[str, Any]:
         config = self.config

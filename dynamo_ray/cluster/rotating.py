@@ -6,10 +6,10 @@ from collections import Counter
 from dataclasses import replace
 from pathlib import Path
 from secrets import token_bytes
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from dynamo_ray import actors
-from dynamo_ray.actors.ray_state import current_secrets, ray_key
+from dynamo_ray.actors.ray_state import current_secrets
 from dynamo_ray.cluster.changing import upgrading
 from dynamo_ray.cluster.directory import folders_of, keep_secrets, save_anywhere
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
@@ -21,6 +21,9 @@ from dynamo_ray.errors import (
 from dynamo_ray.errors.steps import note
 from dynamo_ray.profiles.files import CONFIG_FILE, load_profile, save_profile
 from dynamo_ray.wire.keys import SECRET_BYTES, client_token, token_id
+
+if TYPE_CHECKING:
+    from dynamo_ray.actors.calls.sealing import Key
 
 MEMBERS_S = 30.0
 _log = logging.getLogger("dynamo_ray.upgrade")
@@ -66,17 +69,21 @@ def _keep_token(name: str, cluster_id: bytes, sealed: bytes) -> None:
     """Update this machine's profile of the cluster, if it has one."""
     profile = load_profile(name)
     if profile is not None and profile.cluster_id == cluster_id.hex():
-        if profile.token != (token := ray_key.get().open(sealed).decode()):
+        if profile.token != (token := _key(name).open(sealed).decode()):
             save_profile(replace(profile, token=token))
 
 
-def _keep_secrets(folder: Path, cluster_id: bytes, sealed: bytes) -> bool:
-    return keep_secrets(folder, cluster_id, current_secrets.opened(sealed, ray_key.get()))
+def _keep_secrets(folder: Path, name: str, cluster_id: bytes, sealed: bytes) -> bool:
+    return keep_secrets(folder, cluster_id, current_secrets.opened(sealed, _key(name)))
+
+
+def _key(name: str) -> Key:
+    return actors.ray_key.get(actors.fleet.registry.some_members(name))
 
 
 def _save_token(config: ClusterConfig, secret: bytes) -> str:
     token = client_token(secret)
-    arguments = config.name, config.cluster_id, ray_key.get().seal(token.encode())
+    arguments = config.name, config.cluster_id, actors.ray_key.get().seal(token.encode())
     _keep_token(*arguments)
     actors.placement.do_on_each(_keep_token, *arguments)
     return token
@@ -89,8 +96,8 @@ def _current(config: ClusterConfig) -> list[bytes]:
 def _hand_out(config: ClusterConfig, secrets: list[bytes]) -> None:
     # The file comes first, so that a stop neither loses a new token nor revives an old one.
     folders = folders_of(config.name, actors.fleet.lookup.survey(config.name)[1])
-    sealed = current_secrets.sealed(secrets, key := ray_key.get())
-    if why := save_anywhere(folders, _keep_secrets, config.cluster_id, sealed):
+    sealed = current_secrets.sealed(secrets, key := actors.ray_key.get())
+    if why := save_anywhere(folders, _keep_secrets, config.name, config.cluster_id, sealed):
         raise DataDirectoryError(
             f"the change of the secret stopped because {CONFIG_FILE} could not be saved ({why});"
             " repeat the command on the machine where the cluster was started"

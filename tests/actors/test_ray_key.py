@@ -143,6 +143,7 @@ def test_new_secret_and_its_token_reach_the_machines_sealed(fake, monkeypatch, t
     monkeypatch.setattr(rotating, "save_anywhere", save_anywhere)
     monkeypatch.setattr(fleet.lookup, "survey", lambda name: (None, {}))
     monkeypatch.setattr(fleet.announcing, "announce_settings", lambda name: None)
+    monkeypatch.setattr(fleet.registry, "some_members", lambda name: [fake.member("worker")])
     monkeypatch.setattr(rotating, "_wait_for_members", lambda *_: [])
     rotating._hand_out(config, [NEW_SECRET, SECRET])
     token = rotating._save_token(config, NEW_SECRET)

@@ -3,7 +3,7 @@
 import contextlib
 import random
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -141,10 +141,10 @@ def tokens_on_roster(cluster: str) -> list[str]:
     """Return the client tokens of the cluster that has this name on the roster."""
     if not (spec := _spec_on_roster(cluster)):
         return []
-    return [*map(client_token, _secrets_in(spec))]
+    return [*map(client_token, _secrets_in(spec, registry.some_members(cluster)))]
 
 
-def _secrets_in(spec: cluster_info.MemberSpec, members: Sequence[Any] = ()) -> list[bytes]:
+def _secrets_in(spec: cluster_info.MemberSpec, members: Iterable[Any]) -> list[bytes]:
     """Return the current secrets of the cluster in `spec`. `members` are as for `ray_key.get`."""
     key = ray_key.get(members) if cluster_info.SEALED in spec else None
     first: list[bytes] = (cluster_info.opened(spec, key) if key else spec)["secrets"]

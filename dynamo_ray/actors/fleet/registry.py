@@ -14,6 +14,7 @@ from dynamo_ray.core.keeper.observation import KEEPER_ACTOR
 from dynamo_ray.errors import ClusterNotFoundError
 
 NODE, COORDINATOR = "node", "coordinator"
+SOME = 3
 
 
 def find(cluster: str, role: str, name: str) -> Any:
@@ -37,12 +38,12 @@ def members(cluster: str, *roles: str) -> dict[str, Any]:
     return found
 
 
-def some_members(cluster: str, count: int, but: str = "") -> Iterator[Any]:
-    """Yield the handles of up to `count` random members, other than the one named `but`."""
+def some_members(cluster: str, but: str = "") -> Iterator[Any]:
+    """Yield the handles of a few random members, other than the one named `but`."""
     names = [
         one for member, one in actor_names(cluster).items() if member not in (but, KEEPER_ACTOR)
     ]
-    for name in random.sample(names, min(count, len(names))):
+    for name in random.sample(names, min(SOME, len(names))):
         with contextlib.suppress(ValueError):  # the actor has just exited
             yield scheduling.named_actor(name)
 

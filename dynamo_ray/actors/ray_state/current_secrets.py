@@ -7,11 +7,14 @@ sealed with the key of ray_key.py.
 import logging
 import threading
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
-from dynamo_ray.actors.calls.sealing import Key
 from dynamo_ray.process.polling import follow_changes, pauses
 from dynamo_ray.ray_adapter import ray_internals
 from dynamo_ray.wire.keys import SECRET_BYTES
+
+if TYPE_CHECKING:
+    from dynamo_ray.actors.calls.sealing import Key
 
 NAMESPACE = b"dynamo_ray/secrets"
 _log = logging.getLogger("dynamo_ray.server")
