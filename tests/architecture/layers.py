@@ -146,7 +146,7 @@ REGISTRATIONS = {
     "dynamo_ray/codecs/add_ons.py": {"crdt.logic", "crdt.payloads"},
     "dynamo_ray/client/add_ons.py": {"crdt", "first_seen", "redis.logic"},
     "dynamo_ray/server/coordinator/add_ons.py": {"first_seen.server", "redis.port"},
-    "dynamo_ray/admin/add_ons.py": {"crdt.logic", "crdt.restoring"}
+    "dynamo_ray/admin/add_ons.py": {"crdt.logic", "crdt.restoring", "first_seen.logic"}
     | {"redis.admin.status", "redis.logic"},
     "dynamo_ray/cluster/add_ons.py": {"redis.admin"},
     "dynamo_ray/sim/add_ons.py": {"crdt.sim", "first_seen.sim", "redis.sim"},
@@ -163,7 +163,7 @@ EXTERNAL: dict[str, set[str]] = {
     "pyarrow": {"rows", "storage", "codecs", "cli", "cluster", "actors", "first_seen.datasets"}
     | {"testing"},
     "msgpack": {"wire", "server", "actors", "codecs", "storage", "sim", "client", "langgraph"}
-    | {"redis", "crdt", "crdt.encoding", "crdt.payloads", "cli"},
+    | {"redis", "crdt", "crdt.encoding", "crdt.payloads", "cli", "admin"},
     "langgraph": {"langgraph"},
     "langchain_core": {"langgraph"},
     "hatchling": {"native"},  # only to build a wheel

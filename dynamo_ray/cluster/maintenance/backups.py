@@ -32,10 +32,7 @@ def back_up(arguments: ConnectArguments, uri: str | os.PathLike[str], exact: boo
             return await backups.create(session, credentials, place, VERSION, _ignore, exact)
 
     made = _run_interruptibly(create())
-    if made.exact_lost:
-        lost = len(made.exact_lost)
-        _log.warning("the backup may lack the exact keys of %d partitions", lost)
-    if made.is_partial:
+    if made.lacking:
         text = f"the backup {made.name} is partial: it {made.lacking}; keep the last whole one"
         warnings.warn(text, RuntimeWarning, stacklevel=3)
     return backups.backup_in(place, made.name)
