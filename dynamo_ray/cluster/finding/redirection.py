@@ -15,6 +15,7 @@ from dynamo_ray.process.import_hooks import when_imported
 from dynamo_ray.ray_adapter.ray_internals import pass_to_workers
 
 VARIABLE = "DYNAMO_RAY_TESTING"
+ON_PURPOSE = "for tests of a real cluster, run `pytest --dynamo-ray-real-clusters`"
 
 
 @dataclass(frozen=True)
@@ -49,7 +50,8 @@ class Redirection:
             raise ClusterNotFoundError(
                 "no in-process cluster is running, and dynamo_ray.testing hides all others; make"
                 " this call in a test that has the fixture dynamo_ray_cluster, which starts after"
-                " fixtures of a wider scope and ends before them, or in `with InProcessCluster():`"
+                " fixtures of a wider scope and ends before them, or in `with InProcessCluster():`;"
+                f" {ON_PURPOSE}"
             ) from None
         return address, token
 
@@ -87,5 +89,5 @@ def check_may_manage() -> None:
         raise BadRequestError(
             "start, attach, delete_cluster and the methods and commands that manage a cluster act"
             " on real clusters, which dynamo_ray.testing hides; let the code under test only"
-            " connect"
+            f" connect; {ON_PURPOSE}"
         )
