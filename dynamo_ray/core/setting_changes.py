@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import asdict, replace
 from typing import Any
 
-from dynamo_ray.core.settings import MIB, Durability, Settings, SettingsError, settings_from
+from dynamo_ray.core.settings import MIB, STRICT, Durability, Settings, SettingsError, settings_from
 
 FIXED = {
     "n": "the ring and the majorities of exact keys are built on it",
@@ -19,7 +19,7 @@ RATE_LIMITS = "limits.repair_bytes", "limits.transfer_bytes"
 """The settings that always change without a restart."""
 # The C code keeps its lower limits, and passes what exceeds them to Python.
 _RISE_IN_PLACE = "limits.key_bytes", "limits.value_bytes", "limits.siblings", "limits.sibling_bytes"
-_CHANGE_IN_PLACE = *RATE_LIMITS, "limits.hint_bytes", "times.grace_s"
+_CHANGE_IN_PLACE = *RATE_LIMITS, "limits.hint_bytes", "times.grace_s", "redis_consistency"
 NODE_MEMORY = "node_memory"
 """The nodes' memory limit, which is no part of `Settings`, but is changed by the same command."""
 _LATE_MESSAGES = "a late message from a client with the old value could undo a delete"
@@ -144,6 +144,8 @@ def weakenings(old: Settings, new: Settings) -> Iterator[str]:
         elif name == "durability" and levels.index(after) < levels.index(before):
             event = "a power loss" if Durability[after].survives_process else "a crash"
             risk = f"{event} can lose acknowledged writes"
+        elif name == "redis_consistency" and before == STRICT:
+            risk = "Redis clients can see half of a transaction, and pipelines out of order"
         elif name == "times.sync_s" and after > before and new.durability != "synced":
             risk = "a power loss can lose more acknowledged writes"
         elif name == "times.tick_s" and after > max(before, new.times.sync_s):

@@ -7,6 +7,7 @@ from typing import Any
 
 MIB = 1024 * 1024
 SIBLINGS = 256
+STRICT, PER_KEY = "strict", "per_key"  # the values of `redis_consistency`
 UNITS = {"": 1, "k": 10**3, "m": 10**6, "g": 10**9, "t": 10**12}
 UNITS |= {"ki": 2**10, "mi": 2**20, "gi": 2**30, "ti": 2**40}
 
@@ -116,7 +117,8 @@ class Settings:
 
     `n` is the number of copies of each key. `r` and `w` are the read and write quorums (Dynamo
     §4.5). `partitions` is the number of partitions of the ring (Dynamo §6.2). `durability` is
-    "memory", "written" or "synced".
+    "memory", "written" or "synced". `redis_consistency` is "strict" or "per_key", with which the
+    Redis port keeps order and atomicity only for each key.
     """
 
     n: int = 3
@@ -126,6 +128,7 @@ class Settings:
     durability: str = "synced"
     limits: Limits = field(default_factory=Limits)
     times: Times = field(default_factory=Times)
+    redis_consistency: str = STRICT
 
     def __post_init__(self) -> None:
         if not 1 <= self.n <= 16:
@@ -143,6 +146,10 @@ class Settings:
         if self.durability not in Durability.__members__:
             known = ", ".join(Durability.__members__)
             raise SettingsError(f"durability is {self.durability!r}; it must be one of {known}")
+        if self.redis_consistency not in (STRICT, PER_KEY):
+            raise SettingsError(
+                f"redis_consistency is {self.redis_consistency!r}; it must be {STRICT} or {PER_KEY}"
+            )
         for group in (self.limits, self.times):
             for one in fields(group):
                 number = getattr(group, one.name)
@@ -175,6 +182,15 @@ class Settings:
         return asdict(self)
 
 
+def _unpickle(settings: Settings, state: list[Any]) -> None:
+    """Fill in Settings from a pickle. Those of earlier releases lack `redis_consistency`."""
+    for one, value in zip(fields(Settings), [*state, STRICT], strict=False):
+        object.__setattr__(settings, one.name, value)
+
+
+Settings.__setstate__ = _unpickle  # type: ignore[attr-defined]
+
+
 def check_names(kind: type[Settings | Limits | Times], group: str, values: Any) -> None:
     """Raise SettingsError if the mapping `values` has a key that is not a field of `kind`.
 
@@ -197,6 +213,6 @@ def settings_from(values: dict[str, Any]) -> Settings:
         return Settings(**values, limits=limits, times=times)
     except TypeError as error:
         raise SettingsError(
-            f"a cluster setting has the wrong type ({error}); use a string for durability, dicts"
-            " for limits and times, and numbers for all other settings"
+            f"a cluster setting has the wrong type ({error}); use strings for durability and"
+            " redis_consistency, dicts for limits and times, and numbers for all other settings"
         ) from error

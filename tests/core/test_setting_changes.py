@@ -34,6 +34,8 @@ def test_documented_table_matches_how_each_setting_can_change(name):
     usual = flat(OLD)[name]
     if name == "durability":
         less, more = "memory", "synced"
+    elif name == "redis_consistency":
+        less, more = "per_key", "strict"
     else:
         step = 1 if isinstance(usual, int) else 0.01
         less, more = usual - step, usual + step
