@@ -73,7 +73,8 @@ class RedisConnection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self._on_input(self)
         if self._is_plain and not self._pipeline.is_busy:
-            if keys := keys_of_gets(data):
+            # The fast path reads its keys in no order.
+            if (keys := keys_of_gets(data)) and (len(keys) == 1 or not self.session.is_strict):
                 self._pipeline.is_busy, self._gets = True, data
                 if (database := self.session.database) or data.find(DATABASES_PREFIX) >= 0:
                     keys = [*map(partial(stored_key, database), keys)]

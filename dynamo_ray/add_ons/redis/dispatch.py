@@ -6,8 +6,9 @@ from functools import partial
 from dynamo_ray.add_ons.redis.commands import refusals
 from dynamo_ray.add_ons.redis.commands.arguments import database_number, wrong_arity
 from dynamo_ray.add_ons.redis.commands.plans import Plan, constant
-from dynamo_ray.add_ons.redis.commands.table import COMMANDS, Command, Role
+from dynamo_ray.add_ons.redis.commands.table import COMMANDS, PAIRS, Command, Role
 from dynamo_ray.add_ons.redis.logic.cell import CommandError, Refusal, size_problem
+from dynamo_ray.add_ons.redis.logic.consistency import Window, cross_slot
 from dynamo_ray.add_ons.redis.logic.databases import stored_key
 from dynamo_ray.add_ons.redis.logic.jobs import Step, Words
 from dynamo_ray.add_ons.redis.logic.own_keys import PROTECTED, is_own
@@ -31,12 +32,17 @@ STEP, PLAN = Role.STEP, Role.PLAN
 class Dispatcher(Session):
     """A Redis client's Session, extended to validate commands and to start or queue them."""
 
-    def may_overlap(self, words: Words) -> bool:
-        """Return whether a pipelined command may start before earlier reads and writes finish."""
+    def may_overlap(self, words: Words, window: Window | None) -> bool:
+        """Return whether a pipelined command may start before earlier reads and writes finish.
+
+        `window` describes those, and then includes the command. It is None with `per_key`.
+        """
         command = COMMANDS.get(words[0].upper())
         # Scripts, which name no keys in the table, and LCS run one by one, because they are slow.
-        is_quick = command is not None and command.is_on_keys and command.name != "lcs"
-        return is_quick and self.transaction is None
+        if command is None or not command.is_on_keys or command.name == "lcs" or self.transaction:
+            return False
+        keys = map(partial(stored_key, self.database), command.keys_in(words))
+        return window is None or window.admit(keys, command.writes)
 
     def execute(self, words: Words) -> Reply:
         """Start a Redis command. Return its reply, a Plan of key operations, or an awaitable."""
@@ -46,6 +52,8 @@ class Dispatcher(Session):
             if command is None or not command.accepts(words) or not is_ready:
                 command = self._checked(command, words)
             self.server.commands[command.name] += 1
+            if command.role is PLAN and command.writes and self.is_strict:
+                _check_one_key(command, words)
             if self.transaction is not None and command.role is not Role.CONTROL:
                 return self._queue(self.transaction, command, words)
             if command.role is STEP:
@@ -124,3 +132,10 @@ class Dispatcher(Session):
             return command.function(self, words)
         except CommandError as error:
             return error.with_traceback(None)
+
+
+def _check_one_key(command: Command, words: Words) -> None:
+    """Refuse MSET, DEL or UNLINK of several keys. As in Redis Cluster, MULTI does not queue it."""
+    lacks_value = command.keys == PAIRS and len(words) % 2 == 0  # it gets another error
+    if len(set(command.keys_in(words))) > 1 and not lacks_value and command.name != "msetnx":
+        raise cross_slot(command.name.upper())

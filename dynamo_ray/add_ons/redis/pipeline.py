@@ -1,6 +1,7 @@
 """Runs the commands of one Redis connection, and produces their replies in order.
 
 Consecutive reads and writes of keys form one batch (a "window"). Other commands wait for it to end.
+Unless `redis_consistency` is `per_key`, a window has only reads, or only one key.
 """
 
 import asyncio
@@ -15,6 +16,7 @@ from dynamo_ray.add_ons.redis.dispatch import Dispatcher
 from dynamo_ray.add_ons.redis.logic.batch_queues import PlainWrite
 from dynamo_ray.add_ons.redis.logic.budget import Budget, OverBudget
 from dynamo_ray.add_ons.redis.logic.cell import CommandError
+from dynamo_ray.add_ons.redis.logic.consistency import HALTED, Window, halts_pipeline
 from dynamo_ray.add_ons.redis.logic.databases import stored_key
 from dynamo_ray.add_ons.redis.logic.jobs import QuickJob, Step, Words
 from dynamo_ray.add_ons.redis.parser import Parser, ProtocolError, only_command
@@ -66,6 +68,10 @@ class Pipeline:
         self._task: asyncio.Task[Reply] | None = None
         self._task_writes = False
         self._began = self._fails_until = 0.0
+        self._may_halt = (
+            False  # the commands in flight write, and later ones must not overtake them
+        )
+        self._is_halted = False  # such a write has failed, so the waiting input must not use keys
         self._spent_s = 0.0  # by the next window, on the fast path
         self._plain_input = b""  # the last plain write, as it arrived
 
@@ -82,15 +88,17 @@ class Pipeline:
         words, self._next = self._next, None
         if words is None and self.problem is None:
             try:
-                return self.parser.next_command(self._session.is_authenticated)
+                words = self.parser.next_command(self._session.is_authenticated)
             except ProtocolError as problem:
                 self.problem = problem.with_traceback(None)
+        if self._is_halted and words is None:
+            self._is_halted = self.has_input or not self.parser.is_between_commands
         return words
 
     def begin(self, words: Words) -> None:
         session = self._session
         queued, session.budget = session.transaction, Budget(session.server.store.budgets)
-        outcome = session.execute(words)
+        outcome = self._unless_halted(session.execute(words))
         if type(outcome) is Plan:
             self.is_busy = session.is_past_handshake = True
             self.running_bytes = self.parser.command_bytes + (queued.size if queued else 0)
@@ -144,7 +152,11 @@ class Pipeline:
 
     def end_quick_write(self, replies: list[Reply]) -> None:
         """Send the reply to a fast-path write, and continue with the client's next commands."""
+        self._may_halt = self._session.is_strict
         self._on_replies([constant(replies[0])], replies)
+
+    def _unless_halted(self, outcome: Reply) -> Reply:
+        return CommandError(HALTED) if self._is_halted and type(outcome) is Plan else outcome
 
     def _affordable(self, reply: Reply) -> Reply:
         budget = self._session.budget
@@ -171,12 +183,13 @@ class Pipeline:
 
     def _begin_window(self, first: Plan, most: int) -> None:
         session, plans, steps = self._session, [first], list(first.steps)
+        window = Window(steps) if session.is_strict else None
         while self.parser.unparsed_bytes and max(len(steps), len(plans)) < most:
             words = self.next_command() if self.running_bytes < WINDOW_BYTES else None
             if not words:
                 break
             self.running_bytes += self.parser.command_bytes
-            if len(words) > MAX_WINDOW or not session.may_overlap(words):
+            if len(words) > MAX_WINDOW or not session.may_overlap(words, window):
                 self._next = words
                 break
             outcome = session.execute(words)
@@ -190,7 +203,13 @@ class Pipeline:
         if self._fails_until and self._began < self._fails_until:
             timeout_s = NO_TIME
         session.budget.add_bytes(self.running_bytes)  # it stays even if the connection closes
-        store.run(steps, session.budget, timeout_s, partial(self._on_replies, plans))
+        self._may_halt = window is not None and window.writes
+        on_replies = partial(self._on_replies, plans)
+        if window is not None and len(window.keys) > 1:
+            assert not window.writes
+            store.read_in_order([one.steps for one in plans], session.budget, timeout_s, on_replies)
+        else:
+            store.run(steps, session.budget, timeout_s, on_replies)
 
     def _on_task(self, task: asyncio.Task[Reply]) -> None:
         self._task = None
@@ -198,7 +217,7 @@ class Pipeline:
         if task.cancelled():
             return
         try:
-            reply = task.result()
+            reply = self._unless_halted(task.result())
         except CommandError as error:
             reply = error
         except Exception as error:
@@ -211,7 +230,9 @@ class Pipeline:
 
     def _on_replies(self, plans: Sequence[Plan], replies: list[Reply]) -> None:
         self.is_busy, self.running_bytes = False, 0
-        if not self.has_input:
+        if self._may_halt and halts_pipeline(replies):
+            self._is_halted = True
+        if self._is_halted or not self.has_input:
             self._fails_until = 0.0
         elif self._session.server.store.has_timed_out(self._began, replies):
             self._fails_until = runtime.monotonic() + FAIL_FAST_S

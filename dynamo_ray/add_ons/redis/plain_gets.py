@@ -1,5 +1,6 @@
 """The fast path for input that consists only of GET commands, which is most of a cache's traffic.
 
+Several keys take it only with `redis_consistency=per_key`, because it reads them in no order.
 It skips the parser, the session and the scheduler. If anything fails, the connection runs the same
 input again in the usual way, which is safe because a GET changes nothing.
 """

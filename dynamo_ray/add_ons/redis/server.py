@@ -27,8 +27,8 @@ MAX_COMMAND_BYTES = 32 * MIB
 MAX_BUFFERED_BYTES = 512 * MIB  # the input, replies and transactions of all connections
 CHECKS_PER_TICK = 100
 ERROR_CODES = (
-    "ERR EXECABORT NOAUTH NOPERM NOSCRIPT OOM OVERLOADED UNAVAILABLE UNKNOWN WRONGPASS".split()
-)
+    "CROSSSLOT ERR EXECABORT NOAUTH NOPERM NOSCRIPT OOM OVERLOADED UNAVAILABLE UNKNOWN WRONGPASS"
+).split()
 TOO_MANY = "ERR max number of clients reached"  # redis-py compares the whole text
 REVOKED = "NOAUTH the cluster's secret has changed; use the new token as the password"
 WARNING_PERIOD_S = 60.0

@@ -14,6 +14,7 @@ from dynamo_ray.add_ons.redis.logic.cell import CommandError
 from dynamo_ray.add_ons.redis.logic.jobs import Step, Words
 from dynamo_ray.add_ons.redis.replies import Reply, Status
 from dynamo_ray.core.coordination.activity import ClientName
+from dynamo_ray.core.settings import STRICT
 from dynamo_ray.process import runtime
 
 if TYPE_CHECKING:  # the processes that run scripts load the commands, but not the server
@@ -93,6 +94,11 @@ class Session:
         self.muted_replies: float = 0
         """The number of next replies that are not sent; infinite after CLIENT REPLY OFF."""
 
+    @property
+    def is_strict(self) -> bool:
+        """True if commands on several keys must behave as in Redis, or be refused."""
+        return self.server.settings.redis_consistency == STRICT
+
     def wall_s(self) -> float:
         """Return the Unix time in seconds, for the Redis command TIME."""
         return self.server.store.wall_s()
@@ -115,10 +121,10 @@ class Session:
         return (await self.server.store.results([step]))[0]
 
     async def pages(
-        self, database: int | None, prefix: bytes = b"", *more: Any
+        self, database: int | None, prefix: bytes = b"", *more: Any, **options: Any
     ) -> AsyncIterator[tuple[Sequence[bytes], bytes | None]]:
         """List keys as `Store.pages` does, and count each page in the activity."""
-        async for page in self.server.store.pages(database, prefix, *more):
+        async for page in self.server.store.pages(database, prefix, *more, **options):
             for sampling in self.server.samplings:
                 sampling.add_listing(self._client_name())
             yield page

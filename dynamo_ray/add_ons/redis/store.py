@@ -15,6 +15,8 @@ from dynamo_ray.add_ons.redis.logic.cell import Cell, CommandError
 from dynamo_ray.add_ons.redis.logic.databases import PREFIXES, database_of
 from dynamo_ray.add_ons.redis.logic.failures import NO_MAJORITY, error_text
 from dynamo_ray.add_ons.redis.logic.jobs import ClusterError, InternalError, Job, Step, Words
+from dynamo_ray.add_ons.redis.logic.listings import ListingTrace
+from dynamo_ray.add_ons.redis.logic.ordered_reads import OrderedReads
 from dynamo_ray.add_ons.redis.logic.own_keys import is_own, may_be_own
 from dynamo_ray.add_ons.redis.logic.scheduler import Request, Scheduler
 from dynamo_ray.add_ons.redis.replies import Reply
@@ -78,6 +80,28 @@ class Store:
         else:
             self._loop.call_soon(on_replies, [])
 
+    def read_in_order(
+        self,
+        commands: Sequence[Sequence[Step]],
+        budget: Budget,
+        timeout_s: float,
+        on_replies: OnReplies,
+    ) -> None:
+        """Like `run`, but for reads that keep their order, and see one moment for each command."""
+        began, patience_s = runtime.monotonic(), LATE_SHARE * self.timeout_s
+        reads = OrderedReads(commands, budget, patience_s, began)
+
+        def begin_round() -> None:
+            now = runtime.monotonic()
+            left_s = timeout_s - min(now - began, patience_s)
+            self.run(reads.next_round(now), budget, left_s, on_round)
+
+        def on_round(results: list[Reply]) -> None:
+            reads.on_round(results, runtime.monotonic())
+            on_replies(reads.replies) if reads.is_done else begin_round()
+
+        begin_round()
+
     async def results(self, steps: Sequence[Step]) -> list[Reply]:
         """Run single-key commands and return their replies. If any fail, raise the first error."""
         budget = Budget(self.budgets)
@@ -101,20 +125,25 @@ class Store:
         prefix: bytes = b"",
         after: bytes = b"",
         first_size: int = PAGE_KEYS,
+        trace: ListingTrace | None = None,
     ) -> AsyncIterator[tuple[Sequence[bytes], bytes | None]]:
         """List a database's keys whose names begin with `prefix`, in sorted pages.
 
         `database` is None for all databases. The keys are given as stored, with its prefix.
         Yields (keys, cursor). Pass the cursor as `after` to resume; it is None on the last page.
         Keys that hold dynamo_ray's internal data are left out. A page may be empty.
+        `trace` is told what the pages show of the keys' history.
         """
         prefix, size = PREFIXES[database or 0] + prefix, min(first_size, PAGE_KEYS)
         while True:
-            page = await self._page(ClientRange(prefix, after, size, 0, True))
+            page = await self._page(ClientRange(prefix, after, size, 0, True, with_ballots=True))
             keys = page.keys
             if not database:  # under the prefix of another database, all keys are its clients'
                 keys = [key for key in keys if database is None or not database_of(key)]
                 keys = await self._without_own(keys)
+            if trace is not None:
+                ballots = [row for row in page.ballots if database_of(row[0]) == database]
+                trace.add(keys, [row for row in ballots if not is_own(row[0])])
             yield keys, None if page.last else page.end
             if page.last:
                 return

@@ -4,11 +4,15 @@ import asyncio
 import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from dynamo_ray.add_ons.redis.parser import split_words
+from dynamo_ray.core.settings import PER_KEY, Settings
 from tests.support.loopback import HOST, Loopback, until
+
+CACHE = Settings(redis_consistency=PER_KEY)
 
 
 class Error(str):
@@ -80,6 +84,13 @@ class RedisCluster(Loopback):
 
     def server(self, coordinator: str = "c1") -> Any:
         return self.coordinators[coordinator].add_ons.redis.server
+
+    def set_consistency(self, value: str) -> None:
+        """Change `redis_consistency` at the running coordinators."""
+        settings = replace(self.config.settings, redis_consistency=value)
+        self.config = self.config.with_settings(settings)
+        for server in self.coordinators.values():
+            server.set_config(self.deployed)
 
     async def redis(self, coordinator: str = "c1", logs_in: bool = True) -> RedisClient:
         client = RedisClient(*await asyncio.open_connection(HOST, self.ports[coordinator]))

@@ -14,7 +14,7 @@ from dynamo_ray.add_ons.redis import session, store
 from dynamo_ray.add_ons.redis.logic import budget
 from dynamo_ray.add_ons.redis.lua import workers
 from dynamo_ray.add_ons.redis.lua.messages import Exit
-from tests.add_ons.redis.harness import Error, RedisClient, request, serving
+from tests.add_ons.redis.harness import CACHE, Error, RedisClient, request, serving
 from tests.support.loopback import HOST, run
 
 MIB = 2**20
@@ -147,7 +147,7 @@ def test_slow_pipeline_completes_without_blocking_a_concurrent_ping(capped, name
 
 def test_transaction_out_of_cpu_time_reports_an_unknown_outcome_only_if_partly_applied(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as cluster:
+        async with serving(tmp_path, settings=CACHE) as cluster:
             redis, ticks = await cluster.redis(), count()
             await redis("SET a v")
             cluster.server().store.budgets.clock = lambda: next(ticks) / 100
@@ -199,7 +199,7 @@ def test_short_commands_count_toward_the_time_limit_of_a_loop_iteration(
     monkeypatch.setattr(budget, "MAX_CPU_S", 0.05)
 
     async def scenario():
-        async with serving(tmp_path) as cluster:
+        async with serving(tmp_path, settings=CACHE) as cluster:
             *clients, quick = [await cluster.redis() for _ in range(41)]
             await quick("MSET a v large", bytes(50_000))
             await quick(*MEDIUM[name])
@@ -291,7 +291,7 @@ def test_values_that_wait_to_be_written_count_toward_the_memory_limit(tmp_path, 
     monkeypatch.setattr(budget, "CROWDED", [(500_000, 100_000)])
 
     async def scenario():
-        async with serving(tmp_path) as cluster:
+        async with serving(tmp_path, settings=CACHE) as cluster:
             redis = await cluster.redis()
             lines = [f"SETRANGE k{n} 100000 x" for n in range(10)]
             *_, reply = await redis.pipeline("MULTI", *lines, "EXEC")

@@ -12,7 +12,8 @@ from dynamo_ray.add_ons.redis.commands import script_cache, scripts
 from dynamo_ray.add_ons.redis.commands.refusals import REASONS, WRONG_DATABASE
 from dynamo_ray.add_ons.redis.commands.table import COMMANDS
 from dynamo_ray.add_ons.redis.plain_gets import MAX_GETS, keys_of_gets
-from tests.add_ons.redis.harness import Error, request, serving
+from dynamo_ray.core.settings import PER_KEY, STRICT
+from tests.add_ons.redis.harness import CACHE, Error, request, serving
 from tests.support.loopback import run
 
 ROOT = Path(__file__).parents[3]
@@ -23,13 +24,25 @@ BLOCKS = {
 }
 
 
-async def mismatches(redis, is_pipeline: bool, database: int = 0) -> list[str]:
-    found = []
+# With `strict`, these blocks are compared only up to their first write of several keys.
+WITH_SEVERAL_KEYS = {
+    *("several keys", "absolute expiry", "copy", "transactions", "the key space", "databases"),
+    "databases in transactions and scripts",
+}
+
+
+async def mismatches(cluster, consistency: str, is_pipeline: bool, database: int) -> list[str]:
+    found, redis = [], await cluster.redis()
     for name, block in BLOCKS.items():
+        cluster.set_consistency(PER_KEY)
         assert await redis.pipeline("FLUSHALL", f"SELECT {database}") == ["OK", "OK"]
+        cluster.set_consistency(consistency)
         lines = [line for line, _ in block]
         replies = await redis.pipeline(*lines) if is_pipeline else [await redis(x) for x in lines]
         for (line, wanted), reply in zip(block, replies, strict=True):
+            is_refused = isinstance(reply, Error) and reply.code == "CROSSSLOT"
+            if is_refused and consistency == STRICT and name in WITH_SEVERAL_KEYS:
+                break
             if wanted.startswith("!"):
                 is_right = isinstance(reply, Error) and reply.startswith(wanted[1:])
             else:
@@ -42,10 +55,11 @@ async def mismatches(redis, is_pipeline: bool, database: int = 0) -> list[str]:
 @pytest.mark.extended
 @pytest.mark.parametrize("is_pipeline", [False, True], ids=["one by one", "as a pipeline"])
 @pytest.mark.parametrize("database", [0, 9])
-def test_replies_are_those_of_redis(tmp_path, is_pipeline, database):
+@pytest.mark.parametrize("consistency", [STRICT, PER_KEY])
+def test_replies_are_those_of_redis(tmp_path, is_pipeline, database, consistency):
     async def scenario():
         async with serving(tmp_path) as cluster:
-            assert await mismatches(await cluster.redis(), is_pipeline, database) == []
+            assert await mismatches(cluster, consistency, is_pipeline, database) == []
 
     assert len(BLOCKS) > 10
     run(scenario())
@@ -55,10 +69,11 @@ def test_replies_are_those_of_redis(tmp_path, is_pipeline, database):
 def test_unsupported_command_is_refused_with_an_alternative_and_changes_nothing(tmp_path):
     refused = {
         "HSET a f v": "one key per field",
-        "RENAME a b": "use COPY",
+        "RENAME a b": "use GET, SET and DEL",
         "MSETNX b 1 c 2": "use SET with NX",
         "COPY a b DB 16": "from 0 to 15",
-        "MOVE a 1": "use COPY",
+        "MOVE a 1": "use GET, SET and DEL",
+        "WAIT 2 0": "give a timeout",
         "SWAPDB 0 1": "SELECT the other",
         "WATCH a b": "keep the data in one value",
         "EVAL 'return 1' 2 a b": "keep the data in one value",
@@ -74,7 +89,7 @@ def test_unsupported_command_is_refused_with_an_alternative_and_changes_nothing(
     }
 
     async def scenario():
-        async with serving(tmp_path) as cluster:
+        async with serving(tmp_path, settings=CACHE) as cluster:
             redis = await cluster.redis()
             await redis("SET a 1")
             for line, advice in refused.items():
@@ -261,7 +276,7 @@ def test_info_and_memory_show_what_redis_cli_asks_for(tmp_path, monkeypatch):
     async def scenario():
         async with serving(tmp_path) as cluster:
             redis, newcomer = await cluster.redis(), await cluster.redis()
-            await redis("MSET a 1 b", "v" * 1000)
+            await redis.pipeline("SET a 1", f"SET b {'v' * 1000}")
             assert re.search(rb"\nused_memory:[1-9]\d+\r", await redis("INFO memory"))
             assert 1001 < await redis("MEMORY USAGE b SAMPLES 0") < 2000
             assert await redis("MEMORY USAGE missing") is None

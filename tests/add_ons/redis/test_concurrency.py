@@ -7,7 +7,7 @@ import pytest
 from dynamo_ray.core.exact.ballots import content_in
 from dynamo_ray.core.exact.content import last_write_ms
 from dynamo_ray.process import runtime
-from tests.add_ons.redis.harness import Error, serving
+from tests.add_ons.redis.harness import CACHE, Error, serving
 from tests.support.loopback import run
 
 ADD_ONE = "return redis.call('set', KEYS[1], (redis.call('get', KEYS[1]) or 0) + 1)"
@@ -96,7 +96,7 @@ def test_exec_aborts_if_and_only_if_the_watched_key_has_changed(tmp_path):
 
 def test_transaction_that_cannot_be_atomic_is_refused_whole(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as cluster:
+        async with serving(tmp_path, settings=CACHE) as cluster:
             redis = await cluster.redis()
             for lines in (
                 ["WATCH a", "MULTI", "SET b 1"],
@@ -108,7 +108,8 @@ def test_transaction_that_cannot_be_atomic_is_refused_whole(tmp_path):
                 ["MULTI", "EVAL 'return 1' 2 a b"],
                 ["MULTI", "MSETNX b 1 c 1"],
             ):
-                assert (await redis.pipeline(*lines, "SET a 1", "EXEC"))[-1].code == "EXECABORT"
+                code = "CROSSSLOT" if lines[0] == "WATCH a" else "EXECABORT"
+                assert (await redis.pipeline(*lines, "SET a 1", "EXEC"))[-1].code == code
             assert await redis("DBSIZE") == 0
 
     run(scenario())
@@ -155,7 +156,7 @@ def test_client_with_a_fast_clock_affects_only_the_keys_that_it_writes(tmp_path)
 @pytest.mark.extended
 def test_errors_say_whether_the_command_may_have_taken_effect(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as cluster:
+        async with serving(tmp_path, settings=CACHE) as cluster:
             redis = await cluster.redis()
             await redis("SET a 1")
             _, second, third = cluster.owners_of(b"a")
@@ -175,7 +176,7 @@ def test_errors_say_whether_the_command_may_have_taken_effect(tmp_path):
 @pytest.mark.extended
 def test_only_keys_that_lost_a_majority_of_their_replicas_are_unavailable(tmp_path):
     async def scenario():
-        async with serving(tmp_path, nodes=5) as cluster:
+        async with serving(tmp_path, nodes=5, settings=CACHE) as cluster:
             redis, keys = await cluster.redis(), [f"k{n}" for n in range(40)]
             await cluster.kill_node("n1")
             await cluster.kill_node("n2")
@@ -193,7 +194,7 @@ def test_many_large_values_are_written_and_read_in_one_command(tmp_path):
     values = {f"k{n}": bytes([n]) * 2**20 for n in range(6)}
 
     async def scenario():
-        async with serving(tmp_path) as cluster:
+        async with serving(tmp_path, settings=CACHE) as cluster:
             redis = await cluster.redis()
             assert await redis("MSET", *[one for pair in values.items() for one in pair]) == "OK"
             assert await redis("MGET", *values) == list(values.values())

@@ -9,7 +9,7 @@ from dynamo_ray.add_ons.redis import store
 from dynamo_ray.add_ons.redis.logic import budget
 from dynamo_ray.errors import LockBusyError
 from dynamo_ray.wire.keys import read_only_token
-from tests.add_ons.redis.harness import serving
+from tests.add_ons.redis.harness import CACHE, serving
 from tests.add_ons.redis.test_keyspace import scanned
 from tests.support.loopback import run
 
@@ -24,7 +24,7 @@ async def selected(cluster, database):
 
 def test_clearing_a_cache_spares_the_locks_and_counters_of_python_clients(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as cluster:
+        async with serving(tmp_path, settings=CACHE) as cluster:
             cache, exact = await selected(cluster, 1), (await cluster.connect()).exact
             await exact.add("last-order", 1000)
             async with exact.lock("lock:checkout", ttl_s=60):
@@ -42,7 +42,7 @@ def test_no_name_reaches_a_key_of_another_database(tmp_path):
     key = STORED + "k"
 
     async def scenario():
-        async with serving(tmp_path) as cluster:
+        async with serving(tmp_path, settings=CACHE) as cluster:
             zero, one, two = [await selected(cluster, number) for number in range(3)]
             await one("SET k 1")
             for redis in zero, two:
@@ -57,7 +57,7 @@ def test_no_name_reaches_a_key_of_another_database(tmp_path):
                 assert (await zero(line.replace("K", key))).code == "NOPERM"
                 assert await two(line.replace("K", key)) in ("OK", 3, 1)
             *_, reply = await two.pipeline("WATCH k", "SELECT 1", "MULTI", "DEL k", "EXEC")
-            assert reply.code == "EXECABORT"
+            assert reply.code == "CROSSSLOT"
             assert await one("GET k") == b"1"
             assert await one("MEMORY USAGE k") > 0
 
@@ -74,7 +74,7 @@ def test_listings_of_several_pages_keep_the_databases_apart(tmp_path, monkeypatc
     }
 
     async def scenario():
-        async with serving(tmp_path) as cluster:
+        async with serving(tmp_path, settings=CACHE) as cluster:
             exact = (await cluster.connect()).exact
             await exact.first_seen(["a"], name="s")
             own = [key async for key in exact.keys("")]
@@ -96,7 +96,7 @@ def test_listings_of_several_pages_keep_the_databases_apart(tmp_path, monkeypatc
 
 def test_prefix_counts_toward_the_length_of_a_key(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as cluster:
+        async with serving(tmp_path, settings=CACHE) as cluster:
             redis, longest = await selected(cluster, 1), "k" * 997
             assert await redis("SET", longest, 1) == "OK"
             for line in (f"SET {longest}k 1", f"MSET a 1 {longest}k 1"):
@@ -113,7 +113,7 @@ def test_prefix_counts_toward_the_length_of_a_key(tmp_path):
 
 def test_plain_commands_keep_their_fast_paths_in_any_database(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as cluster:
+        async with serving(tmp_path, settings=CACHE) as cluster:
             redis, other = await selected(cluster, 1), await selected(cluster, 1)
             cluster.server().store.run = None  # the slow path
             assert await redis("SET a/b 1 EX 100") == await redis("SET n 1") == "OK"

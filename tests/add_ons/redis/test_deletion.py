@@ -7,7 +7,7 @@ import pytest
 from dynamo_ray.add_ons.redis import deletion, store
 from dynamo_ray.core.messages.exact import ClientExact, Kind
 from dynamo_ray.core.messages.messages import Code, Refused
-from tests.add_ons.redis.harness import serving
+from tests.add_ons.redis.harness import CACHE, serving
 from tests.support.loopback import run
 
 KEYS = [f"page:{number}" for number in range(45)]
@@ -39,7 +39,7 @@ async def filled(cluster, refusal=None):
 @pytest.mark.parametrize("command", ["FLUSHDB", "FLUSHALL ASYNC"])
 def test_flush_deletes_in_bounded_batches_without_conditions(tmp_path, command):
     async def scenario():
-        async with serving(tmp_path) as cluster:
+        async with serving(tmp_path, settings=CACHE) as cluster:
             redis, sent = await filled(cluster)
             replies = await redis.pipeline(command, "SET page:9 new", "KEYS *")
             assert replies == ["OK", "OK", [b"page:9"]]
@@ -54,7 +54,7 @@ def test_flush_deletes_in_bounded_batches_without_conditions(tmp_path, command):
 )
 def test_flush_repeats_refused_deletes_and_stops_at_failed_ones(tmp_path, refusal, reply, left):
     async def scenario():
-        async with serving(tmp_path) as cluster:
+        async with serving(tmp_path, settings=CACHE) as cluster:
             redis, _ = await filled(cluster, refusal)
             assert (await redis("FLUSHDB")).split()[0] == reply
             assert await redis("DBSIZE") == left
@@ -65,7 +65,7 @@ def test_flush_repeats_refused_deletes_and_stops_at_failed_ones(tmp_path, refusa
 @pytest.mark.extended
 def test_simultaneous_flushes_all_succeed(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as cluster:
+        async with serving(tmp_path, settings=CACHE) as cluster:
             redis, _ = await filled(cluster)
             clients = redis, await cluster.redis(), await cluster.redis("c2")
             assert await asyncio.gather(*(one("FLUSHALL") for one in clients)) == ["OK"] * 3

@@ -9,7 +9,7 @@ from dynamo_ray.add_ons.redis import store
 from dynamo_ray.add_ons.redis.commands import cursors, keyspace
 from dynamo_ray.add_ons.redis.commands.patterns import Pattern
 from dynamo_ray.add_ons.redis.logic import budget
-from tests.add_ons.redis.harness import serving
+from tests.add_ons.redis.harness import CACHE, serving
 from tests.support.loopback import run
 
 KEYS = [b"user:%03d" % n for n in range(300)]
@@ -53,14 +53,15 @@ async def scanned(connections, *options, between=None):
 
 async def filled(cluster):
     redis = await cluster.redis()
-    assert await redis("MSET", *[word for key in [*KEYS, b"a", b"z"] for word in (key, 1)]) == "OK"
+    lines = [f"SET {key.decode()} 1" for key in [*KEYS, b"a", b"z"]]
+    assert set(await redis.pipeline(*lines)) == {"OK"}
     return redis
 
 
 @pytest.mark.extended
 def test_scan_returns_each_key_once_while_its_results_are_deleted(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as cluster:
+        async with serving(tmp_path, settings=CACHE) as cluster:
             redis = await filled(cluster)
             options = "MATCH", "user:*", "COUNT", 50
             pages = await scanned([redis], *options, between=lambda keys: redis("DEL", *keys))
@@ -114,7 +115,7 @@ def test_flush_that_fails_halfway_does_not_claim_to_have_had_no_effect(
     monkeypatch.setattr(store, "PAGE_KEYS", 100)
 
     async def scenario():
-        async with serving(tmp_path) as cluster:
+        async with serving(tmp_path, settings=CACHE) as cluster:
             redis, shared = await filled(cluster), cluster.server().store
             pages = shared.pages
 

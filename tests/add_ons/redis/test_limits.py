@@ -14,7 +14,7 @@ from dynamo_ray.add_ons.redis import connection as connections
 from dynamo_ray.add_ons.redis import server as servers
 from dynamo_ray.add_ons.redis.commands.plans import Plan
 from dynamo_ray.add_ons.redis.dispatch import Dispatcher
-from tests.add_ons.redis.harness import request, serving
+from tests.add_ons.redis.harness import CACHE, request, serving
 from tests.support.loopback import in_both_ways, run, run_for_real, until
 
 KIB, MIB = 1024, 1024 * 1024
@@ -435,7 +435,7 @@ def test_a_client_that_disconnects_at_any_point_leaves_nothing_behind(tmp_path, 
 
 def test_disconnect_cancels_a_key_listing_but_lets_a_flush_finish(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as cluster:
+        async with serving(tmp_path, settings=CACHE) as cluster:
             other = await cluster.redis("c2")
             await other("SET k v")
             for command, is_cancelled in [("KEYS *", True), ("FLUSHALL", False)]:

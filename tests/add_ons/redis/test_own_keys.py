@@ -13,7 +13,7 @@ from dynamo_ray.langgraph.layout import ThreadKeys
 from dynamo_ray.langgraph.threads.heads import PackedEntries, encode_head
 from dynamo_ray.langgraph.threads.records import Head
 from dynamo_ray.langgraph.threads.thread import random_name
-from tests.add_ons.redis.harness import Error, serving
+from tests.add_ons.redis.harness import CACHE, Error, serving
 from tests.support.loopback import run
 
 WRITES = """\
@@ -48,7 +48,7 @@ def test_no_command_changes_or_lists_internal_keys(tmp_path, monkeypatch, prefix
     lines = WRITES.replace("\n", " ").split("; ")
 
     async def scenario():
-        async with serving(tmp_path) as cluster:
+        async with serving(tmp_path, settings=CACHE) as cluster:
             redis, client = await cluster.redis(), await cluster.connect()
             await fill(client, prefix)
             before = await contents(client)
@@ -76,7 +76,7 @@ def test_flush_spares_langgraph_items_that_are_large_or_have_long_names(tmp_path
     items = {("docs",): {"text": "x" * 1_100_000}, ("n" * 1100,): {"tea": True}}
 
     async def scenario():
-        async with serving(tmp_path) as cluster:
+        async with serving(tmp_path, settings=CACHE) as cluster:
             redis = await cluster.redis()
             memory = DynamoRayStore(await cluster.connect(), prefix=prefix)
             for namespace, value in items.items():
@@ -91,7 +91,7 @@ def test_flush_spares_langgraph_items_that_are_large_or_have_long_names(tmp_path
 @pytest.mark.parametrize("prefix", ["langgraph", "my/app"])
 def test_langgraphs_locks_and_heartbeats_cannot_be_deleted(tmp_path, prefix):
     async def scenario():
-        async with serving(tmp_path) as cluster:
+        async with serving(tmp_path, settings=CACHE) as cluster:
             redis, client = await cluster.redis(), await cluster.connect()
             await client.exact.put(ThreadKeys(prefix, "chat").heartbeat(f"1-{random_name()}"), b"")
             async with DynamoRaySaver(client, prefix=prefix).turn("chat"):
@@ -106,7 +106,7 @@ def test_langgraphs_locks_and_heartbeats_cannot_be_deleted(tmp_path, prefix):
 
 def test_write_of_an_internal_key_cancels_its_command_or_transaction(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as cluster:
+        async with serving(tmp_path, settings=CACHE) as cluster:
             redis, client = await cluster.redis(), await cluster.connect()
             await client.exact.put("langgraph/turn/chat", b"token", ttl_s=100)
             assert (await redis("PERSIST langgraph/turn/chat")).code == "NOPERM"
@@ -141,7 +141,7 @@ def test_keys_that_only_resemble_internal_keys_are_not_protected(tmp_path, monke
     keys = list(SIMILAR)
 
     async def scenario():
-        async with serving(tmp_path) as cluster:
+        async with serving(tmp_path, settings=CACHE) as cluster:
             redis, client = await cluster.redis(), await cluster.connect()
             await client.exact.first_seen(["a"], name="crawl")
             for delete, reply in [(["DEL", *keys], len(keys)), (["FLUSHDB"], "OK")]:

@@ -119,7 +119,7 @@ def test_invalid_port_is_refused(port) -> None:
 def test_redis_port_setting_survives_restarts_until_it_is_changed(tmp_path, store) -> None:
     folder = tmp_path / "x"
     cluster_id = start(folder).config.cluster_id
-    assert not store and "redis" not in (folder / "CLUSTER.json").read_text()
+    assert not store and "redis_port" not in (folder / "CLUSTER.json").read_text()
     for option, port in [(6379, 6379), (None, 6379), (7, 7), ("off", None), (None, None)]:
         assert start(folder, redis_port=option).redis_port == port == port_setting.read(cluster_id)
         assert keep_encryption(folder, cluster_id, "/tls") and redis_port_in(folder) == port

@@ -84,7 +84,7 @@ def test_timed_out_write_is_not_resent_and_the_command_queued_behind_it_fails(
             redis = await cluster.redis()
             monkeypatch.setattr(cluster.coordinators["c1"], "ask", never_answered)
             deliver(cluster, "INCR a", "INCR b")
-            assert [(await redis.read()).code for _ in "ab"] == ["UNKNOWN", "OVERLOADED"]
+            assert [(await redis.read()).code for _ in "ab"] == ["UNKNOWN", "UNAVAILABLE"]
 
     sent = []
     run(scenario())

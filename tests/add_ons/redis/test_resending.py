@@ -8,7 +8,7 @@ from dynamo_ray.add_ons.redis.logic import failures
 from dynamo_ray.add_ons.redis.server import ERROR_CODES
 from dynamo_ray.core.messages.messages import Code, Failure, Refused
 from dynamo_ray.process import runtime
-from tests.add_ons.redis.harness import Error, request, serving
+from tests.add_ons.redis.harness import CACHE, Error, request, serving
 from tests.support.loopback import run
 
 # The codes after which go-redis, redis-py or StackExchange.Redis may resend by themselves.
@@ -30,6 +30,7 @@ INPUTS = {
     "fast path": [("GET", "k")],
     "pipeline": [("INCR", f"k{n}") for n in range(500)],
     "scripts": [("EVAL", "return redis.call('incr', KEYS[1])", 1, "k")] * 5,
+    "pipeline of reads": [("GET", f"k{n}") for n in range(500)],
     "many keys": [("DEL", *range(1000))],
     "many reads": [("MGET", *range(1000))],
 }
@@ -38,9 +39,10 @@ INPUTS = {
 @pytest.mark.extended
 @pytest.mark.parametrize("what", INPUTS)
 @pytest.mark.parametrize("is_noticed", [True, False], ids=["hung", "slow"])
-def test_errors_come_before_the_client_times_out(tmp_path, monkeypatch, what, is_noticed):
+@pytest.mark.parametrize("settings", [None, CACHE], ids=["strict", "per_key"])
+def test_errors_come_before_the_client_times_out(tmp_path, monkeypatch, what, is_noticed, settings):
     async def scenario():
-        async with serving(tmp_path) as cluster:
+        async with serving(tmp_path, settings=settings) as cluster:
             redis, coordinator = await cluster.redis(), cluster.coordinators["c1"]
             await redis("SET k 1")
 

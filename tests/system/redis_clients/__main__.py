@@ -30,9 +30,11 @@ def main() -> int:
     _install(chosen)
     print(ROW.format("suite", "version", "tests", "passed", "known failures", "skipped", "seconds"))
     as_expected = []
-    for tls in sorted({suite.tls for suite in chosen}):
-        with _cluster(tls) as server:
-            as_expected += [run(suite, server) for suite in chosen if suite.tls == tls]
+    for kind in sorted({(suite.tls, suite.consistency) for suite in chosen}):
+        with _cluster(*kind) as server:
+            as_expected += [
+                run(one, server) for one in chosen if (one.tls, one.consistency) == kind
+            ]
     print("All results are as expected." if all(as_expected) else "Some results are unexpected.")
     return 0 if all(as_expected) else 1
 
@@ -79,7 +81,7 @@ def _install(chosen: list[Suite]) -> None:
 
 
 @contextmanager
-def _cluster(tls: bool) -> Iterator[Server]:
+def _cluster(tls: bool, consistency: str) -> Iterator[Server]:
     """Start three nodes in a new local Ray cluster and a temporary folder, with a Redis port."""
     with tempfile.TemporaryDirectory() as home:
         os.environ["DYNAMO_RAY_HOME"] = home
@@ -87,7 +89,12 @@ def _cluster(tls: bool) -> Iterator[Server]:
         encrypt = _write_certificates(Path(home, "tls")) if tls else "off"
         port = _free_port()
         with dynamo_ray.start(
-            "clients", nodes=3, coordinators=1, encrypt=encrypt, redis_port=port
+            "clients",
+            nodes=3,
+            coordinators=1,
+            encrypt=encrypt,
+            redis_port=port,
+            redis_consistency=consistency,
         ) as cluster:
             address = f":{cluster.token}@{HOST}:{port}"
             if tls:

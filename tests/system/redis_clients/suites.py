@@ -41,6 +41,7 @@ class Suite:
     theirs: list[str] = field(default_factory=list)
     environment: dict[str, str] = field(default_factory=dict)
     tls: bool = False
+    consistency: str = "strict"
     skips: int = 0
     failures: dict[str, list[str]] = field(default_factory=dict)
 

@@ -155,7 +155,14 @@ def wait(session: Session, words: Words) -> int:
     """Answer Redis's WAIT at once with the size of a majority of the replicas, minus one.
 
     Every acknowledged write is already on a majority. Redis does not count the primary's copy.
+    Without a time-out, it never answers with fewer replicas than asked for, so that is refused.
     """
     if integer(words[1]) < 0 or integer(words[2]) < 0:
         raise CommandError("ERR timeout is negative")
-    return session.server.settings.n // 2  # an acknowledged write is already on a majority
+    confirmed = session.server.settings.n // 2
+    if integer(words[1]) > confirmed and not integer(words[2]):
+        raise CommandError(
+            f"ERR WAIT can confirm only {confirmed} of the replicas, which make a majority with the"
+            " first copy; ask for no more, or give a timeout"
+        )
+    return confirmed

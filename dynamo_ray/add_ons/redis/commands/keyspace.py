@@ -1,16 +1,20 @@
 """The Redis commands that need several requests to the cluster: those that list keys, and COPY."""
 
+from collections.abc import Awaitable, Callable
+
 from dynamo_ray.add_ons.redis.commands.arguments import SYNTAX, database_number, integer
 from dynamo_ray.add_ons.redis.commands.patterns import Pattern
 from dynamo_ray.add_ons.redis.commands.plans import partly_applied
 from dynamo_ray.add_ons.redis.deletion import Deletion
 from dynamo_ray.add_ons.redis.logic.budget import OverBudget
 from dynamo_ray.add_ons.redis.logic.cell import Cell, CommandError
+from dynamo_ray.add_ons.redis.logic.consistency import MIN_ROUNDS, RESTLESS, cross_slot
 from dynamo_ray.add_ons.redis.logic.databases import PREFIXES, stored_key
 from dynamo_ray.add_ons.redis.logic.jobs import Step, Words
+from dynamo_ray.add_ons.redis.logic.listings import ListingTrace
 from dynamo_ray.add_ons.redis.replies import OK, Reply
 from dynamo_ray.add_ons.redis.session import Session
-from dynamo_ray.add_ons.redis.store import PAGE_KEYS
+from dynamo_ray.add_ons.redis.store import LATE_SHARE, PAGE_KEYS
 from dynamo_ray.process import runtime
 
 DEFAULT_COUNT = 10
@@ -85,23 +89,54 @@ def _scan_options(words: Words) -> tuple[Pattern, int, bool]:
 async def keys(session: Session, words: Words) -> list[bytes]:
     session.budget.check_slow()
     pattern = Pattern(words[1])
-    found = Matches(pattern, session)
-    async for page, _ in session.pages(session.database, pattern.prefix):
-        found.add(page)
-    return found.keys
+
+    async def match(trace: ListingTrace | None) -> list[bytes]:
+        session.budget.release()  # the keys of an earlier listing
+        found = Matches(pattern, session)
+        async for page, _ in session.pages(session.database, pattern.prefix, trace=trace):
+            found.add(page)
+        return found.keys
+
+    return await _at_one_moment(session, match)
 
 
 async def dbsize(session: Session, words: Words) -> int:
-    return sum([len(page) async for page, _ in session.pages(session.database)])
+    async def count(trace: ListingTrace | None) -> int:
+        return sum([len(page) async for page, _ in session.pages(session.database, trace=trace)])
+
+    return await _at_one_moment(session, count)
 
 
 async def randomkey(session: Session, words: Words) -> bytes | None:
-    chosen, seen = None, 0
-    async for page, _ in session.pages(session.database):
-        seen += len(page)
-        if page and (at := runtime.rng().randrange(seen)) < len(page):
-            chosen = page[at].removeprefix(PREFIXES[session.database])
-    return chosen
+    async def choose(trace: ListingTrace | None) -> bytes | None:
+        chosen, seen = None, 0
+        async for page, _ in session.pages(session.database, trace=trace):
+            seen += len(page)
+            if page and (at := runtime.rng().randrange(seen)) < len(page):
+                chosen = page[at].removeprefix(PREFIXES[session.database])
+        return chosen
+
+    # Only "there is none" is a statement about all keys.
+    return await _at_one_moment(session, choose, lambda chosen: chosen is not None)
+
+
+async def _at_one_moment[T](
+    session: Session,
+    listing: Callable[[ListingTrace | None], Awaitable[T]],
+    needs_no_proof: Callable[[T], bool] = lambda _: False,
+) -> T:
+    """Repeat `listing` until no key has changed since the one before, and return its result."""
+    if not session.is_strict:
+        return await listing(None)
+    until = runtime.monotonic() + LATE_SHARE * session.server.store.timeout_s
+    earlier, rounds = None, 0
+    while rounds < MIN_ROUNDS or runtime.monotonic() < until:
+        trace = ListingTrace(runtime.monotonic())
+        result = await listing(trace)
+        if needs_no_proof(result) or (earlier and trace.confirms(earlier, runtime.monotonic())):
+            return result
+        earlier, rounds = trace, rounds + 1
+    raise CommandError(RESTLESS)
 
 
 async def flush(all_databases: bool, session: Session, words: Words) -> Reply:
@@ -111,6 +146,8 @@ async def flush(all_databases: bool, session: Session, words: Words) -> Reply:
     """
     if [word.upper() for word in words[1:]] not in ([], [b"SYNC"], [b"ASYNC"]):
         raise CommandError(SYNTAX)
+    if session.is_strict:
+        raise cross_slot(words[0].upper().decode())
     store = session.server.store
     deletion: Deletion | None = None  # of one page, while the next is listed
     try:
@@ -143,6 +180,8 @@ async def copy(session: Session, words: Words) -> int:
     source, destination = stored_key(session.database, words[1]), stored_key(database, words[2])
     if source == destination:
         raise CommandError("ERR source and destination objects are the same")
+    if session.is_strict:
+        raise cross_slot("COPY")
 
     def read(cell: Cell, _: Words) -> tuple[bytes | None, int]:
         return cell.value, cell.expiry_ms or 0

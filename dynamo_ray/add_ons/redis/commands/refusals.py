@@ -38,7 +38,7 @@ _GROUPS = {
         "PSUBSCRIBE PUBLISH PUBSUB PUNSUBSCRIBE SPUBLISH SSUBSCRIBE SUBSCRIBE SUNSUBSCRIBE"
         " UNSUBSCRIBE"
     ),
-    "two keys cannot change together; use COPY and then DEL, if that need not be atomic": (
+    "two keys cannot change together; use GET, SET and DEL, if that need not be atomic": (
         "MOVE RENAME RENAMENX"
     ),
     "several keys cannot change together; use GET and SET for each key": "BITOP MSETEX",
@@ -58,17 +58,19 @@ _GROUPS = {
     ),
 }
 REASONS = {name.encode(): reason for reason, names in _GROUPS.items() for name in names.split()}
+_CROSS_SLOT = frozenset(b"BITOP MSETEX RENAME RENAMENX".split())  # as in Redis Cluster
 
 
-def unsupported(name: str, reason: str) -> Refusal:
-    return Refusal(f"ERR {name} is not supported by dynamo_ray, because {reason}")
+def unsupported(name: str, reason: str, code: str = "ERR") -> Refusal:
+    return Refusal(f"{code} {name} is not supported by dynamo_ray, because {reason}")
 
 
 def unknown(words: Words) -> CommandError:
     """Return the error for a command that is not in the table of commands."""
     name = words[0][:128].upper()
     if name in REASONS:
-        return unsupported(name.decode(), REASONS[name])
+        code = "CROSSSLOT" if name in _CROSS_SLOT else "ERR"
+        return unsupported(name.decode(), REASONS[name], code)
     if name in (b"READONLY", b"READWRITE"):  # redis-cli ignores exactly this error
         return CommandError("ERR This instance has cluster support disabled")
     if b"." in name:

@@ -36,7 +36,7 @@ def evalsha(may_write: bool, session: Session, words: Words) -> Plan:
     keys, arguments = words[3 : 3 + count], words[3 + count :]
     if len(set(keys)) > 1:
         reason = "keys cannot change together; keep the data in one value"
-        raise unsupported("A script with several keys", reason)
+        raise unsupported("A script with several keys", reason, "CROSSSLOT")
 
     budget, may_write = session.budget, may_write and found.may_write and session.may_write
     allowed = Script(found.body, may_write, session.database)

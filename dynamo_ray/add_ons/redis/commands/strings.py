@@ -194,8 +194,8 @@ def mset(session: Session, words: Words) -> Plan:
 def msetnx(session: Session, words: Words) -> Plan:
     if len({key for key, _ in _pairs(words)}) > 1:
         raise Refusal(
-            "ERR MSETNX of several keys is not supported, because keys cannot change together;"
-            " use SET with NX for each key"
+            "CROSSSLOT MSETNX of several keys is not supported, because keys cannot change"
+            " together; use SET with NX for each key"
         )
     return Plan([Step(stored_key(session.database, words[1]), setnx, words, True)])
 

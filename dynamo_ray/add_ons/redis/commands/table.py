@@ -60,6 +60,11 @@ class Command(NamedTuple):
     def accepts(self, words: Words) -> bool:
         return len(words) == self.arity or len(words) >= -self.arity > 0
 
+    def keys_in(self, words: Words) -> Words:
+        """Return the names of the keys, if they are at fixed positions."""
+        first, last, step = self.keys
+        return words[first : last + 1 or None : step] if first else ()
+
 
 def _step(name: str, arity: int, writes: bool, function: StepFunction) -> Command:
     return Command(name, arity, Role.STEP, function, writes, ONE_KEY)
@@ -118,10 +123,9 @@ def _keys(one: Command | None, words: Words) -> list[bytes]:
         raise CommandError("ERR Invalid number of arguments specified for command")
     if one.name.startswith("eval"):
         return list(words[3 : 3 + max(0, integer(words[2]))])
-    first, last, step = one.keys
-    if not first:
+    if one.keys == NO_KEYS:
         raise CommandError("ERR The command has no key arguments")
-    return list(words[first : last + 1 or None : step])
+    return list(one.keys_in(words))
 
 
 _TABLE = (

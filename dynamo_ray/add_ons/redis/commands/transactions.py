@@ -1,7 +1,8 @@
 """The Redis transaction commands: MULTI, EXEC and WATCH.
 
-A transaction is atomic per key, but not across keys. After WATCH, it may use only the watched key.
-A single conditional write then both checks that the key is unchanged and applies the transaction.
+A transaction that writes may use only one key, unless `redis_consistency` is `per_key`. After
+WATCH, it may use only the watched key. A single conditional write then both checks that the key is
+unchanged and applies the transaction.
 """
 
 from collections.abc import Sequence
@@ -9,18 +10,17 @@ from functools import partial
 
 from dynamo_ray.add_ons.redis.commands.plans import Plan, join_all
 from dynamo_ray.add_ons.redis.logic.budget import Budget, OverBudget
-from dynamo_ray.add_ons.redis.logic.cell import Cell, CommandError, Refusal
+from dynamo_ray.add_ons.redis.logic.cell import TRACE_S, Cell, CommandError, Refusal
+from dynamo_ray.add_ons.redis.logic.consistency import cross_slot, has_several_keys
 from dynamo_ray.add_ons.redis.logic.databases import stored_key
-from dynamo_ray.add_ons.redis.logic.jobs import Step, Words, run_steps
+from dynamo_ray.add_ons.redis.logic.jobs import Step, Words, run_nested
 from dynamo_ray.add_ons.redis.replies import NULL_ARRAY, OK, Reply
 from dynamo_ray.add_ons.redis.session import Session, Transaction, Watch
 from dynamo_ray.process import runtime
 
-# After a minute, nothing may show that an absent key was created and deleted meanwhile.
-ABSENT_WATCH_S = 45.0
 ONE_KEY = (
-    "a transaction with WATCH may use only the one watched key, because keys cannot change"
-    " together; keep the data in one value"
+    "CROSSSLOT a transaction with WATCH may use only the one watched key, because keys cannot"
+    " change together; keep the data in one value"
 )
 
 
@@ -53,7 +53,7 @@ async def watch(session: Session, words: Words) -> Reply:
         # After an earlier failure, refuse only at EXEC, which resets the connection for its pool.
         if before.revision is None and len(set(words[1:])) == 1:
             return OK
-        raise CommandError(f"ERR {ONE_KEY}")
+        raise CommandError(ONE_KEY)
     if before.revision is None:
         session.watch, began_s = before, runtime.monotonic()
         step = Step(key, lambda cell, _: cell.revision, (), False)
@@ -80,26 +80,26 @@ def exec_(session: Session, words: Words) -> Plan:
     except Refusal as refusal:
         raise CommandError(f"EXECABORT {str(refusal).removeprefix('ERR ')}") from None
     steps = [step for plan in plans for step in plan.steps]
+    writes = any(step.writes for step in steps)
     if watched is None:
+        if writes and session.is_strict and has_several_keys(steps):
+            raise cross_slot("the transaction")
         return Plan(steps, partial(_join, session, plans))
     assert watched.key is not None and watched.revision is not None
     if any(step.key != watched.key for step in steps):
-        raise CommandError(f"EXECABORT {ONE_KEY}")
+        raise CommandError(ONE_KEY)
     guarded = partial(_run_if_unchanged, watched, steps, budget)
-    step = Step(watched.key, guarded, (), any(step.writes for step in steps))
+    step = Step(watched.key, guarded, (), writes)
     return Plan([step], partial(_join_guarded, session, plans))
 
 
 def _run_if_unchanged(
     watched: Watch, steps: Sequence[Step], budget: Budget, cell: Cell, words: Words
 ) -> Reply:
-    is_late = runtime.monotonic() - watched.began_s > ABSENT_WATCH_S
+    is_late = runtime.monotonic() - watched.began_s > TRACE_S
     if cell.revision != watched.revision or (is_late and cell.value is None):
         return NULL_ARRAY
-    held_bytes = budget.held_bytes
-    replies = run_steps(cell, steps, budget)
-    budget.add_bytes(held_bytes - budget.held_bytes)  # they count again as this step's reply
-    return replies
+    return run_nested(cell, steps, budget)
 
 
 def _join_guarded(session: Session, plans: Sequence[Plan], replies: list[Reply]) -> Reply:

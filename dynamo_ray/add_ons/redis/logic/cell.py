@@ -23,6 +23,8 @@ from dynamo_ray.core.settings import Limits
 
 # If the recorded expiry and the owners' timers differ by more, some system clock is wrong.
 MAX_SKEW_MS = 1000
+# After a minute, nothing may show that an absent key was created and deleted meanwhile.
+TRACE_S = 45.0
 KEEP = -1
 """The expiry argument that leaves the key's expiry unchanged."""
 UNREAD, READ, INSPECTED = range(3)
@@ -165,7 +167,10 @@ class Cell:
 
     @property
     def revision(self) -> int | None:
-        """The key's version number, for WATCH. None once a command has changed this local copy."""
+        """A number that differs after each write, and is negative while the key is absent.
+
+        None once a command has changed this local copy.
+        """
         if self.is_changed:
             return None
         if self.value is None and self._knowledge != INSPECTED:

@@ -54,6 +54,14 @@ def run_steps(cell: Cell, steps: Sequence[Step], budget: Budget) -> list[Any]:
     return replies
 
 
+def run_nested(cell: Cell, steps: Sequence[Step], budget: Budget) -> list[Any]:
+    """Run steps inside another step, whose reply includes theirs and is charged for them."""
+    held_bytes = budget.held_bytes
+    replies = run_steps(cell, steps, budget)
+    budget.add_bytes(held_bytes - budget.held_bytes)
+    return replies
+
+
 @dataclass(slots=True, eq=False, repr=False)
 class Job:
     """One connection's commands on one key, which take effect atomically."""

@@ -1,8 +1,9 @@
 """Simulated Redis clients, which use the same linearizable keys as the simulated Python clients."""
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from itertools import count
+from random import Random
 from typing import Any
 
 from dynamo_ray.add_ons.redis.sim.commands import (
@@ -12,6 +13,7 @@ from dynamo_ray.add_ons.redis.sim.commands import (
     RedisCommands,
     unnoticed_writes,
 )
+from dynamo_ray.add_ons.redis.sim.order import OrderHistory
 from dynamo_ray.core.exact.content import ID_RETENTION_MS
 from dynamo_ray.sim.checkers.ordinary_keys import Verdict
 from dynamo_ray.sim.cluster import SimCluster
@@ -83,9 +85,14 @@ def _encode(command: Command) -> bytes:
     return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%b\r\n" % (len(one), one) for one in words)
 
 
-def check_redis(history: ExactHistory, failures: Iterable[str]) -> tuple[Verdict, ...]:
-    unnoticed = tuple(unnoticed_writes(history))
-    return Verdict("watches_notice", unnoticed), Verdict("redis_answers", tuple(failures))
+def check_redis(
+    history: ExactHistory, failures: Iterable[str], disorders: Iterable[str] = ()
+) -> tuple[Verdict, ...]:
+    return (
+        Verdict("watches_notice", tuple(unnoticed_writes(history))),
+        Verdict("redis_order", tuple(disorders)),
+        Verdict("redis_answers", tuple(failures)),
+    )
 
 
 class RedisWorkload:
@@ -93,6 +100,7 @@ class RedisWorkload:
         self._cluster, self._plan, self._exact = cluster, cluster.plan, exact
         self._numbers = count(FIRST_NUMBER)
         self._failures: list[str] = []
+        self._order = OrderHistory(exact.history)
         self.clients: list[RedisWorker] = []
 
     def begin(self) -> None:
@@ -101,6 +109,12 @@ class RedisWorkload:
             worker = RedisWorker(self._cluster, f"redis{i + 1}", hosts)
             self.clients.append(worker)
             worker.start(self._run(worker))
+        if self.clients and self._plan.redis_readers:
+            actions = self._order.write, *[self._order.read] * self._plan.redis_readers
+            for i, action in enumerate(actions):
+                worker = RedisWorker(self._cluster, f"redis pipelines {i}", hosts)
+                self.clients.append(worker)
+                worker.start(self._repeat(action, worker))
 
     def final_check(self) -> None:
         """Check that every coordinator can write and read every key once the faults have ended."""
@@ -118,7 +132,8 @@ class RedisWorkload:
         history = self._exact.history
         # A wrong system clock lets owners remove at once the tombstone that records a change.
         must_notice = history.must_hold and self._plan.skew_ms < ID_RETENTION_MS
-        return check_redis(history if must_notice else ExactHistory(), self._failures)
+        disorders = self._order.violations() if must_notice and not history.lost else ()
+        return check_redis(history if must_notice else ExactHistory(), self._failures, disorders)
 
     def _commands(self, worker: RedisWorker, history: ExactHistory) -> RedisCommands:
         ttl_share = self._plan.exact_ttl_share
@@ -130,6 +145,14 @@ class RedisWorkload:
             await worker.think()
             is_hot = worker.rng.random() < 0.6
             await commands.run_any(keys[0] if is_hot else worker.rng.choice(keys))
+        worker.disconnect()
+
+    async def _repeat(
+        self, action: Callable[[RedisWorker, Random], Awaitable[None]], worker: RedisWorker
+    ) -> None:
+        for _ in range(self._plan.operations):
+            await worker.think()
+            await action(worker, worker.rng)
         worker.disconnect()
 
     async def _probe_keys(self, worker: RedisWorker) -> None:

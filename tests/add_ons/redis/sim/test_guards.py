@@ -5,13 +5,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from dynamo_ray.add_ons.redis import connection
+from dynamo_ray.add_ons.redis import connection, pipeline
 from dynamo_ray.add_ons.redis.commands import transactions
 from dynamo_ray.add_ons.redis.logic import failures, scheduler
 from dynamo_ray.add_ons.redis.logic.cell import Cell
 from dynamo_ray.add_ons.redis.logic.jobs import Job, run_steps
 from dynamo_ray.add_ons.redis.logic.scheduler import Scheduler
 from dynamo_ray.add_ons.redis.plain_gets import PlainGets
+from dynamo_ray.add_ons.redis.session import Session
+from dynamo_ray.add_ons.redis.store import Store
 from dynamo_ray.core.client.exact import may_retry
 from dynamo_ray.core.messages.exact import Kind
 from dynamo_ray.sim.faults.schedule import Fault
@@ -42,6 +44,19 @@ SLOW = replace(
     think_us=10 * MS,
     sync_us=200,
     link_quality=LinkQuality(delay_us=100, tail_us=50, slow_share=0.05, slow_us=60 * MS),
+)
+# Slow messages spread the reads of one command over several writes.
+PIPELINES = replace(
+    SLOW,
+    nodes=5,
+    partitions=8,
+    coordinators=2,
+    redis_clients=1,
+    exact_clients=0,
+    redis_readers=6,
+    operations=25,
+    think_us=5 * MS,
+    link_quality=LinkQuality(delay_us=100, tail_us=500, slow_share=0.1, slow_us=10 * MS),
 )
 # The owners' answers do not reach the coordinators, so writes take effect unconfirmed.
 ANSWERS_ARE_HELD = tuple(
@@ -126,7 +141,51 @@ def plain_sets_are_answered_at_once(patch):
     patch.setattr(Scheduler, "add_plain", answering)
 
 
+def consistency_is_per_key(patch):
+    patch.setattr(Session, "is_strict", False)
+
+
+def pipelined_writes_overlap(patch):
+    begin = pipeline.Pipeline._begin_window
+
+    def overlapping(self, first, most):
+        with patch.context() as writing:
+            if any(step.writes for step in first.steps):
+                writing.setattr(pipeline, "Window", lambda first: None)
+            begin(self, first, most)
+
+    patch.setattr(pipeline.Pipeline, "_begin_window", overlapping)
+
+
+def keys_are_read_once(patch):
+    def read_once(self, commands, *rest):
+        self.run([step for steps in commands for step in steps], *rest)
+
+    patch.setattr(Store, "read_in_order", read_once)
+
+
 GUARDS = (
+    Guard(
+        "redis-order",
+        "commands on several keys behave as in Redis by default",
+        consistency_is_per_key,
+        PIPELINES,
+        caught_by=("redis_order",),
+    ),
+    Guard(
+        "redis-order",
+        "a pipelined write waits for the commands on other keys",
+        pipelined_writes_overlap,
+        PIPELINES,
+        caught_by=("redis_order",),
+    ),
+    Guard(
+        "redis-order",
+        "several keys are read until two rounds agree",
+        keys_are_read_once,
+        PIPELINES,
+        caught_by=("redis_order",),
+    ),
     Guard(
         "conditional-commands",
         "a plain SET is answered only once its write is acknowledged",
@@ -198,7 +257,9 @@ GUARDS = (
 @pytest.mark.parametrize("guard", GUARDS, ids=str)
 def test_simulator_detects_each_disabled_safeguard_of_redis_commands(guard, first_seed):
     result = guard.check(first_seed)
-    assert result.exact.by_redis > (5 if guard.schedule else guard.plan.operations)
+    assert result.exact.by_redis > (
+        5 if guard.schedule or guard.plan.redis_readers else guard.plan.operations
+    )
     assert not result.exact.undecided
 
 

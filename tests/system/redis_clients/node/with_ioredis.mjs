@@ -16,7 +16,7 @@ for (const protocol of [2, 3]) {
     test(`${name} (RESP${protocol})`, { timeout: 60_000 }, async (t) => {
       const clients = [new Redis(url, options), new Redis(url, options)];
       t.after(() => clients.forEach((client) => client.disconnect()));
-      await clients[0].flushdb();
+      for (const key of await clients[0].keys("*")) await clients[0].del(key);
       await body(...clients);
     });
 
@@ -33,7 +33,8 @@ for (const protocol of [2, 3]) {
     assert.equal(await client.set("a", "other", "NX"), null);
     assert.deepEqual(await client.mgetBuffer("a", "missing"), [value, null]);
     assert.ok((await client.ttl("a")) > 90);
-    assert.equal(await client.del("a", "missing"), 1);
+    await assert.rejects(client.del("a", "missing"), /CROSSSLOT/);
+    assert.equal(await client.del("a"), 1);
   });
 
   check("a pipeline keeps the order of each key", async (client) => {
@@ -42,8 +43,9 @@ for (const protocol of [2, 3]) {
   });
 
   check("MULTI", async (client) => {
-    const replies = await client.multi().set("a", "1").incr("a").get("b").exec();
-    assert.deepEqual(replies, [[null, "OK"], [null, 2], [null, null]]);
+    const replies = await client.multi().set("a", "1").incr("a").get("a").exec();
+    assert.deepEqual(replies, [[null, "OK"], [null, 2], [null, "2"]]);
+    await assert.rejects(client.multi().incr("a").get("b").exec(), /CROSSSLOT/);
   });
 
   check("WATCH", async (client, other) => {
@@ -56,7 +58,7 @@ for (const protocol of [2, 3]) {
   });
 
   check("the scan stream finds the matching keys", async (client) => {
-    await client.mset(numbers.flatMap((n) => [`a:${n}`, "", `b:${n}`, ""]));
+    await Promise.all(numbers.flatMap((n) => [client.set(`a:${n}`, ""), client.set(`b:${n}`, "")]));
     const pages = await client.scanStream({ match: "a:*", count: 7 }).toArray();
     assert.deepEqual(new Set(pages.flat()), new Set(numbers.map((n) => `a:${n}`)));
   });

@@ -18,7 +18,7 @@ for (const RESP of [2, 3]) {
         return client;
       };
       const client = await connect();
-      await client.flushDb();
+      for (const key of await client.keys("*")) await client.del(key);
       await body(client, await connect());
     });
 
@@ -33,7 +33,8 @@ for (const RESP of [2, 3]) {
     assert.equal(await client.set("a", "other", options), null);
     assert.deepEqual(await client.mGet(["a", "missing"]), ["žluťoučký", null]);
     assert.ok((await client.ttl("a")) > 90);
-    assert.equal(await client.del(["a", "missing"]), 1);
+    await assert.rejects(client.del(["a", "missing"]), /CROSSSLOT/);
+    assert.equal(await client.del("a"), 1);
   });
 
   check("a pipeline keeps the order of each key", async (client) => {
@@ -42,8 +43,9 @@ for (const RESP of [2, 3]) {
   });
 
   check("MULTI", async (client) => {
-    const replies = await client.multi().set("a", "1").incr("a").get("b").exec();
-    assert.deepEqual(replies, ["OK", 2, null]);
+    const replies = await client.multi().set("a", "1").incr("a").get("a").exec();
+    assert.deepEqual(replies, ["OK", 2, "2"]);
+    await assert.rejects(client.multi().incr("a").get("b").exec(), /CROSSSLOT/);
   });
 
   check("WATCH", async (client, other) => {
@@ -55,7 +57,7 @@ for (const RESP of [2, 3]) {
   });
 
   check("the scan iterator finds the matching keys", async (client) => {
-    await client.mSet(numbers.flatMap((n) => [`a:${n}`, "", `b:${n}`, ""]));
+    await Promise.all(numbers.flatMap((n) => [client.set(`a:${n}`, ""), client.set(`b:${n}`, "")]));
     const found = [];
     for await (const keys of client.scanIterator({ MATCH: "a:*", COUNT: 7 })) found.push(...keys);
     assert.deepEqual(new Set(found), new Set(numbers.map((n) => `a:${n}`)));

@@ -23,4 +23,5 @@ def url():
 
 def _empty():
     with redis.Redis.from_url(URL) as client:
-        client.flushdb()
+        for key in client.scan_iter(count=1000):  # FLUSHDB needs `per_key`
+            client.delete(key)

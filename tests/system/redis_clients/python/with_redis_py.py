@@ -37,14 +37,22 @@ def test_binary_strings_are_stored_with_their_ttl(client):
     assert client.mget(b"\x00\r\n", "missing") == [value, None]
     assert 90 < client.ttl(b"\x00\r\n") <= 100
     assert client.incrbyfloat("number", 1.5) == 1.5
-    assert client.delete(b"\x00\r\n", "number", "missing") == 2
+    assert [client.delete(key) for key in (b"\x00\r\n", "number", "missing")] == [1, 1, 0]
+
+
+def test_write_of_several_keys_is_refused(client):
+    for pipeline in (client.pipeline().set("a", 1).set("b", 1), client.pipeline().delete("a", "b")):
+        with pytest.raises(redis.exceptions.ClusterCrossSlotError, match="redis_consistency"):
+            pipeline.execute()
+    assert client.pipeline().get("a").get("b").execute() == [None, None]
 
 
 @pytest.mark.parametrize("transaction", [False, True])
 def test_pipeline_replies_in_order(client, transaction):
     pipeline = client.pipeline(transaction)
     for number in range(100):
-        pipeline.set(f"key{number}", number).incr(f"key{number}")
+        key = "key" if transaction else f"key{number}"
+        pipeline.set(key, number).incr(key)
     assert pipeline.execute() == [reply for number in range(100) for reply in (True, number + 1)]
 
 
@@ -91,6 +99,7 @@ async def test_lock_excludes_other_tasks(async_client):
 
 
 async def test_scan_finds_matching_keys(async_client):
-    await async_client.mset({f"{kind}:{number}": "" for kind in "ab" for number in range(100)})
+    for key in [f"{kind}:{number}" for kind in "ab" for number in range(100)]:
+        await async_client.set(key, "")
     found = {key async for key in async_client.scan_iter("a:*", count=7)}
     assert found == {b"a:%d" % number for number in range(100)}
