@@ -12,7 +12,9 @@ from typing import Any
 import pytest
 
 from dynamo_ray.core.autoscaling.checks import holds_nothing
+from dynamo_ray.core.exact.gc import GarbageCollector
 from dynamo_ray.core.exact.vote_transfer import VoteTransfer
+from dynamo_ray.core.node.background import BackgroundWork
 from dynamo_ray.core.node.erasure_steps import Step
 from dynamo_ray.core.settings import Settings, Times
 from dynamo_ray.server.node import snapshots
@@ -207,6 +209,41 @@ def test_command_fails_while_an_owner_is_down_and_erases_there_once_it_is_back(t
     run(scenario())
 
 
+def test_command_fails_while_a_stand_in_keeps_a_hint(tmp_path, monkeypatch):
+    async def scenario() -> None:
+        async with Loopback(tmp_path, 4, 1, USUAL) as cluster:
+            client = await cluster.connect()
+            monkeypatch.setattr(BackgroundWork, "deliver_hints", lambda *_: [])
+            await cluster.kill_node(cluster.owners_of(b"user:1")[0])
+            await asyncio.sleep(2)
+            await client.put("user:1", SECRET, w=3)
+            await cluster.start_all()
+            await client.delete("user:1")
+            assert [*(await snapshot_all(cluster, 10)).values()] == [
+                "it still holds copies for other nodes"
+            ]
+            assert files_with(tmp_path, SECRET)
+            monkeypatch.undo()
+            assert await snapshot_all(cluster) == {}
+            assert files_with(tmp_path, SECRET) == []
+
+    run(scenario())
+
+
+def test_command_fails_while_an_expired_exact_value_awaits_its_removal(tmp_path, monkeypatch):
+    async def scenario() -> None:
+        async with Loopback(tmp_path, 1, 1, ALONE) as cluster:
+            await stored(cluster, "exact", ttl_s=20)
+            monkeypatch.setattr(GarbageCollector, "_step", lambda *_: [])
+            await asyncio.sleep(25)
+            assert "expired exact values" in (await snapshot_all(cluster, 10))["n1"]
+            monkeypatch.undo()
+            assert await snapshot_all(cluster) == {}
+            await assert_erased(cluster, "exact")
+
+    run(scenario())
+
+
 @both_kinds
 def test_command_erases_at_an_owner_that_does_not_know_of_a_missed_delete(tmp_path, kind):
     async def scenario() -> None:
@@ -349,6 +386,11 @@ def test_exact_keys_of_an_abandoned_transfer_are_erased(tmp_path, monkeypatch, s
                 moves = dict.fromkeys(placement.under_way, cluster.nodes["other"].me)
                 target.learn(placement.with_transfer_requests(moves.items(), b"\xff" * 14))
                 await asyncio.sleep(2)
+                if settings.n == 1:  # they are the only copy if the owner never returns
+                    await cluster.kill_node("n1")
+                    await asyncio.sleep(100)
+                    assert any(len(of) > 1 for of in registers)
+                    await cluster.start_all()
             await balanced(cluster)
             await end(keys)
             assert await snapshot_all(cluster) == {}
