@@ -85,7 +85,6 @@ class ErasureDriver:
             return {"problem": str(error)}
         if "problem" in exact:
             return {**written, "problem": f"exact keys: {exact['problem']}"}
-        written = {**written, "exact": exact}
         await self._sweep(is_urgent=True)
         if folder := self._quarantine():
             problem = f"{folder} may have the only copy of some data; delete it if you need none"
