@@ -76,7 +76,12 @@ def work(pipe: Connection) -> None:
         for number in count():
             (keys, nodes, command), name, port = pipe.recv(), f"flush{number}", free_port()
             with dynamo_ray.start(
-                name, nodes=nodes, coordinators=1, data_dir=folder / name, redis_port=port
+                name,
+                nodes=nodes,
+                coordinators=1,
+                data_dir=folder / name,
+                redis_port=port,
+                redis_consistency="per_key",
             ) as cluster:
                 cache, other = (
                     redis.Redis("127.0.0.1", port, database, cluster.token, socket_timeout=240)

@@ -85,7 +85,10 @@ def cluster_with_redis_port() -> Iterator[Server]:
 def load(server: Server) -> None:
     """Write every key that redis-benchmark can ask for, so that each GET finds a value."""
     with redis.Redis(port=server.port, password=server.password, socket_timeout=60) as client:
-        client.mset({f"key:{number:012}": b"x" * VALUE_BYTES for number in range(KEYS)})
+        pipeline = client.pipeline(transaction=False)
+        for number in range(KEYS):
+            pipeline.set(f"key:{number:012}", b"x" * VALUE_BYTES)
+        pipeline.execute()
 
 
 def rate(server: Server, case: Case, requests: int) -> float:

@@ -84,6 +84,7 @@ def start(
     nodes_per_machine: int | Literal["cores"] | None = None,
     encrypt: str | None = None,
     redis_port: int | str | None = None,
+    redis_consistency: Literal["strict", "per_key"] | None = None,
     ports: str | None = None,
     spread: bool = False,
     follow_machines: bool | float | None = None,
@@ -121,7 +122,7 @@ def start(
       Later starts keep the last value given.
     - `zones` and `weights` give node i the zone `zones[i % len(zones)]` and the weight
       `weights[i]`.
-    - `partitions`, `limits` and `times` are described, like `durability`, in
+    - `partitions`, `redis_consistency`, `limits` and `times` are described, like `durability`, in
       docs/reference/settings.md, which also says which of them a restart can change.
 
     Several machines:
@@ -177,7 +178,8 @@ def start(
     for parameter, address in (("host", host), ("ray_address", ray_address)):
         if address is not None and not isinstance(address, str):
             raise WrongTypeError(wrong_type_text(parameter, address, "an address as text"))
-    settings = {"n": n, "r": r, "w": w, "partitions": partitions, "durability": durability}
+    settings: dict[str, Any] = {"n": n, "r": r, "w": w, "partitions": partitions}
+    settings |= {"durability": durability, "redis_consistency": redis_consistency}
     given_settings = {setting: value for setting, value in settings.items() if value is not None}
     arguments = StartArguments(
         {**given_settings, "limits": limits, "times": times},

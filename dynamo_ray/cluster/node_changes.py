@@ -621,6 +621,7 @@ class NodeChanges:
         *,
         r: int | None = None,
         durability: str | None = None,
+        redis_consistency: str | None = None,
         limits: dict[str, Any] | None = None,
         times: dict[str, Any] | None = None,
         node_memory: str | None = None,
@@ -639,6 +640,7 @@ class NodeChanges:
         """
         check_may_manage()
         values = {"r": r, "durability": durability, "limits": limits, "times": times}
+        values["redis_consistency"] = redis_consistency
         given = plain_settings({name: one for name, one in values.items() if one is not None})
         if node_memory is not None:
             given["node_memory"] = node_memory

@@ -14,7 +14,7 @@ from dynamo_ray.core.messages.messages import Refused
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.native import module
 from dynamo_ray.wire.keys import client_credentials, read_only_token
-from tests.add_ons.redis.harness import serving
+from tests.add_ons.redis.harness import CACHE, serving
 from tests.support.loopback import Loopback, run
 
 FEW = Settings(partitions=16)
@@ -164,7 +164,7 @@ def test_slow_exact_write_names_the_frozen_owners_whichever_proposes(tmp_path):
 )
 def test_redis_command_of_several_requests_counts_for_its_client(tmp_path, command, reads, writes):
     async def scenario():
-        async with serving(tmp_path) as cluster:
+        async with serving(tmp_path, settings=CACHE) as cluster:
             redis = await cluster.redis()
             await redis.pipeline("CLIENT SETNAME cache", "SET a 1")
             found = await sampled_during(

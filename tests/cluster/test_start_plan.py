@@ -35,6 +35,7 @@ SAME_AND_OTHER = {
     "w": (2, 1),
     "partitions": (8, 16),
     "durability": ("written", "synced"),
+    "redis_consistency": ("strict", "per_key"),
     "limits": ({"key_bytes": 99}, {"key_bytes": 100}),
     "times": ({"timeout_s": 3}, {"timeout_s": 4}),
     "node_memory": ("1GB", "2GB"),

@@ -68,6 +68,7 @@ FORMATS = {
     "b8aa1a7e": ("pickles of our objects", "pickles/objects.json.xz", "test_pickles.py"),
     "532e5e6c": ("the mark of bytecode", "pickles/marked.json.xz", "test_bytecode.py"),
     "6d366d5a": ("the date of a snapshot", "dated_snapshot", "test_dated_snapshot.py"),
+    "6ca47d57": ("the key redis_consistency", "redis_consistency", "test_redis_consistency.py"),
 }
 # Runs each file's tests until they have opened its samples, and prints the samples that are left.
 RECORDER = """

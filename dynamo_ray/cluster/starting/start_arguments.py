@@ -411,7 +411,8 @@ def plain_settings(given: dict[str, Any]) -> dict[str, Any]:
 def _plain_setting(name: str, given: Any) -> Any:
     try:
         if name not in ("limits", "times"):
-            return (plain_text if name == "durability" else whole_number)(name, given)
+            is_text = name in ("durability", "redis_consistency")
+            return (plain_text if is_text else whole_number)(name, given)
         number = whole_number if name == "limits" else plain_number
         parts = plain_dict(name, given)
         return {part: number(f"{name}[{part!r}]", one) for part, one in parts.items()}

@@ -21,6 +21,7 @@ RULES: dict[str, tuple[str, str]] = {  # option: (treatment, the advice of a ref
     "weights": (COMPARED, "omit the option, and use `dynamo-ray node drain NODE --weight WEIGHT`"),
     **dict.fromkeys(["n", "w", "partitions"], (COMPARED, _FIXED)),
     **dict.fromkeys(["r", "durability", "limits", "times", "node_memory"], (COMPARED, _SETTING)),
+    "redis_consistency": (COMPARED, _SETTING),
     "encrypt": (COMPARED, _STOP + ", or without downtime: `dynamo-ray upgrade --encrypt {given}`"),
     "ports": (COMPARED, _STOP),
     **dict.fromkeys(["data_dir", "host", "ray_address"], (COMPARED, _PLACE)),

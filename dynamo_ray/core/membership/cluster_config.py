@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from dynamo_ray.core.membership.ring import Member, Ring, claim
-from dynamo_ray.core.settings import Settings, settings_from
+from dynamo_ray.core.settings import PER_KEY, Settings, settings_from
 
 FORMAT = 2  # format 2 added each member's machine
 # The id of a cluster that began as a copy of a data directory is its original's, with more bytes.
@@ -94,7 +94,10 @@ def config_from(data: dict[str, Any]) -> ClusterConfig:
             )
             for m in data["members"]
         )
-        settings = settings_from(data["settings"])
+        # A CLUSTER.json of 0.11 or earlier lacks this setting. If its Redis port is open, programs
+        # may rely on `per_key`, which was the only behaviour. Otherwise it gets the default.
+        former = {"redis_consistency": PER_KEY} if data.get("redis_port") else {}
+        settings = settings_from(former | data["settings"])
         each = str(data.get("nodes_per_machine", ""))
         cluster_id, revision = bytes.fromhex(data["cluster_id"]), int(data.get("revision", 0))
         return ClusterConfig(cluster_id, data["name"], settings, members, each, revision)
