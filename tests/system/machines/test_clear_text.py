@@ -3,6 +3,7 @@
 import json
 import secrets
 import shlex
+import shutil
 import subprocess
 import sys
 from contextlib import contextmanager
@@ -19,6 +20,7 @@ from tests.system.machines.test_spread import RAY_START, expect, join, store
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(1500)]
 DATA = "home/.dynamo_ray/data/carts"
+PROFILES = "home/.dynamo_ray/clusters"
 VALUE = "a value that nobody may see"
 PROGRAM = f"""
 import dynamo_ray, ray
@@ -45,8 +47,6 @@ def carts(folder):
         for host in found.hosts.values():
             (host.folder / "home/.ray/auth_token").write_text(token)
         found.head.run(f"{RAY_START} --head --port=6379 --include-dashboard=false")
-        for host in found.storage.values():
-            join(found, host)
         yield found
 
 
@@ -90,8 +90,11 @@ def test_life_of_a_cluster_that_a_worker_starts(carts, tmp_path):
     def run(line):
         print(carts.store(f"{line} 2>&1", "m1", timeout_s=400))
 
+    for host in workers.values():
+        join(carts, host)
     with capturing(carts, tmp_path / "frames"):
         run("start carts --spread --partitions 16")
+        shutil.copytree(desk.folder / PROFILES, carts.head.folder / PROFILES)
         known = secrets_of(desk)
         carts.hosts["m3"].run(f"python -c {shlex.quote(PROGRAM)}", 300)
         run("secret rotate --yes")
@@ -100,7 +103,6 @@ def test_life_of_a_cluster_that_a_worker_starts(carts, tmp_path):
         assert len(known) == 2
 
         # With all members dead, only Ray's head can hand the secret out.
-        carts.store("token -c carts")
         before = carts.status()
         for one in (*before["nodes"], *before["coordinators"]):
             host = next(x for x in workers.values() if one["address"].startswith(f"{x.address}:"))
@@ -113,7 +115,7 @@ def test_life_of_a_cluster_that_a_worker_starts(carts, tmp_path):
         (desk.folder / DATA / "CLUSTER.json").unlink()
         store(carts, "start carts")
         assert secrets_of(carts.head) == last
-        assert VALUE in carts.store("get key")
+        assert VALUE in carts.store("get key -c carts")
     assert_hidden(tmp_path / "frames", carts, known)
 
 
@@ -121,8 +123,10 @@ def test_running_cluster_in_clear_text_is_encrypted_as_it_spreads(carts, tmp_pat
     store(carts, "start carts --nodes 3 --partitions 16 --host 127.0.0.1")
     store(carts, f"put key '{VALUE}' --write 3")
     assert not carts.status()["encrypted"]
+    for name in "m1", "m2":
+        join(carts, carts.hosts[name])
     with capturing(carts, tmp_path / "frames"):
         store(carts, "start carts --spread --yes")
         wait(lambda: carts.status()["encrypted"], 30, "encryption")
-        assert VALUE in carts.store("get key --read 3", "m2")
+        assert VALUE in carts.store("get key --read 3 -c carts", "m2")
     assert_hidden(tmp_path / "frames", carts, secrets_of(carts.head))
