@@ -62,8 +62,8 @@ PIPELINES = {
 class Capped:
     """A cluster in a process of its own, which the kernel ends if it exceeds the caps."""
 
-    def __init__(self, process):
-        self.pid = process.pid
+    def __init__(self, process, consistency):
+        self.pid, self.consistency = process.pid, consistency
         self._port, self._token = process.stdout.readline().split()
 
     async def redis(self):
@@ -113,15 +113,17 @@ class Capped:
         return reading.result()
 
 
-@pytest.fixture(scope="module")
-def capped(tmp_path_factory):
+@pytest.fixture(scope="module", params=["strict", pytest.param("per_key", marks=pytest.mark.slow)])
+def capped(request, tmp_path_factory):
     if sys.platform != "linux":
         pytest.skip("the caps need Linux")
     command = [sys.executable, "-m", "tests.add_ons.redis.capped", tmp_path_factory.mktemp("nodes")]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen(command, cwd=Path(__file__).parents[3], **pipes) as process:
+    with subprocess.Popen(
+        [*command, request.param], cwd=Path(__file__).parents[3], **pipes
+    ) as process:
         try:
-            cluster = Capped(process)
+            cluster = Capped(process, request.param)
             asyncio.run(cluster.fill())
             yield cluster
         finally:
@@ -135,7 +137,9 @@ def capped(tmp_path_factory):
 def test_costly_input_is_refused_in_bounded_memory_while_ping_is_answered(capped, name):
     reply = asyncio.run(capped.last_reply(REFUSED[name]))
     reply = reply[-1] if name == "replies of scripts" and isinstance(reply, list) else reply
-    assert isinstance(reply, Error) and ("MiB" in reply or "CPU time" in reply), str(reply)[:200]
+    is_cross_slot = (name, capped.consistency) == ("writes", "strict")
+    causes = ["CROSSSLOT"] if is_cross_slot else ["MiB", "CPU time"]
+    assert isinstance(reply, Error) and any(one in reply for one in causes), str(reply)[:200]
 
 
 @pytest.mark.slow
