@@ -147,7 +147,7 @@ def test_restore_names_the_settings_that_the_target_lacks(tmp_path: Path, monkey
             await old.back_up()
             done = await old.restore()
             assert not done.advice() and not done.note
-        async with site_at(tmp_path / "new", old.where) as new:
+        async with site_at(tmp_path / "new", old.where, durability="written") as new:
             done = await new.restore(dry_run=True)
         assert done.to_dict()["lacking_settings"] == {
             "n": {"original": 2, "target": 1},

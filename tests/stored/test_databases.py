@@ -22,7 +22,7 @@ def test_backup_restores_one_database_or_all(tmp_path: Path) -> None:
             site.where = Path(__file__).parent / "databases"
             await site.restore(prefix=b"dynamo-ray:first-seen:db:1:")
             assert (await redis.pipeline(*lines))[1::2] == [None, b"1", None]
-            await site.restore()
+            await site.restore(only_missing=True)
             assert (await redis.pipeline(*lines))[1::2] == [b"0", b"1", b"10"]
 
     run(scenario())

@@ -320,7 +320,7 @@ def test_backup_restores_into_an_empty_cluster_and_merges_into_a_live_one(
     assert not client.shared_flag(key + "flag").is_set()
 
 
-def test_restore_into_another_cluster_merges_crdt_sets_with_the_same_key(
+def test_restore_into_another_cluster_changes_a_set_of_the_same_key_only_if_asked(
     dr, carts, client, key, other, tmp_path, monkeypatch
 ):
     found = ClusterInternals(other.cluster.config, other.cluster.view(), other.cluster.secrets)
@@ -329,8 +329,10 @@ def test_restore_into_another_cluster_merges_crdt_sets_with_the_same_key(
     backup = dr("backup", "create", str(tmp_path / "backups"), "-c", "carts").out.decode().strip()
     with client_of(other) as elsewhere:
         elsewhere.shared_set(key).add("rice")
-    assert dr("backup", "restore", backup, "other", "--yes").code == 0
-    assert dr("get", key, "-c", "other").json == ["bread", "milk", "rice", "tea"]
+    assert dr("backup", "restore", backup, "other", "--yes", "--prefix", key).code == 8
+    assert dr("get", key, "-c", "other").json == ["rice"]
+    assert dr("backup", "restore", backup, "other", "--yes", "--overwrite").code == 0
+    assert dr("get", key, "-c", "other").json == ["bread", "milk", "tea"]
 
 
 def test_data_inspect_does_not_count_crdt_siblings_as_conflicts(dr, tmp_path):
