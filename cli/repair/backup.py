@@ -84,7 +84,7 @@ async def create(
         lost = f"{len(result.exact_lost):,} partitions"
         why = "most of their owners lost them or are down"
         render.log(f"exact keys of {lost} may be missing: {why}", "yellow")
-    if result.is_partial:  # a script must not go on to delete older backups
+    if result.lacking:  # a script must not go on to delete older backups
         text = f"{result.name} can be restored, but is partial; keep the last whole backup"
         raise CommandError(Exit.DEGRADED, text)
 
@@ -139,7 +139,7 @@ def verify(backup: str = BACKUP, as_json: bool = JSON) -> None:
 
 
 def _warn_if_partial(backup: Backup | None) -> None:
-    if backup and backup.is_partial:
+    if backup and backup.lacking:
         render.log(f"{backup.name} is partial: it {backup.lacking}", "yellow")
 
 
@@ -187,10 +187,8 @@ async def restore(
         render.log(selection)
         if warning:
             render.log(warning, "yellow")
-    if found.is_partial:
+    if found.lacking:
         plan += f"; the backup {found.lacking}"
-    if found.exact_lost:
-        plan += "; the backup may lack some exact keys"
     if change.dry_run:
         render.log(f"{plan}; comparing")
     elif not confirmed(change, plan):
@@ -254,7 +252,7 @@ def _backup_as_json(backup: Backup) -> dict[str, Any]:
         "exact_keys": backup.exact_keys,
         "exact_lost": backup.exact_lost,
         "exact_skipped": backup.exact_skipped,
-        "partial": backup.is_partial,
+        "partial": bool(backup.lacking),
         "origin": asdict(backup.origin),
         "settings": backup.settings,
     }

@@ -1,10 +1,11 @@
-"""Registers the add-ons' admin hooks: Redis' status and databases, and the restore of CRDTs."""
+"""Registers the add-ons' admin hooks: Redis' status and databases, CRDTs, first_seen's keys."""
 
 from collections.abc import Callable, Hashable, Sequence
 from typing import Protocol
 
 from dynamo_ray.add_ons.crdt.logic.header import is_reservation
 from dynamo_ray.add_ons.crdt.restoring import saved_value
+from dynamo_ray.add_ons.first_seen.logic import keys
 from dynamo_ray.add_ons.redis.admin.status import RedisStatus as RedisStatus
 from dynamo_ray.add_ons.redis.admin.status import redis_status as redis_status
 from dynamo_ray.add_ons.redis.logic.databases import PREFIXES
@@ -14,6 +15,7 @@ from dynamo_ray.core.versions.clock import Dot
 from dynamo_ray.core.versions.version import State, Version
 
 DATABASE_PREFIXES = PREFIXES
+set_keys = keys
 
 
 class MergedValue(Protocol):

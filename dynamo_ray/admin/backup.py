@@ -1,24 +1,30 @@
 """Creating, listing and verifying backups of a running cluster (format: storage/archive.py).
 
 A whole backup contains every write that W nodes acknowledged before it began, and a partial one
-every write that W owners did. Each linearizable key is saved as it was at some moment during the
-backup. admin/restore.py restores backups.
+every write that W owners did. Each linearizable key, and each object of several such keys, is saved
+as it was at some moment during the backup. A value that had expired before is not saved.
+admin/restore.py restores backups.
 """
 
 import asyncio
 import os
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import closing, contextmanager
+from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
+from dynamo_ray.admin.backup_exact import ExactScan
 from dynamo_ray.admin.backup_retries import ending_retries, retried
 from dynamo_ray.admin.backup_settings import settings_in_use, status_of
-from dynamo_ray.admin.exact import Values, columns_of
 from dynamo_ray.admin.scan import Reader, open_reader
 from dynamo_ray.client.transport.session import Session
+from dynamo_ray.core.restore_rules import MARKER
 from dynamo_ray.core.scan.listing import ExactColumns
 from dynamo_ray.core.scan.partition_scan import Rows
+from dynamo_ray.core.versions.columns import Shape, rows_where
+from dynamo_ray.core.versions.garbage import is_live
+from dynamo_ray.core.versions.version import hide_expired
 from dynamo_ray.errors import (
     BackupError,
     BackupNotFoundError,
@@ -26,6 +32,7 @@ from dynamo_ray.errors import (
     BackupUnavailableError,
     UnavailableError,
 )
+from dynamo_ray.native.columns import shapes_of
 from dynamo_ray.process import runtime
 from dynamo_ray.storage import archive
 from dynamo_ray.storage.archive import Backup, BackupWriter, OnFile, Origin
@@ -92,9 +99,8 @@ async def create(
             clock, watermark = await reader.clock(), await reader.exact_watermark()
             created_ms = clock()
             new = await asyncio.to_thread(BackupWriter, folder, name)
-            values = Values(session) if exact else None
-            writing = _BackupWriter(reader, values, new, on_progress)
-            await writing.run()
+            writing = _BackupWriter(reader, new, on_progress, created_ms)
+            await writing.run(session if exact else None)
             origin = _origin(reader, created_ms, version)
         lost, took_ms = sorted(writing.lost), max(0, clock() - created_ms)
         status = await status_of(session.placement(), credentials)
@@ -188,47 +194,66 @@ class _ReadError(Exception):
 
 class _BackupWriter:
     def __init__(
-        self, reader: Reader, values: Values | None, new: BackupWriter, on_progress: OnProgress
+        self, reader: Reader, new: BackupWriter, on_progress: OnProgress, began_ms: int
     ) -> None:
         self.lost: set[int] = set()  # partitions whose exact keys are lost or out of reach
-        self._reader, self._values = reader, values
+        self._reader, self._began_ms = reader, began_ms
         self._new, self._on_progress = new, on_progress
-        self._total = reader.config.settings.partitions
-        self._left = iter(range(self._total))
+        self._total = self._partitions = reader.config.settings.partitions
         self._done = self._keys = self._bytes = 0
         self._loop = asyncio.get_running_loop()
 
-    async def run(self) -> None:
-        workers = [asyncio.create_task(self._work()) for _ in range(CONCURRENCY)]
+    async def run(self, session: Session | None) -> None:
+        """Write the ordinary keys, and with a `session` the exact ones."""
+        self._total *= 2 if session else 1
+        # A table's column types are stored before its rows, so they must be read after them.
+        await self._for_each_partition(self._write_ordinary)
+        if session is None:
+            return
+        with closing(ExactScan(session, self._reader, self.lost)) as scan:
+            await self._for_each_partition(partial(self._list_exact, scan))
+            await scan.read_objects()
+            await self._for_each_partition(partial(self._write_exact, scan))
+
+    async def _for_each_partition(self, work: Callable[[int], Awaitable[None]]) -> None:
+        left = iter(range(self._partitions))
+
+        async def worker() -> None:
+            for partition in left:
+                await work(partition)
+
+        workers = [asyncio.create_task(worker()) for _ in range(CONCURRENCY)]
         try:
             await asyncio.gather(*workers)
         finally:
-            for worker in workers:
-                worker.cancel()
+            for one in workers:
+                one.cancel()
 
-    async def _work(self) -> None:
-        for partition in self._left:
-            pages = self._pages(self._reader.states(partition))
-            await self._write(self._new.write, partition, pages)
-            if self._values is not None:
-                exact = columns_of(self._reader, self._values, partition, self.lost)
-                try:
-                    await self._write(self._new.write_exact, partition, self._pages(exact))
-                except UnavailableError:
-                    reader, settings = self._reader, self._reader.config.settings
-                    if await reader.exact_keys() or len(reader.missing) >= settings.w:
-                        raise
-                    # The nodes that answered have no exact keys, but a majority may have some.
-                    if len(reader.missing) > settings.n // 2:
-                        self.lost.add(partition)
-            self._done += 1
-            self._on_progress(self._done, self._total, self._keys, self._bytes)
+    async def _write_ordinary(self, partition: int) -> None:
+        pages = (_saved(rows, self._began_ms) async for rows in self._reader.states(partition))
+        await self._write(self._new.write, partition, self._pages(x async for x in pages if x.keys))
+
+    async def _list_exact(self, scan: ExactScan, partition: int) -> None:
+        try:
+            await scan.list_partition(partition)
+        except UnavailableError:
+            reader, settings = self._reader, self._reader.config.settings
+            if await reader.exact_keys() or len(reader.missing) >= settings.w:
+                raise
+            # The nodes that answered have no exact keys, but a majority may have some.
+            if len(reader.missing) > settings.n // 2:
+                self.lost.add(partition)
+
+    async def _write_exact(self, scan: ExactScan, partition: int) -> None:
+        await self._write(self._new.write_exact, partition, self._pages(scan.columns(partition)))
 
     async def _write(self, write: Callable[..., None], partition: int, rows: Iterator[Any]) -> None:
         try:
             await asyncio.to_thread(write, partition, rows)
         except _ReadError as failed:
             raise failed.args[0] from None
+        self._done += 1
+        self._on_progress(self._done, self._total, self._keys, self._bytes)
 
     def _pages(self, pages: AsyncIterator[T]) -> Iterator[T]:
         """Yield the items of the async iterator `pages` to a worker thread."""
@@ -246,6 +271,17 @@ class _BackupWriter:
             self._bytes += sum(map(len, values))
             self._on_progress(self._done, self._total, self._keys, self._bytes)
         return page
+
+
+def _saved(rows: Rows, began_ms: int) -> Rows:
+    """Return a page without the values that had expired at `began_ms`, and a restore's marker."""
+    # An expired version stays, with a hash for its value, because it may suppress an older one.
+    keys, states = list(rows.keys), list(rows.states)
+    for row in rows_where(map(Shape.LIVE.__ne__, shapes_of(states, began_ms))):
+        states[row] = hide_expired(states[row], began_ms, keeps_deletes=True)
+    if MARKER in keys and not is_live(states[at := keys.index(MARKER)], began_ms):
+        del keys[at], states[at]
+    return Rows(keys, states)
 
 
 def _origin(reader: Reader, created_ms: int, version: str) -> Origin:
@@ -269,7 +305,7 @@ def _entry(folder: Folder, name: str) -> Listed:
         if not archive.is_finished(folder, name):
             return Listed(name, UNFINISHED, None, f"it has no {archive.MANIFEST}")
         backup = archive.read_backup(folder, name)
-        if backup.is_partial:
+        if backup.lacking:
             return Listed(name, PARTIAL, backup, f"it {backup.lacking}")
         return Listed(name, COMPLETE, backup)
     except UNREADABLE:

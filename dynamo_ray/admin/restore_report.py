@@ -16,11 +16,9 @@ NO_EXACT_KEYS = (
 
 def lacking_in(backup: Backup) -> str:
     """Return a sentence on the data that a backup may lack, or "" if it is complete."""
-    gaps = [backup.lacking] if backup.is_partial else []
+    gaps = [backup.lacking] if backup.lacking else []
     if backup.exact_skipped:
         gaps.append("was made without exact keys, so those are not restored")
-    elif backup.exact_lost:
-        gaps.append(f"may lack exact keys of {len(backup.exact_lost):,} of its partitions")
     what = ", and ".join(gaps)
     return what and f"the backup {what}; if you need them, use another backup"
 

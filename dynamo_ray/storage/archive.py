@@ -107,8 +107,11 @@ class Backup:
 
     @property
     def lacking(self) -> str:
-        """What a partial backup may lack, as a sentence without its subject; otherwise ""."""
-        return lacking_writes(self.origin.missing) if self.is_partial else ""
+        """What the backup may lack, as a sentence without its subject, or "" if it is whole."""
+        gaps = [lacking_writes(self.origin.missing)] if self.is_partial else []
+        if self.exact_lost:
+            gaps.append(f"may lack exact keys of {len(self.exact_lost):,} of its partitions")
+        return ", and ".join(gaps)
 
     @property
     def bytes(self) -> int:
