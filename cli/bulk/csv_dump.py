@@ -17,10 +17,14 @@ from .dump_rows import FIELDS, KEYS, VALUES
 OLD_HEADER = "key value key_base64 value_base64 sibling siblings wall_ms contents".split()
 OLD_EXACT_HEADER = [*OLD_HEADER[:4], "version", "expiry_ms"]
 # With expiry_ms before contents, cutting off the last columns never leaves the old header.
-HEADER = [*OLD_HEADER[:7], "expiry_ms", "contents", "format"]
+HEADER = [*OLD_HEADER[:7], "expiry_ms", "contents", "exact", "format"]
+ORDINARY_HEADER = [*HEADER[:9], "format"]  # up to release 0.11
 EXACT_HEADER = [*OLD_EXACT_HEADER, "format"]
 CUT_HEADER = HEADER[:8]
-BY_WIDTH = {len(x): x for x in (OLD_HEADER, OLD_EXACT_HEADER, HEADER, HEADER[:9], EXACT_HEADER)}
+BY_WIDTH = {
+    len(one): one
+    for one in (OLD_HEADER, OLD_EXACT_HEADER, HEADER, HEADER[:9], ORDINARY_HEADER, EXACT_HEADER)
+}
 FORMAT = "csv2"  # in each row, because in rows of earlier releases every apostrophe is data
 ESCAPED = ("key", "value", "key_base64", "value_base64", "contents", "expiry_ms")
 FILE_NAME = r"([^:]*\.csv(\.\w+)?|\(standard input\)):"  # as `grep -H` puts it before a line
@@ -54,6 +58,8 @@ class CsvSink:
         cells = columns | _cells("key", columns["key"]) | _cells("value", columns["value"])
         empty = [""] * len(columns["key"])
         cells |= {name: list(map(_escaped, cells[name])) for name in ESCAPED if name in cells}
+        if "exact" in cells:  # a spreadsheet would translate `true`
+            cells["exact"] = list(map(int, cells["exact"]))
         cells["format"] = [FORMAT] * len(empty)
         self._writer.writerows(zip(*(cells.get(name, empty) for name in self._header), strict=True))
 
@@ -114,6 +120,8 @@ def header_of(cells: list[str]) -> list[str] | None:
     if FORMAT in cells[6:] and not any(cells[(end := cells.index(FORMAT, 6) + 1) :]):
         width = end  # a spreadsheet pads short rows
     header = BY_WIDTH.get(width)
+    if header is ORDINARY_HEADER and cells[9] in ("", "1"):
+        header = HEADER[:10]
     if header is None or (header[-1] == "format") != (cells[width - 1] == FORMAT):
         return None
     numbers = cells[4 : 7 if "wall_ms" in header else 6]

@@ -8,12 +8,12 @@ import sys
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
-from functools import partial
 from itertools import compress
 from json.encoder import encode_basestring
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Protocol
 
+from dynamo_ray.errors import UnavailableError
 from dynamo_ray.uris import masked
 
 from .. import render
@@ -23,18 +23,22 @@ from ..connect import ClusterAccess, connected
 from ..escaping import escaped_json, json_text
 from ..exits import CommandError, Exit, UsageError
 from ..keys import list_keys, other_kinds
-from ..options import EXACT, JSON, Target, flag, option, required
+from ..options import JSON, Target, flag, option, required
 from .csv_dump import CsvSink
 from .output_file import replacing, sync_output
 
 if TYPE_CHECKING:
     from dynamo_ray.admin.exact import ExactRow
+    from dynamo_ray.admin.scan import Reader
     from dynamo_ray.core.scan import partition_scan
 
 BATCH_KEYS = 100
 
 Table = dict[str, list[Any]]
-"""Rows of a dump, by column. A cell of `contents` is a shared value as JSON, or else empty."""
+"""Rows of a dump, by column. A cell of `contents` is a shared value as JSON, or else empty.
+
+In a dump of both kinds of keys, the tables of exact keys have the column `exact`, which is true.
+"""
 
 
 @dataclass
@@ -85,6 +89,8 @@ def _json_field(name: str, column: list[Any]) -> tuple[str, list[Any]]:
     """Return a column's part of the format of a line, and the cells to fill in."""
     if name == "contents":
         return "%s", [text and f', "{name}": {text}' for text in column]
+    if name == "exact":
+        return "%s", [', "exact": true'] * len(column)
     if name not in ("key", "value"):
         return f', "{name}": %d', column
     try:
@@ -103,7 +109,8 @@ async def dump(
     prefix: str | None = option(
         "Dump only the keys that begin with TEXT; by default all.", metavar="TEXT", empty=True
     ),
-    exact: bool = EXACT,
+    exact: bool = flag("Dump only exact keys, with their version numbers."),
+    no_exact: bool = flag("Dump only ordinary keys."),
     db: int | None = redis_databases.DB,
     as_json: bool = JSON,
 ) -> None:
@@ -113,13 +120,17 @@ async def dump(
     with either its old or its new value. A key with several concurrent values gets one row per
     value. A shared set, dict or flag gets one row.
 
-    By default, only ordinary keys are dumped. With --exact, only exact keys are dumped, with
-    their version numbers. Both keep their expiry times. With --db, one Redis database is dumped,
-    which `load --db` can put into any database.
+    Ordinary and exact keys are dumped with their expiry times. If the exact keys cannot be read,
+    the dump fails. With --db, one Redis database is dumped, which `load --db` can put into any
+    database. Only the file's owner can read it.
 
     With W or more nodes down, the dump is partial: it may lack writes that were not strict. The
     exit code is then 9, and if FILE exists, the dump goes beside it, with .partial in its name.
     """
+    if no_exact and (exact or db is not None):
+        raise UsageError(
+            "--no-exact leaves out the keys that --exact and --db select; give only one"
+        )
     if "://" in file:
         raise UsageError(
             f"cannot dump to the URI {masked(file)}; use a local file, or - to pipe it to an upload"
@@ -140,10 +151,10 @@ async def dump(
         async with connected(target, members_only=True) as connection:
             with _sink_for(path, exact, result) as sink, closing(sink):
                 start = redis_databases.stored_prefix(db, prefix)
-                omitted = await _write_dump(sink, connection, counts, start, exact, db, result)
+                await _write_dump(sink, connection, counts, start, exact, no_exact, db, result)
                 if not counts["keys"]:  # keys that were stored there by mistake can be dumped
-                    redis_databases.check_prefix(prefix, exact, db)
-                if not counts["keys"] and (prefix or exact):  # otherwise `omitted` tells
+                    redis_databases.check_prefix(prefix, not no_exact, db)
+                if not counts["keys"] and (prefix or exact) and not no_exact:
                     others = await other_kinds.of_prefix(
                         connection.client, prefix or "", has_exact_option, db, takes_db=True
                     )
@@ -162,10 +173,6 @@ async def dump(
     )
     if (prefix or db is not None or others) and not counts["keys"]:
         render.log(list_keys.no_keys_text(prefix or "", exact, others, db), "yellow")
-    if omitted:
-        render.log(
-            f"note: about {omitted:,} exact keys are not included; --exact dumps them", "yellow"
-        )
     if result.is_partial:  # a script must not go on to delete older dumps
         beside = f", so it is in {result.file}, and {file} is unchanged" * (result.file != file)
         raise CommandError(Exit.DEGRADED, f"the dump is partial{beside}; keep the last whole dump")
@@ -196,55 +203,74 @@ async def _write_dump(
     connection: ClusterAccess,
     counts: dict[str, int],
     prefix: bytes,
-    exact: bool,
+    only_exact: bool,
+    no_exact: bool,
     database: int | None,
     result: _Result,
-) -> int:
-    """Write the keys that begin with `prefix`, and their values, to `sink`.
-
-    Dumps the linearizable keys if `exact` is set, and otherwise the eventually consistent ones.
-    Returns roughly how many linearizable keys were left out, or 0 if `exact` or `prefix` is set.
-    """
+) -> None:
+    """Write the keys that begin with `prefix`, and their values, to `sink`."""
     from dynamo_ray.admin.clock import clock_of
     from dynamo_ray.admin.scan import open_reader
 
-    clock = await clock_of(connection.client.session, connection.credentials)
+    session, done = connection.client.session, 0
+    steps = session.settings.partitions * ((not only_exact) + (not no_exact and not prefix))
 
-    def write(page: Any) -> None:
-        if database is not None:
-            page = redis_databases.named_rows(database, page)
-        limits = connection.client.session.settings.limits
-        table = _exact_table(page, clock()) if exact else _table(page, clock(), limits.value_bytes)
-        sink.write(table)
-        counts["keys"] += len(table["key"]) if exact else table["sibling"].count(0)
+    def write(table: Table) -> None:
+        if table["key"]:
+            sink.write(table)
+        counts["keys"] += len(table["key"]) if only_exact else table["sibling"].count(0)
         counts["values"] += len(table["value"])
         counts["bytes"] += sum(map(len, table["value"]))
+        draw(0)
 
-    def draw(share: float) -> None:
-        progress.at(share, f"{counts['keys']:,} keys, {render.size(counts['bytes'])}")
+    def draw(partitions: int = 1) -> None:
+        nonlocal done
+        done += partitions
+        progress.at(
+            done / max(1, steps), f"{counts['keys']:,} keys, {render.size(counts['bytes'])}"
+        )
 
-    is_prefix_scan = exact and bool(prefix)  # its total is unknown
-    with render.Progress("dumping", 0 if is_prefix_scan else 1) as progress:
-        if is_prefix_scan:
-            async for batch in _scan_exact(connection, prefix):
-                write(batch)
-                draw(0)
-            return 0
-        async with open_reader(connection.client.session, connection.credentials) as reader:
-            partitions = reader.config.settings.partitions
-            pages: Callable[[int], AsyncIterator[Any]]
-            if exact:
-                from dynamo_ray.admin.exact import Values, rows_of  # loads pyarrow
-
-                pages = partial(rows_of, reader, Values(connection.client.session))
-            else:
-                pages = partial(reader.states, prefix=prefix)
-            for partition in range(partitions):
-                async for page in pages(partition):
-                    write(page)
-                draw((partition + 1) / partitions)
+    with render.Progress("dumping", min(1, steps)) as progress:
+        async with open_reader(session, connection.credentials) as reader:
+            clock = await clock_of(session, connection.credentials)
+            for partition in range(0 if only_exact else session.settings.partitions):
+                async for page in reader.states(partition, prefix):
+                    write(_table(page, clock(), session.settings.limits.value_bytes))
+                draw()
             result.is_partial = reader.is_partial
-            return 0 if exact or prefix else await reader.exact_keys()
+            if no_exact:
+                return
+            try:
+                async for rows in _exact_rows(connection, reader, prefix, draw):
+                    if database is not None:
+                        rows = redis_databases.named_rows(database, rows)
+                    write(_exact_table(rows, clock(), only_exact))
+            except UnavailableError:
+                if not only_exact:
+                    render.log("exact keys cannot be read; --no-exact dumps the others", "yellow")
+                raise
+
+
+async def _exact_rows(
+    connection: ClusterAccess, reader: Reader, prefix: bytes, on_partition: Callable[[], None]
+) -> AsyncIterator[list[ExactRow]]:
+    from dynamo_ray.admin.backup_exact import ExactScan, is_in_object  # loads pyarrow
+
+    partitions = range(reader.config.settings.partitions)
+    with closing(ExactScan(connection.client.session, reader)) as scan:
+        if prefix:
+            async for rows in _scan_exact(connection, prefix):
+                scan.add_listed({row.key: len(row.value) for row in rows})
+                yield [row for row in rows if not is_in_object(row.key)]
+        else:
+            for partition in partitions:
+                await scan.list_partition(partition)
+        await scan.read_objects(keeps_leftovers=bool(prefix))
+        for partition in partitions:
+            async for page in scan.columns(partition):
+                yield [row for row in page.rows() if row.key.startswith(prefix)]
+            if not prefix:
+                on_partition()
 
 
 async def _scan_exact(connection: ClusterAccess, prefix: bytes) -> AsyncIterator[list[ExactRow]]:
@@ -326,10 +352,11 @@ def _rows_of(key: bytes, state: bytes, now_ms: int, value_bytes: int) -> list[tu
     ]
 
 
-def _exact_table(rows: Sequence[ExactRow], now_ms: int) -> Table:
-    return {
-        "key": [row.key for row in rows],
-        "value": [row.value for row in rows],
-        "version": [row.version for row in rows],
-        "expiry_ms": [min(now_ms + row.left_ms, 2**63 - 1) if row.left_ms else 0 for row in rows],
-    }
+def _exact_table(rows: Sequence[ExactRow], now_ms: int, only_exact: bool) -> Table:
+    table: Table = {"key": [row.key for row in rows], "value": [row.value for row in rows]}
+    expiries = [min(now_ms + row.left_ms, 2**63 - 1) if row.left_ms else 0 for row in rows]
+    if only_exact:
+        return table | {"version": [row.version for row in rows], "expiry_ms": expiries}
+    zeros, ones = [0] * len(rows), [1] * len(rows)
+    table |= {"sibling": zeros, "siblings": ones, "wall_ms": zeros, "expiry_ms": expiries}
+    return table | {"exact": [True] * len(rows)}

@@ -14,7 +14,8 @@ from ..exits import UsageError
 
 KEYS, VALUES = {"key", "key_base64"}, {"value", "value_base64"}
 ORDINARY_FIELDS, EXACT_FIELDS = {"sibling", "siblings", "wall_ms"}, {"version", "expiry_ms"}
-FIELDS = KEYS | VALUES | ORDINARY_FIELDS | EXACT_FIELDS | {"contents", "format", ""}
+FIELDS = KEYS | VALUES | ORDINARY_FIELDS | EXACT_FIELDS | {"contents", "exact", "format", ""}
+TRUE, FALSE = {"true", "1", "1.0"}, {"", "false", "0", "0.0"}  # as table tools save them
 IN_SECONDS = range(10**9, 10**10)  # the years 2001 to 2286
 
 
@@ -40,6 +41,19 @@ class DumpItem(Item):
     dump = 0  # differs between dumps that were joined with their headers
 
 
+class ExactKey(bytes):
+    """The key of a row that its dump marks as that of an exact key."""
+
+    def __hash__(self) -> int:
+        return ~super().__hash__()
+
+    def __eq__(self, other: object) -> bool:  # an ordinary key may have the same name
+        return type(other) is ExactKey and super().__eq__(other)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+
 class PairItem(Item):
     """A whole row as JSON, which may instead be a dump's row that was cut down to key and value."""
 
@@ -51,7 +65,7 @@ def origin_of(names: Set[str], exact: bool) -> Origin:
     ordinary = len(names & ORDINARY_FIELDS)
     if names.isdisjoint(VALUES) and ordinary < len(ORDINARY_FIELDS):
         return Origin.EXACT if names - KEYS == EXACT_FIELDS else Origin.TABLE
-    has_others = not names <= FIELDS
+    has_others = not names <= (FIELDS if ordinary or "expiry_ms" in names else FIELDS - {"exact"})
     if ordinary >= 2:
         return Origin.ORDINARY
     if names >= EXACT_FIELDS:
@@ -80,6 +94,15 @@ def dump_item(where: str, row: dict[str, Any], key: bytes, value: bytes) -> Dump
     item = DumpItem(key, value, bool(sibling), expiry_ms)
     item.sibling, item.siblings = sibling, max(sibling + 1, _number(where, row, "siblings"))
     return item
+
+
+def is_marked_exact(where: str, row: dict[str, Any]) -> bool:
+    """Return whether a row of a dump of both kinds of keys is that of an exact key."""
+    cell = row.get("exact")
+    text = (cell.text if isinstance(cell, Number) else str(cell or "")).strip().lower()
+    if text not in TRUE and text not in FALSE:
+        raise DumpError(f"{where}: exact must be true or empty, not {text!r:.40}; correct it")
+    return text in TRUE
 
 
 def has_duration(where: str, row: dict[str, Any]) -> bool:

@@ -20,7 +20,17 @@ from dynamo_ray.client.bulk_write import BulkInput, Item, Refusal
 
 from ..add_ons.redis_databases import Destination
 from ..exits import UsageError
-from .dump_rows import KEYS, DumpError, Origin, PairItem, dump_item, has_duration, origin_of
+from .dump_rows import (
+    KEYS,
+    DumpError,
+    ExactKey,
+    Origin,
+    PairItem,
+    dump_item,
+    has_duration,
+    is_marked_exact,
+    origin_of,
+)
 from .ignored_fields import IgnoredFields
 
 DUMP_SCHEMA = "dynamo_ray.dump/1"
@@ -180,6 +190,7 @@ class Converter:
         keeps_bytes: bool = False,
     ) -> None:
         self.columns, self._bounds, self._notes = columns, bounds, notes
+        self._exact_bounds = bounds if bounds.exact else replace(bounds, exact=True)
         self._undecodable = undecodable
         self._encoder = RowEncoder("add one, or check --key and --value", keeps_bytes)
         self._asked = columns
@@ -267,13 +278,15 @@ class Converter:
             return Refusal(where, f"the row contains {self._undecodable}")
         except (ValueError, TypeError) as error:
             return Refusal(where, str(error))
-        if problem := self._bounds.problem(key, len(value), value):
+        is_exact = columns.is_dump and is_marked_exact(where, row)
+        bounds = self._exact_bounds if is_exact else self._bounds
+        if problem := bounds.problem(key, len(value), value):
             return Refusal(where, problem)
-        if mixture := self._bounds.destination.mixture(key):
+        if mixture := bounds.destination.mixture(key):
             if columns.is_dump:  # nothing has been written yet
                 raise DumpError(mixture)
             return Refusal(where, mixture)
-        key = self._bounds.destination.stored(key)
+        key = bounds.destination.stored(key)
         if self._encoder.notes:
             if columns.is_dump and KEPT_BYTES in self._encoder.notes:
                 raise DumpError(f"{where}: the dump was not saved as UTF-8; {SET_ENCODING}")
@@ -290,8 +303,11 @@ class Converter:
         if self._origin is Origin.DOUBTFUL and has_duration(where, row):
             self._notes[NO_EXPIRY] = 0
             row = row | {"expiry_ms": 0}
-        item = dump_item(where, row, key, value)
-        item.origin, item.dump = self._origin, self._dump
+        item = dump_item(
+            where, row, ExactKey(key) if is_exact and not columns.exact else key, value
+        )
+        item.origin = Origin.EXACT if is_exact and columns.exact else self._origin
+        item.dump = self._dump
         return item
 
     def _with_partition(

@@ -113,8 +113,8 @@ async def load(
 
     A file's key is its path relative to the folder. With --key, a folder is read as one table of
     part files instead. Unreadable or oversized rows are skipped and listed at the end, with exit
-    code 1. Files written by `dump` need no --key or --value. If no write succeeds for 20 s, the
-    load stops and prints how to resume.
+    code 1. Files written by `dump` need no --key or --value, and their exact keys stay exact. If
+    no write succeeds for 20 s, the load stops and prints how to resume.
     """
     others = {"--write": writing.w, "--strict": quorum.strict}
     chosen_by = "--exact" if writing.db is None else "--db"
@@ -150,11 +150,9 @@ async def load(
                     if dry_run:
                         await _count(items, written, draw)
                     else:
-                        client: Any = connection.client
-                        if writing.exact:
-                            client = ExactWriter(client, writing.if_absent, clock)
-                        else:
-                            client = bulk_write.ExpiryWriter(client)
+                        client: Any = ExactWriter(connection.client, writing.if_absent, clock)
+                        if not writing.exact:
+                            client = BothKinds(bulk_write.ExpiryWriter(connection.client), client)
                         client = KeyRecorder(client, written)
                         tally = await bulk_write.write_all(client, items, options, draw)
             except asyncio.CancelledError:
@@ -340,6 +338,33 @@ def stopped_meanwhile(name: str) -> str:
 def _resume_advice(tally: Tally, skipped: int) -> str:
     done = skipped + tally.passed
     return f"resume with --skip {done}" if done else "run the same command again"
+
+
+class BothKinds:
+    """An adapter whose `put_many` writes each key of a dump as the kind of key that it was."""
+
+    def __init__(self, ordinary: Any, exact: ExactWriter) -> None:
+        self._ordinary, self._exact = ordinary, exact
+
+    async def put_many(self, items: Mapping[bytes, bytes], **terms: Any) -> None:
+        from .dump_rows import ExactKey
+
+        if ExactKey not in map(type, items):
+            await self._ordinary.put_many(items, **terms)
+            return
+        failures: dict[Any, Any] = {}
+        columns = {"items": items} | {x: terms.get(x, {}) for x in ("contexts", "expiries_ms")}
+        for kind, writer in (bytes, self._ordinary), (ExactKey, self._exact):
+            own = {
+                name: {bytes(key): one for key, one in column.items() if type(key) is kind}
+                for name, column in columns.items()
+            }
+            try:
+                await writer.put_many(**terms | own)
+            except BatchError as error:
+                failures |= {kind(key): why for key, why in error.failures.items()}
+        if failures:
+            raise BatchError(failures)
 
 
 class ExactWriter:

@@ -1,17 +1,15 @@
-"""Replaces a file durably in one step, without widening who may read it."""
+"""Replaces a file durably in one step, with one that only its owner can read."""
 
 import errno
 import os
 import secrets
 import stat
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from dynamo_ray.profiles.files import sync_folder
 
-ACCESS_LIST = "system.posix_acl_access"
 # A folder may be writable without being readable, and some file systems have no fsync.
 CANNOT_SYNC = errno.EACCES, errno.EINVAL, errno.ENOTSUP
 
@@ -27,12 +25,12 @@ def replacing(path: Path, choose: Callable[[Path], Path] = Path) -> Iterator[Pat
         return
     path = Path(os.path.realpath(path))  # a link may lead into a private folder
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
-    temporary.touch(0o600 if path.exists() else 0o666, exist_ok=False)
+    temporary.touch(0o600, exist_ok=False)
     try:
         yield temporary
         with temporary.open("rb") as file:
-            with suppress(OSError):  # the file is new, or its file system has no permissions
-                _copy_access(path, temporary)
+            with suppress(OSError):  # the file is new, or only root could keep its owner
+                os.chown(temporary, path.stat().st_uid, -1)
             sync_output(file.fileno())
         temporary.replace(choose(path))
         with _if_possible():
@@ -55,19 +53,3 @@ def _if_possible() -> Iterator[None]:
     except OSError as error:
         if error.errno not in CANNOT_SYNC:
             raise
-
-
-def _copy_access(old: Path, new: Path) -> None:
-    before = old.stat()
-    for owner, group in ((-1, before.st_gid), (before.st_uid, -1)):
-        with suppress(OSError):
-            os.chown(new, owner, group)
-    if sys.platform == "linux":
-        with suppress(OSError):
-            os.removexattr(new, ACCESS_LIST)  # inherited from the folder
-        with suppress(OSError):
-            os.setxattr(new, ACCESS_LIST, os.getxattr(old, ACCESS_LIST))
-    mode = before.st_mode & 0o777
-    if new.stat().st_gid != before.st_gid:  # another group gets only what everybody had
-        mode &= 0o707 | (mode & 0o7) << 3
-    new.chmod(mode)

@@ -38,6 +38,7 @@ SCHEMA = pa.schema(
         pa.field("siblings", pa.int32(), nullable=False),
         pa.field("wall_ms", pa.int64(), nullable=False),
         pa.field("expiry_ms", pa.int64(), nullable=False),
+        pa.field("exact", pa.bool_(), nullable=False),
     ],
     metadata={FORMAT_KEY: DUMP_SCHEMA.encode()},
 )
@@ -201,7 +202,7 @@ def _is_wanted(name: str, columns: Columns) -> bool:
     if columns.value is None and name.strip() and not UNNAMED_INDEX.fullmatch(name):
         return True
     asked = [*columns.keys, *filter(None, [columns.value])]
-    asked += ["sibling", "siblings", "expiry_ms"] * columns.is_dump
+    asked += ["sibling", "siblings", "expiry_ms", "exact"] * columns.is_dump
     return any(name in (one, f"{one}_base64") or one.startswith(f"{name}.") for one in asked)
 
 
@@ -219,7 +220,10 @@ class ParquetSink:
         self._writer = pq.ParquetWriter(path, schema, compression="zstd", write_page_checksum=True)
 
     def write(self, columns: dict[str, list[Any]]) -> None:
-        columns = {"expiry_ms": [0] * len(columns["key"])} | columns
+        columns = {
+            "expiry_ms": [0] * (rows := len(columns["key"])),
+            "exact": [False] * rows,
+        } | columns
         self._writer.write_table(pa.Table.from_pydict(columns, schema=self._schema))
 
     def close(self) -> None:

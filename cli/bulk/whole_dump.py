@@ -14,14 +14,14 @@ from dynamo_ray.client.bulk_write import BulkInput, Item, Omitted, Refusal, read
 
 from ..exits import CommandError, Exit
 from .csv_dump import field_of
-from .dump_rows import KEYS, VALUES, DumpError, DumpItem, Origin, PairItem
+from .dump_rows import KEYS, VALUES, DumpError, DumpItem, ExactKey, Origin, PairItem
 from .inputs import Source
 from .items import EXPIRED, ONLY_VALUES
 
 IN_MEMORY_BYTES = 16 * 1024 * 1024
 MIXED = (
-    "the input joins dumps of ordinary and of exact keys; load them separately, the exact one "
-    "with --exact"
+    "the input has dumped rows of both ordinary and exact keys, which would all become exact; "
+    "leave out --exact and --db, and load what `dump --exact` has written separately"
 )
 LOCKS = (
     "locks that were held at the dump, which are not loaded; to keep fencing numbers rising in"
@@ -117,7 +117,8 @@ class WholeDump(Source):
         if 0 < item.expiry_ms <= self._clock():
             self.notes[EXPIRED] += 1
             return Omitted(repr(item.key))
-        if self._is_exact and item.expiry_ms and _is_lock(item):
+        is_exact = self._is_exact or isinstance(item.key, ExactKey)
+        if is_exact and item.expiry_ms and _is_lock(item):
             self.notes[LOCKS] += 1
             return Omitted(repr(item.key))
         loaded = self._siblings.pop(item.key, None)
@@ -145,11 +146,13 @@ def _is_whole_pair(value: bytes) -> bool:
 def _is_lock(item: Item) -> bool:
     from dynamo_ray.admin.exact import is_lock  # loads pyarrow
 
-    return is_lock(item.key, item.value, item.expiry_ms)
+    return is_lock(bytes(item.key), item.value, item.expiry_ms)
 
 
 def _as_row(item: BulkInput) -> tuple[Any, ...]:
-    return (*item, item.sibling, item.siblings, item.dump) if isinstance(item, DumpItem) else item
+    if not isinstance(item, DumpItem):
+        return item
+    return *item, item.sibling, item.siblings, item.dump, isinstance(item.key, ExactKey)
 
 
 def _from_row(row: list[Any]) -> BulkInput:
@@ -158,6 +161,6 @@ def _from_row(row: list[Any]) -> BulkInput:
     fields, more = row[: len(Item._fields)], row[len(Item._fields) :]
     if not more:
         return Item(*fields)
-    item = DumpItem(*fields)
+    item = DumpItem(ExactKey(fields[0]) if more.pop() else fields[0], *fields[1:])
     item.sibling, item.siblings, item.dump = more
     return item

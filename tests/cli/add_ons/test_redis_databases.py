@@ -110,8 +110,8 @@ def test_no_command_writes_a_key_outside_the_databases(dr, exact):
 
 def test_prefix_of_no_database_is_refused_unless_keys_have_it(dr, exact, tmp_path):
     file = tmp_path / "dump.csv"
-    for command in ("keys",), ("dump", str(file), "--prefix"):
-        for options in (f"{DB}0:", "--exact"), (f"{DB}1:",):
+    for command, ordinary in (["keys"], []), (["dump", str(file), "--prefix"], ["--no-exact"]):
+        for options in (f"{DB}0:", "--exact"), (f"{DB}1:", *ordinary):
             refused = dr(*command, *options)
             assert refused.code == 2 and "--db" in refused.err and not file.exists()
     for options in (f"{DB}0:", "--exact", "--json"), (f"{DB}1:",):

@@ -103,7 +103,9 @@ def test_the_sibling_after_an_expired_one_replaces_the_stored_value(dumped, load
 
 def test_stored_csv_loads_beside_older_rows_whose_apostrophes_are_data(dumped, load):
     new = (STORED / "csv2/dump.csv").read_bytes().splitlines(keepends=True)
-    assert [line.strip() for line in new] == [line.strip() for line in dumped("csv")]
+    assert [line.strip() for line in new] == [
+        x.strip() for x in cut(dumped("csv"), *range(1, 10), 11)
+    ]
     old = [",".join(OLD_HEADER).encode() + b"\n", b"z,'=1,,,0,1,5,\n"]
     for lines in (old + new, new + old, old[1:] + new[1:], sorted(old + new)):
         assert load(lines) == [*ROWS, (b"z", b"'=1", 0)]
@@ -183,12 +185,12 @@ def cut(lines, *fields):
 
 def test_a_dump_with_fewer_columns_gives_what_it_shows(dumped, load):
     lines = dumped("csv", ROWS[:1])
-    for end in (9, 10):
+    for end in (9, 10, 11):
         some = cut(lines, *range(1, end))
         assert load(some) == load(some[1:]) == ROWS[:1]
-    assert load(cut(lines, 1, 2, 8, 10), "a.csv") == ROWS[:1]
-    assert load(cut(lines, 1, 2, 10), "a.csv") == [(b"007", b"=2*21", 0)]
-    assert not load(cut(dumped("csv", ROWS[2:]), 1, 2, 10), "a.csv", may_refuse=True)
+    assert load(cut(lines, 1, 2, 8, 11), "a.csv") == ROWS[:1]
+    assert load(cut(lines, 1, 2, 11), "a.csv") == [(b"007", b"=2*21", 0)]
+    assert not load(cut(dumped("csv", ROWS[2:]), 1, 2, 11), "a.csv", may_refuse=True)
     with pytest.raises(DumpError, match="`format` column"):
         load(cut(lines, 1, 2, 8), "a.csv", value="value")
 

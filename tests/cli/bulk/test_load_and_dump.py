@@ -362,7 +362,7 @@ def test_each_sibling_keeps_its_expiry_and_the_file_stays_private(
     file.chmod(0o640)
     link.symlink_to(file)
     assert dr("dump", str(link), "--prefix", start, "--overwrite").code == 0
-    assert link.is_symlink() and file.stat().st_mode & 0o777 == 0o640
+    assert link.is_symlink() and file.stat().st_mode & 0o777 == 0o600
     for _ in range(2):
         assert dr("load", str(link), "--prefix", "copy:").code == 0
         assert expiries("copy:" + start) == before
@@ -380,12 +380,13 @@ def test_dump_and_load_judge_expiry_by_the_clusters_time(dr, carts, tmp_path, mo
 
     real, file = clock.cluster_clock, str(tmp_path / "dump.ndjson")
     dr("put", "timed", "v", "--ttl", "1000", *kind)
-    dr("dump", file, "--prefix", "timed", *kind)
+    only = kind or ("--no-exact",)
+    dr("dump", file, "--prefix", "timed", *only)
     assert dr("load", file, "--json", *kind).json["objects"] == 1
-    before = dr("dump", "-", "--prefix", "timed", *kind).lines[1]["expiry_ms"]
+    before = dr("dump", "-", "--prefix", "timed", *only).lines[1]["expiry_ms"]
     monkeypatch.setattr(clock, "cluster_clock", later)
     assert dr("load", file, "--json", *kind).json["objects"] == 0
-    rows = dr("dump", "-", "--prefix", "timed", *kind).lines[1:]
+    rows = dr("dump", "-", "--prefix", "timed", *only).lines[1:]
     assert [row["expiry_ms"] > before + 1_000_000 for row in rows] == [True] * len(kind)
 
 

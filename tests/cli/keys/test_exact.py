@@ -298,9 +298,7 @@ def test_status_and_dump_count_linearizable_keys(
         return sum(int(row[head.index("EXACT")]) for row in rows)
 
     assert held(soon(lambda: dr("status"), lambda ran: held(ran) == 36)) == 36  # three copies each
-    assert (
-        "note: about 12 exact keys are not included" in dr("dump", str(tmp_path / "all.ndjson")).err
-    )
+    assert "dumped 13 keys" in dr("dump", str(tmp_path / "all.ndjson")).err
     for name in ("n1", "n2"):
         fragile.run(fragile.cluster.kill_node(name))
     assert "exact keys there are refused" in dr("status").out.decode()

@@ -65,7 +65,7 @@ def test_partial_dump_goes_beside_an_existing_file(
     kill(zoned, "n1", "n4")
     dumped = dr("dump", str(file), "--overwrite", "--json")
     assert (dumped.code, dumped.json["file"], file.read_text()) == (9, str(beside), "whole")
-    assert beside.read_text().count('"key"') == 20 and beside.stat().st_mode & 0o777 == 0o600
+    assert beside.read_text().count('"key"') == 21 and beside.stat().st_mode & 0o777 == 0o600
     assert dr("dump", str(tmp_path / "new.csv")).code == 9 and (tmp_path / "new.csv").exists()
     exact = dr("dump", str(file), "--overwrite", "--exact", "--json")
     assert (exact.code, exact.json["keys"]) == (0, 1)
