@@ -355,7 +355,7 @@ class BothKinds:
         failures: dict[Any, Any] = {}
         columns = {"items": items} | {x: terms.get(x, {}) for x in ("contexts", "expiries_ms")}
         for kind, writer in (bytes, self._ordinary), (ExactKey, self._exact):
-            own = {
+            own: dict[str, Any] = {
                 name: {bytes(key): one for key, one in column.items() if type(key) is kind}
                 for name, column in columns.items()
             }

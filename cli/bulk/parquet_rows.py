@@ -220,10 +220,8 @@ class ParquetSink:
         self._writer = pq.ParquetWriter(path, schema, compression="zstd", write_page_checksum=True)
 
     def write(self, columns: dict[str, list[Any]]) -> None:
-        columns = {
-            "expiry_ms": [0] * (rows := len(columns["key"])),
-            "exact": [False] * rows,
-        } | columns
+        rows = len(columns["key"])
+        columns = {"expiry_ms": [0] * rows, "exact": [False] * rows, **columns}
         self._writer.write_table(pa.Table.from_pydict(columns, schema=self._schema))
 
     def close(self) -> None:

@@ -74,19 +74,19 @@ def _of_thread(root: bytes, value: bytes) -> Parts | None:
     if number not in HEAD_FORMATS:
         return None
     values, pages = data_prefixes(root, value)
-    next_value, has_values, root_pages, nested_pages = (head[7], head[10]), head[9], *head[14:16]
+    epoch, has_values, value_count = head[7], head[9], head[10]
+    root_pages, nested_pages = int(head[14][0]), int(head[15][0])
 
     def is_committed(key: bytes) -> bool:
         # Later pages would have the same positions as those that the restored thread writes next.
         with suppress(ValueError):
             if key.startswith(values + b"value/"):
-                return tuple(map(int, key.split(b"/")[5:7])) < next_value
+                return tuple(map(int, key.split(b"/")[5:7])) < (epoch, value_count)
             if key.startswith(pages + b"page/"):
                 namespace, inverted = key.split(b"/")[5:7]
-                total: int = (nested_pages if namespace else root_pages)[0]
-                return MAX_PAGES - int(inverted) <= total
+                return MAX_PAGES - int(inverted) <= (nested_pages if namespace else root_pages)
         return False
 
-    has_parts = has_values or root_pages[0] or nested_pages[0]
+    has_parts = has_values or root_pages or nested_pages
     prefix = values[: values.rindex(b"/", 0, -1) + 1] if has_parts else b""
     return Parts((values, pages), (), prefix, lambda listed: list(filter(is_committed, listed)))
