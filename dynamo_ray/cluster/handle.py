@@ -182,8 +182,9 @@ class Cluster(NodeChanges, ClusterAddOns):
         docs/operating/backup.md.
 
         Raises BackupNotFoundError if there is no such backup or none of its keys has the prefix,
-        and BackupRefusedError if it is damaged or exceeds this cluster's limits. After an
-        UnavailableError or an interruption, repeat the call.
+        and BackupRefusedError if it is damaged or exceeds this cluster's limits, or if a merge
+        cannot tell whether a key was deleted or changed later. After an UnavailableError or an
+        interruption, repeat the call.
         """
         check_may_manage()
         overwrite, dry_run = bool_of("overwrite", overwrite), bool_of("dry_run", dry_run)

@@ -34,7 +34,7 @@ _RISKS_OF_LESS = {
     "limits.sibling_bytes": "keys with larger siblings accept no further one",
     "limits.siblings": "keys with more siblings accept no further one",
     "limits.remembered_puts": "a late retry of a put is more likely to be applied twice",
-    "times.grace_s": "restoring a backup of a greater age can bring deleted keys back",
+    "times.grace_s": "a restore of an older backup can no longer tell deleted keys from lost ones",
 }
 # Clients accept replies of 64 MiB and send up to 1,000 keys at once, whatever the settings are.
 MAX_BYTES, MIN_BATCH_KEYS = 32 * MIB, 1000

@@ -67,6 +67,8 @@ FORMATS = {
     "6dd4fb5d": ("tensors", "objects/tensors", "test_objects.py"),
     "b8aa1a7e": ("pickles of our objects", "pickles/objects.json.xz", "test_pickles.py"),
     "532e5e6c": ("the mark of bytecode", "pickles/marked.json.xz", "test_bytecode.py"),
+    "51482030": ("the revision in a manifest", "revision", "test_revision.py"),
+    "53aa9e1a": ("dumps of both kinds of keys", "both_kinds", "../cli/bulk/test_both_kinds.py"),
     "6d366d5a": ("the date of a snapshot", "dated_snapshot", "test_dated_snapshot.py"),
     "6ca47d57": ("the key redis_consistency", "redis_consistency", "test_redis_consistency.py"),
 }

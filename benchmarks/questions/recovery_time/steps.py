@@ -130,7 +130,8 @@ class Recoveries:
 
     def _is_whole(self, status: Status) -> bool:
         counts = (one.exact.get("keys") if self._exact else one.keys for one in status.nodes)
-        return status.healthy and all(count == self._stored for count in counts)
+        # A restore leaves one tombstone of its own for a while.
+        return status.healthy and all(count in (self._stored, self._stored + 1) for count in counts)
 
     def _is_back(self, old_pid: int, status: Status) -> bool:
         return _victim(status).pid != old_pid and self._is_whole(status)

@@ -31,7 +31,7 @@ from dynamo_ray.process import runtime
 DELETE_KEYS = 1000
 ROLLED_BACK = (
     "first_seen's set {!r} lacks some claims since a restore or `repair accept-loss`, so their"
-    " keys can be granted again; back up a set while it is not in use to get all of it"
+    " keys can be granted again; restore a later backup of the set, if there is one"
 )
 
 
