@@ -2,7 +2,6 @@
 
 import json
 import secrets
-import shlex
 import shutil
 import subprocess
 import sys
@@ -96,7 +95,9 @@ def test_life_of_a_cluster_that_a_worker_starts(carts, tmp_path):
         run("start carts --spread --partitions 16")
         shutil.copytree(desk.folder / PROFILES, carts.head.folder / PROFILES)
         known = secrets_of(desk)
-        carts.hosts["m3"].run(f"python -c {shlex.quote(PROGRAM)}", 300)
+        # With `python -c`, Ray would report the value as a part of the job's command line.
+        (carts.hosts["m3"].folder / "tmp/program.py").write_text(PROGRAM)
+        carts.hosts["m3"].run("python /tmp/program.py", 300)
         run("secret rotate --yes")
         run("secret revoke --force --yes")
         known |= secrets_of(desk)
