@@ -72,6 +72,8 @@ EPISODE_SHARE = 0.7  # of the seeds with the shipped settings
 EPISODES = "machine", "machine", "stall", "sides", "missed writes"
 SNAPSHOT_S = 0.7
 RESTART_US = 600 * MILLISECOND  # about what a rolling restart takes for each member
+DURABILITIES = ("written", "synced", "synced", "synced", "synced", "memory")
+LOGGED = ("written", "synced", "synced")  # for plans in which a crash may lose nothing
 STYLES = ("mixed", "set", "cart", "blind", "concurrent")
 
 
@@ -392,7 +394,7 @@ def _with_episodes(plan: Plan, rng: Random) -> Plan:
         batch_keys=rng.choice((200, 300, 400)),
         # With more partitions, no node would get a large part of a batch.
         partitions=rng.choice((2, 4, 4, 8)),
-        durability=rng.choice(("written", "synced", "memory")),
+        durability=rng.choice(DURABILITIES),
         short_segments="stall" in episodes,
         hint_bytes=rng.choice((2000, Limits().hint_bytes)),
         sibling_bytes=Limits().sibling_bytes,
@@ -489,7 +491,7 @@ def _random_base_plan(rng: Random) -> Plan:
     n = rng.choice((1, 2, 3, 3, 3, 3, 4, 5))
     nodes = min(7, n + rng.choice((0, 0, 1, 1, 2, 3)))
     keys = rng.randint(1, 2) if small else rng.randint(2, 6)
-    durability = rng.choice(("written", "written", "written", "synced", "synced", "memory"))
+    durability = rng.choice(DURABILITIES)
     faults = {name for name in FAULTS if rng.random() < 0.4}
     if rng.random() < (0.5 if durability == "synced" else 0.15):
         faults.add("power")  # may lose writes unless durability is `synced`; all other rules hold

@@ -31,6 +31,7 @@ class Story:
 
 
 DISKS = Plan(
+    durability="written",
     real_storage=True,
     clients=3,
     operations=12,
@@ -107,6 +108,7 @@ STORIES = (
         "a copy without a hint for ever",
         555,
         Plan(
+            durability="written",
             nodes=2,
             zones=3,
             n=1,
@@ -158,7 +160,17 @@ STORIES = (
     Story(
         "a coordinator that knew nobody who was left",
         5148,
-        Plan(nodes=1, n=1, r=1, w=1, newcomers=2, clients=3, operations=20, think_us=150 * MS),
+        Plan(
+            durability="written",
+            nodes=1,
+            n=1,
+            r=1,
+            w=1,
+            newcomers=2,
+            clients=3,
+            operations=20,
+            think_us=150 * MS,
+        ),
         (
             Fault("join", "n1", at_us=250 * MS),
             Fault("replace", "n1", at_us=600 * MS),
@@ -172,6 +184,7 @@ STORIES = (
         "replaced twice, and told of it piece by piece",
         1,
         Plan(
+            durability="written",
             nodes=4,
             n=1,
             r=1,
@@ -232,6 +245,7 @@ STORIES = (
         "given to one that had been replaced",
         12,
         Plan(
+            durability="written",
             nodes=2,
             coordinators=1,
             n=1,
@@ -272,6 +286,7 @@ STORIES = (
         "an owner of whom nobody had heard",
         185,
         Plan(
+            durability="written",
             nodes=2,
             zones=2,
             coordinators=3,
@@ -346,6 +361,7 @@ STORIES = (
         "replaced by what came before",
         3,
         Plan(
+            durability="written",
             nodes=1,
             n=1,
             r=1,
@@ -370,6 +386,7 @@ STORIES = (
         "power lost on the way of an answer",
         100065,
         Plan(
+            durability="written",
             nodes=2,
             n=1,
             r=1,
@@ -424,6 +441,7 @@ STORIES = (
         "power lost on the way of an answer, with exact keys",
         100220,
         Plan(
+            durability="written",
             nodes=6,
             zones=2,
             coordinators=1,
@@ -632,6 +650,7 @@ STORIES = (
         "offered to a node that has just started",
         911414,
         Plan(
+            durability="written",
             nodes=4,
             zones=3,
             n=2,
@@ -675,6 +694,7 @@ STORIES = (
         "a put by a slow clock",
         18,
         Plan(
+            durability="written",
             nodes=4,
             coordinators=1,
             r=3,
@@ -725,6 +745,7 @@ STORIES = (
         "what the only copy had replaced",
         6607,
         Plan(
+            durability="written",
             nodes=1,
             n=1,
             r=1,
@@ -774,6 +795,7 @@ STORIES = (
         "owner is replaced right after it acknowledged a hint",
         200173,
         Plan(
+            durability="written",
             nodes=5,
             r=3,
             w=1,
@@ -896,6 +918,7 @@ STORIES = (
         "final read races a pruning",
         210685,
         Plan(
+            durability="written",
             nodes=5,
             zones=2,
             r=1,
@@ -987,6 +1010,7 @@ STORIES = (
         "replaced while leaving",
         212160,
         Plan(
+            durability="written",
             nodes=5,
             coordinators=3,
             w=3,
@@ -1066,7 +1090,9 @@ def test_retried_put_is_not_acknowledged_by_a_node_that_no_longer_holds_its_vers
 
 
 def test_node_that_joins_during_a_rolling_restart_does_not_block_it() -> None:
-    plan = Plan(operations=30, exact_clients=2, newcomers=1, rolling_restart=True)
+    plan = Plan(
+        durability="written", operations=30, exact_clients=2, newcomers=1, rolling_restart=True
+    )
     schedule = Fault("rolling restart", "", at_us=50 * MS), Fault("join", "n1", at_us=400 * MS)
     assert run_seed(0, plan, schedule, ladder=False).ok
 
@@ -1128,7 +1154,7 @@ def test_write_that_was_recovered_but_never_synced_may_be_lost_at_the_startups_f
 
 @pytest.mark.extended
 def test_call_that_loses_the_last_connection_does_not_wait_for_a_long_backoff():
-    with Run(1, Plan(coordinators=1, clients=0, timeout_ms=2000), ()) as run:
+    with Run(1, Plan(durability="written", coordinators=1, clients=0, timeout_ms=2000), ()) as run:
         run.begin()
         world, network, app = run.world, run.cluster.network, Worker(run.cluster, "app")
         world.call(app.process, app.connect())

@@ -12,7 +12,7 @@ from dynamo_ray.core.membership.plan import rebalance_moves
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.sim.checkers.history import OK
 from dynamo_ray.sim.faults.schedule import Fault
-from dynamo_ray.sim.plan import FAULTS, Plan, draw_plan
+from dynamo_ray.sim.plan import FAULTS, LOGGED, Plan, draw_plan
 from dynamo_ray.sim.ray import GIVE_UP_S, REPLACE_AFTER_S, SimRay
 from dynamo_ray.sim.run import Result, Run
 from dynamo_ray.sim.virtual.times import MILLISECOND, SECOND
@@ -153,7 +153,7 @@ def autoscaling_plan(seed: int) -> Plan:
         r=2,
         w=2,
         partitions=rng.choice((4, 8)),
-        durability=rng.choice(("written", "synced")),
+        durability=rng.choice(LOGGED),
         faults=plan.faults.intersection(FAULTS),
         fault_count=rng.randint(0, 3),
         newcomers=0,

@@ -14,7 +14,7 @@ from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.sim.black_box.calls import Calls
 from dynamo_ray.sim.checkers.history import UNRECORDED
 from dynamo_ray.sim.faults.aimed import AimedFaults
-from dynamo_ray.sim.plan import Plan, with_shipped_settings
+from dynamo_ray.sim.plan import LOGGED, Plan, with_shipped_settings
 from dynamo_ray.sim.run import SETTLE_S_MAX, Result, Run
 from dynamo_ray.sim.virtual.network import LinkQuality
 from dynamo_ray.sim.virtual.world import World
@@ -105,7 +105,7 @@ def dense_plan(seed: int) -> Plan:
     native = rng.random() < 0.7
     plan = Plan(
         coordinators=rng.choice((2, 3, 3)),
-        durability=rng.choice(("written", "written", "synced")),
+        durability=rng.choice(LOGGED),
         keys=0,
         clients=0,
         embedded=rng.choice((0, 0, 0, 1, 2)),

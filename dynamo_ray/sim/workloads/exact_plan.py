@@ -4,7 +4,7 @@ from dataclasses import replace
 from random import Random
 
 from dynamo_ray.sim.faults.schedule import ROLLING_RESTART, Fault, draw_exact_points, draw_schedule
-from dynamo_ray.sim.plan import CHANGES, DISK_FAULTS, FAULTS, Plan
+from dynamo_ray.sim.plan import CHANGES, DISK_FAULTS, DURABILITIES, FAULTS, Plan
 from dynamo_ray.sim.virtual.network import LinkQuality
 from dynamo_ray.sim.virtual.times import MILLISECOND
 from dynamo_ray.storage.markers import FOLDER
@@ -24,7 +24,7 @@ def draw_exact_plan(rng: Random) -> Plan:
         r=min(n, 2),
         w=n // 2 + 1,
         partitions=rng.choice((1, 1, 2)),
-        durability=rng.choice(("written", "written", "synced", "memory")),
+        durability=rng.choice(DURABILITIES),
         keys=0,
         clients=0,
         exact_clients=rng.choice((2, 3)),

@@ -23,7 +23,7 @@ from dynamo_ray.sim.faults.nemesis import inject
 from dynamo_ray.sim.faults.old_disk import VolumeSnapshot
 from dynamo_ray.sim.faults.schedule import CLOCK_ERRORS_S, Fault, draw_sides
 from dynamo_ray.sim.hosts import NodeHost
-from dynamo_ray.sim.plan import Plan, has_shipped_settings, with_shipped_settings
+from dynamo_ray.sim.plan import LOGGED, Plan, has_shipped_settings, with_shipped_settings
 from dynamo_ray.sim.run import Result, Run
 from dynamo_ray.sim.virtual.network import LinkQuality
 from dynamo_ray.sim.virtual.times import SECOND
@@ -244,7 +244,7 @@ def long_plan(seed: int) -> tuple[Plan, tuple[str, ...]]:
         nodes=rng.choice((3, 3, 4, 5)),
         newcomers=3,
         partitions=2,
-        durability=rng.choice(("written", "synced")),
+        durability=rng.choice(LOGGED),
         keys=0,
         clients=0,
         embedded=int(rng.random() < 0.25),
