@@ -42,6 +42,7 @@ def own_ray() -> Iterator[Path]:
 
 def five_nodes(name: str, data_dir: Path, **options: Any) -> dynamo_ray.Cluster:
     """Start a five-node cluster, reusing any data in `data_dir`. Use it as a context manager."""
+    options.setdefault("durability", "written")
     return dynamo_ray.start(name, nodes=5, data_dir=data_dir, **options)
 
 

@@ -67,7 +67,7 @@ class Cluster(Apart):
     def __init__(self, nodes: int, times: Times, module: str = MODULE) -> None:
         copies = min(3, nodes)
         quorum = copies // 2 + 1
-        settings = Settings(n=copies, r=quorum, w=quorum, times=times)
+        settings = Settings(n=copies, r=quorum, w=quorum, times=times, durability="written")
         super().__init__(f"{nodes} nodes", settings, nodes, module)
         self.callers: list[Caller] = []
         self._coordinator: asyncio.subprocess.Process | None = None

@@ -56,7 +56,10 @@ def main() -> None:
     parser.add_argument("--restarts", type=int, default=6, help="the number of measurements")
     options = parser.parse_args()
     keys = [f"feature:{number}" for number in range(options.keys)]
-    with own_ray() as folder, dynamo_ray.start("batch", nodes=3, data_dir=folder / "d") as cluster:
+    with (
+        own_ray() as folder,
+        dynamo_ray.start("batch", nodes=3, data_dir=folder / "d", durability="written") as cluster,
+    ):
         ratios = [slowdown(cluster, keys, turn % 3) for turn in range(options.restarts)]
     print(f"after a restart: median {median(ratios):.1f} ×, worst {max(ratios):.1f} × the time")
 

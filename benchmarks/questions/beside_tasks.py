@@ -150,7 +150,10 @@ def main() -> None:
     if unknown := {*options.sections} - {*sections}:
         parser.error(f"there is no section {min(unknown)}; choose from {', '.join(sections)}")
     os.environ.setdefault("RAY_memory_monitor_refresh_ms", "250")  # as on a user's own Ray
-    with own_ray() as folder, dynamo_ray.start("busy", nodes=3, data_dir=folder / "d"):
+    with (
+        own_ray() as folder,
+        dynamo_ray.start("busy", nodes=3, data_dir=folder / "d", durability="written"),
+    ):
         for name in options.sections or sections:
             sections[name](options.rounds)
 

@@ -45,7 +45,7 @@ class Trio(Apart):
     verbs = workloads.VERBS
 
     def __init__(self, name: str) -> None:
-        settings = Settings(n=3, r=2, w=2, times=Times(repair_s=ONCE_S))
+        settings = Settings(n=3, r=2, w=2, times=Times(repair_s=ONCE_S), durability="written")
         super().__init__(name, settings, 3, "benchmarks.questions.cpu_per_operation")
 
 

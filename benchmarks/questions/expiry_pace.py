@@ -40,7 +40,7 @@ class Sample(NamedTuple):
 
 async def write(ttl_s: float | None, seconds: float) -> list[Sample]:
     """Write new keys with this lifetime to a new cluster, and return samples at even intervals."""
-    cluster = Apart("expiry", Settings(), 3, "benchmarks.questions.expiry_pace")
+    cluster = Apart("expiry", Settings(durability="written"), 3, "benchmarks.questions.expiry_pace")
     numbers, samples, written = itertools.count(), list[Sample](), 0
 
     async def writer() -> None:

@@ -90,7 +90,9 @@ def measure(saver: BaseCheckpointSaver) -> dict[str, float]:
 @contextmanager
 def ours(folder: Path) -> Iterator[BaseCheckpointSaver]:
     with (
-        dynamo_ray.start("langgraph-savers", nodes=3, data_dir=str(folder)) as cluster,
+        dynamo_ray.start(
+            "langgraph-savers", nodes=3, data_dir=str(folder), durability="written"
+        ) as cluster,
         cluster.connect(timeout_s=10) as client,
     ):
         yield DynamoRaySaver(client)

@@ -76,7 +76,9 @@ class Served:
         self._folder = folder
         self._secrets = [os.urandom(32)]
         members = tuple(Member(os.urandom(8), f"n{i + 1}") for i in range(NODES))
-        self._config = ClusterConfig(os.urandom(16), "moves", Settings(), members)
+        self._config = ClusterConfig(
+            os.urandom(16), "moves", Settings(durability="written"), members
+        )
         self._idle = 0.0  # CPU usage when idle, in cores
         self.nodes: list[NodeServer] = []
         self.coordinators: list[CoordinatorServer] = []

@@ -81,6 +81,7 @@ def work(pipe: Connection) -> None:
                 coordinators=1,
                 data_dir=folder / name,
                 redis_port=port,
+                durability="written",
                 redis_consistency="per_key",
             ) as cluster:
                 cache, other = (

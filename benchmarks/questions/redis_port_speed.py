@@ -74,7 +74,12 @@ def cluster_with_redis_port() -> Iterator[Server]:
     with tempfile.TemporaryDirectory(prefix="drb") as folder:
         port, data_dir = free_port(), Path(folder) / "data"
         cluster = dynamo_ray.start(
-            "bench-redis-port", nodes=3, coordinators=1, data_dir=data_dir, redis_port=port
+            "bench-redis-port",
+            nodes=3,
+            coordinators=1,
+            data_dir=data_dir,
+            redis_port=port,
+            durability="written",
         )
         try:
             yield Server(port, cluster.token)

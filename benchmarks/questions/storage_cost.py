@@ -126,7 +126,7 @@ def registers(count: int, group: int = 1000) -> Iterator[Columns]:
 def new_replica() -> Replica:
     """Return an empty replica that owns all partitions."""
     owned = frozenset(range(PARTITIONS))
-    replica = Replica(b"N" * 8, Settings(), [new_map() for _ in owned], owned)
+    replica = Replica(b"N" * 8, Settings(durability="written"), [new_map() for _ in owned], owned)
     replica.on_incarnation(b"i" * 14)
     return replica
 
@@ -466,7 +466,9 @@ def _holds(rounds: int) -> Rows:
         states = new_map()
         for n in range(count):
             states[b"key-%012d" % n] = os.urandom(16).join(head) + os.urandom(VALUE_BYTES)
-        replica = Replica(b"N" * 8, Settings(partitions=1), [states], frozenset())
+        replica = Replica(
+            b"N" * 8, Settings(partitions=1, durability="written"), [states], frozenset()
+        )
         listing, slices = [], []
         for _ in range(rounds):
             began = perf_counter()

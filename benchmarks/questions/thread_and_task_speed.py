@@ -158,7 +158,9 @@ def main(argv: Sequence[str]) -> None:
     with (
         own_ray(),
         tempfile.TemporaryDirectory(prefix="drb", dir="/tmp") as folder,
-        dynamo_ray.start(NAME, nodes=3, coordinators=1, data_dir=Path(folder) / "data"),
+        dynamo_ray.start(
+            NAME, nodes=3, coordinators=1, data_dir=Path(folder) / "data", durability="written"
+        ),
         dynamo_ray.connect(NAME) as client,
     ):
         compare_threads(client, options)

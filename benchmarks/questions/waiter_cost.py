@@ -83,7 +83,9 @@ async def idle_cost(
 
 
 async def run(waiters: int, seconds: float, writes: int) -> None:
-    cluster = Apart("waiting", Settings(), 3, "benchmarks.questions.waiter_cost")
+    cluster = Apart(
+        "waiting", Settings(durability="written"), 3, "benchmarks.questions.waiter_cost"
+    )
     await cluster.start()
     try:
         puts, wakes = await delays(cluster.client.exact, writes)

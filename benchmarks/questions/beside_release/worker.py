@@ -1,4 +1,4 @@
-"""The process that takes one turn: it starts a cluster as the README does, and measures it."""
+"""The process that takes one turn: it starts a cluster at durability `written`, and measures it."""
 
 import gc
 import os
@@ -146,7 +146,9 @@ def take_turn(parent: Connection) -> None:
         os.environ.pop("RAY_ADDRESS", None)
         parent.recv()
         with (
-            dynamo_ray.start(NAME, data_dir=f"{folder}/data", ray_address="local") as cluster,
+            dynamo_ray.start(
+                NAME, data_dir=f"{folder}/data", ray_address="local", durability="written"
+            ) as cluster,
             cluster.connect() as client,
         ):
             client.put("first", VALUE)

@@ -71,7 +71,9 @@ class ClusterStore(Store):
         name = f"ratios-{setup.nodes}-{setup.fault or 'healthy'}"
         self.closing.callback(shutil.rmtree, folder / name, ignore_errors=True)
         self._cluster = self.closing.enter_context(
-            dynamo_ray.start(name, nodes=setup.nodes, n=3, r=2, w=2, data_dir=folder / name)
+            dynamo_ray.start(
+                name, nodes=setup.nodes, n=3, r=2, w=2, data_dir=folder / name, durability="written"
+            )
         )
         self._blocking = self.closing.enter_context(self._cluster.connect())
         self._client = await self.closing.enter_async_context(

@@ -38,7 +38,9 @@ class Worker:
     """A cluster and its client processes, which run until `closing` is left."""
 
     def __init__(self, folder: Path, nodes: int, closing: ExitStack) -> None:
-        cluster = dynamo_ray.start("overload", nodes=nodes, data_dir=folder / "overload")
+        cluster = dynamo_ray.start(
+            "overload", nodes=nodes, data_dir=folder / "overload", durability="written"
+        )
         self._cluster = closing.enter_context(cluster)
         self._client = client = closing.enter_context(self._cluster.connect())
         self._stores = {

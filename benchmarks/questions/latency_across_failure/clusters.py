@@ -18,7 +18,9 @@ def exact_keys_in(folder: Path) -> Iterator[ExactKeys]:
     """Run a new cluster, with its data under `folder`, for the duration of the block."""
     with (
         tempfile.TemporaryDirectory(dir=folder) as data,
-        dynamo_ray.start(NAME, nodes=MEMBERS, n=MEMBERS, data_dir=data) as cluster,
+        dynamo_ray.start(
+            NAME, nodes=MEMBERS, n=MEMBERS, data_dir=data, durability="written"
+        ) as cluster,
         cluster.connect() as client,
     ):
         yield ExactKeys(cluster, client)

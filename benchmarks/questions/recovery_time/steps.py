@@ -64,7 +64,9 @@ class Recoveries:
     @contextmanager
     def _started(self, name: str) -> Iterator[dynamo_ray.Cluster]:
         with ExitStack() as stack:
-            cluster = dynamo_ray.start(f"recovery-{name}", nodes=3, data_dir=self._folder / name)
+            cluster = dynamo_ray.start(
+                f"recovery-{name}", nodes=3, data_dir=self._folder / name, durability="written"
+            )
             self._cluster = stack.enter_context(cluster)
             client = stack.enter_context(cluster.connect(timeout_s=10))
             client.put_many(dict.fromkeys(KEYS, b""))

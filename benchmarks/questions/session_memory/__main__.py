@@ -49,7 +49,9 @@ WORKLOADS = {
 @contextmanager
 def three_nodes(data_dir: Path) -> Iterator[tuple[dynamo_ray.Cluster, dynamo_ray.Client]]:
     with (
-        dynamo_ray.start(f"sessions-{data_dir.name}", nodes=3, data_dir=data_dir) as cluster,
+        dynamo_ray.start(
+            f"sessions-{data_dir.name}", nodes=3, data_dir=data_dir, durability="written"
+        ) as cluster,
         patiently(lambda: cluster.connect(timeout_s=10)) as client,
     ):
         yield cluster, client

@@ -18,6 +18,7 @@ PLAN = Plan(
     suspect_s=6.0,
     tick_s=1.0,
     link_quality=LinkQuality(delay_us=100, tail_us=50),
+    durability="written",
 )
 
 

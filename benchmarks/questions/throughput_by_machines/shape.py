@@ -31,7 +31,8 @@ def member_of(index: int, cluster: str = "m", zones: int = ZONES) -> Member:
 def config_of(machines: int, name: str = "m", zones: int = ZONES) -> ClusterConfig:
     """Return the cluster config that `start` makes for this many machines, with repeatable ids."""
     members = tuple(member_of(index, name, zones) for index in range(machines))
-    settings = Settings(partitions=partitions_for(machines, Settings().partitions, machines))
+    partitions = partitions_for(machines, Settings().partitions, machines)
+    settings = Settings(partitions=partitions, durability="written")
     return ClusterConfig(Random(name).randbytes(16), name, settings, members)
 
 

@@ -104,7 +104,10 @@ def _median_s(work: Callable[[], object]) -> float:
 
 def upgrade(trial: Trial) -> None:
     """The time of a rolling restart, calculated from parts that are measured on Ray"""
-    with own_ray() as folder, dynamo_ray.start("timed", nodes=5, data_dir=folder / "d"):
+    with (
+        own_ray() as folder,
+        dynamo_ray.start("timed", nodes=5, data_dir=folder / "d", durability="written"),
+    ):
         measured = {"upgrade": measure("timed", False), "settings": measure("timed", True)}
     print_head("measured, s", "a node", "a coordinator", "the command's work", "a poll, per member")
     for name, parts in measured.items():
