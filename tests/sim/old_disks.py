@@ -27,7 +27,9 @@ from dynamo_ray.storage.store import Store
 
 KEY = b"key"
 TIMES: dict[str, Any] = dict(timeout_ms=300, timeout_max_s=0.3, linger_s=0.1, grace_s=0.1)
-PLAN = Plan(partitions=1, coordinators=1, clients=0, sync_s=0.2, sync_us=500, **TIMES)
+PLAN = Plan(
+    durability="written", partitions=1, coordinators=1, clients=0, sync_s=0.2, sync_us=500, **TIMES
+)
 
 
 class Story:

@@ -6,7 +6,15 @@ from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.plan import Plan
 from tests.support.guards import MS, Roles
 
-HOT = Plan(clients=3, operations=10, think_us=30 * MS, tick_s=0.1, suspect_s=0.3, strict_share=0.0)
+HOT = Plan(
+    durability="written",
+    clients=3,
+    operations=10,
+    think_us=30 * MS,
+    tick_s=0.1,
+    suspect_s=0.3,
+    strict_share=0.0,
+)
 ONE_COPY = replace(HOT, nodes=2, n=1, r=1, w=1, context_share=0.2, delete_share=0.0)
 THREE = replace(HOT, nodes=4)
 STRICT = replace(THREE, strict_share=1.0, r=2, w=2)

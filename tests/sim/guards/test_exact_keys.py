@@ -28,6 +28,7 @@ from tests.support.guards import MS, Guard, Patch, Roles
 pytestmark = pytest.mark.extended
 
 HOT = Plan(
+    durability="written",
     clients=1,
     operations=15,
     partitions=1,
@@ -229,5 +230,8 @@ def test_linearizable_keys_stay_writable_despite_an_hour_of_clock_skew_between_r
 
     Otherwise one owner forgets ids up to a time that the next rejects, and the key is unwritable.
     """
-    world, schedule = Plan(skew_ms=3_600_000, exact_clients=4), [Fault("crash", "n2", at_us=8524)]
+    world, schedule = (
+        Plan(durability="written", skew_ms=3_600_000, exact_clients=4),
+        [Fault("crash", "n2", at_us=8524)],
+    )
     assert run_seed(2917, world, schedule).ok

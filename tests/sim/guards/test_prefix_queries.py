@@ -19,6 +19,7 @@ from dynamo_ray.sim.plan import Plan
 from tests.support.guards import MS, Guard, Patch, Roles
 
 HOT = Plan(
+    durability="written",
     clients=3,
     operations=15,
     keys=4,

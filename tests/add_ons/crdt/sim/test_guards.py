@@ -23,6 +23,7 @@ pytestmark = pytest.mark.extended
 
 # Nodes stop just as they mint (faults.draw_slow_mints), so that many puts are minted twice.
 HOT = Plan(
+    durability="written",
     clients=0,
     shared_clients=3,
     operations=8,
@@ -165,7 +166,15 @@ def test_injected_bug_in_handling_duplicate_puts_raises_no_alarm_in_a_run_withou
 ):
     entries_are_named_by_their_own_put(monkeypatch)
     result = run_seed(
-        1, replace(NO_COMPACTIONS, link_quality=Plan().link_quality), (), ladder=False
+        1,
+        replace(
+            NO_COMPACTIONS,
+            link_quality=Plan(
+                durability="written",
+            ).link_quality,
+        ),
+        (),
+        ladder=False,
     )
     assert result.ok, result.report()
     assert result.shared.acknowledged > 20 and not result.shared.changes_minted_twice

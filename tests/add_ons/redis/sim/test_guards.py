@@ -25,6 +25,7 @@ from tests.support.guards import MS, Guard
 pytestmark = pytest.mark.extended
 
 HOT = Plan(
+    durability="written",
     clients=1,
     operations=15,
     partitions=1,
