@@ -192,3 +192,12 @@ def test_tombstone_that_leaves_after_the_check_brings_nothing_back(tmp_path, mon
         with suppress(BackupRefusedError):
             one.restore(saved)
         assert not stored(one) and not values(one, kind)
+
+
+def test_finished_restore_of_a_prefix_is_not_taken_for_an_interrupted_one(tmp_path):
+    saved = backup_of("ordinary", tmp_path)
+    with site(2) as new:
+        new.restore(saved, prefix=b"a:")
+        assert_refused(new, "ordinary", saved)
+        forget(new, 3)  # the marker leaves by itself
+        assert_refused(new, "ordinary", saved)
