@@ -77,7 +77,7 @@ class Cluster(NodeChanges, ClusterAddOns):
         self._owns_ray = self._is_stopped = False
 
     @cached_property
-    def token(self) -> str:
+    def token(self) -> str:  # type: ignore[override]  # it is writable
         """The token for `dynamo_ray.connect`. A pickle omits it, and its reader looks it up."""
         return run_in_thread(tokens(self._arguments()))[0]
 
