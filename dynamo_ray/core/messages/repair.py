@@ -49,7 +49,8 @@ class Reap:
 
     If a key's entry in `writers` is None, the whole key is removed. Otherwise the entry holds
     concatenated writer ids, and only those writers are removed from the key's clock. If the
-    key's entry in `dates_s` is not 0, their entries get that date instead.
+    key's entry in `dates_s` is not 0, their entries get that date instead. If there are no
+    writer ids, the values of the key's hidden duplicates are replaced by their hashes.
     """
 
     KIND: ClassVar[int] = 14

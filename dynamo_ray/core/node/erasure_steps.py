@@ -6,6 +6,7 @@ elsewhere. So all nodes finish each step before any begins the next.
 
 from collections.abc import Callable, Iterator, Mapping
 from enum import IntEnum
+from itertools import chain
 from typing import Any
 
 from dynamo_ray.core.exact.acceptor import Acceptor
@@ -15,19 +16,18 @@ from dynamo_ray.core.exact.metadata import META_KEY
 from dynamo_ray.core.exact.registers import PAGE_KEYS, has_keys
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.node.status import is_rebuilt, repair_status, strays
-from dynamo_ray.core.versions.duplicate_puts import has_marks, hidden_puts
-from dynamo_ray.core.versions.garbage import Due, Garbage, garbage_in
-from dynamo_ray.core.versions.version import decode, hide_expired, hide_puts
+from dynamo_ray.core.versions.duplicate_puts import has_hidden_values
+from dynamo_ray.core.versions.garbage import FOR_EVER_MS, Due, Garbage, garbage_in
+from dynamo_ray.core.versions.version import hide_expired
 
 ABSENCE_MS = 5000  # for how long a step waits for a node that is unreachable
-FOR_EVER_MS = 1 << 62
 Answers = Mapping[str, Mapping[str, Any]]  # by the name of the node
 
 
 class Step(IntEnum):
     HANDOFF = 1  # hints may hold deleted values, or the only tombstones
     REPAIR = 2  # an owner may have missed a delete
-    EXPIRY = 3  # an expired value stays in memory for some seconds
+    EXPIRY = 3  # an expired value stays in memory for some seconds, a hidden one for minutes
     FILES = 4  # new snapshots replace all older files
 
 
@@ -72,10 +72,15 @@ class Preparation:
                 yield "it has not compared its data with the other owners yet"
 
     def _expire(self) -> Iterator[str]:
-        for states in self._node.replica.maps:
-            while text := _left_in(states, self._began_wall_ms):
-                yield text
+        hidden: dict[int, list[bytes]] = {}
+        wall_ms = self._began_wall_ms
+        for partition, states in enumerate(self._node.replica.maps):
+            while _has_expired_values(states, found := _garbage(states, wall_ms), wall_ms):
+                yield "it has not removed all expired values yet"
+            keys = *found.droppable, *found.expired, *found.dead, *found.long_clocks
+            hidden[partition] = [key for key in keys if has_hidden_values(states[key])]
             yield ""
+        yield from self._erase_hidden(hidden)
         assert self._node.exact is not None
         acceptor = self._node.exact.acceptor
         for partition, registers in enumerate(acceptor.registers.maps):
@@ -84,6 +89,17 @@ class Preparation:
                     yield "it has not removed all expired exact values yet"
                 if number % PAGE_KEYS == 0:
                     yield ""
+
+    def _erase_hidden(self, hidden: dict[int, list[bytes]]) -> Iterator[str]:
+        while True:
+            for partition, keys in hidden.items():
+                states = self._node.replica.maps[partition]
+                keys[:] = [key for key in keys if has_hidden_values(states.get(key, b""))]
+                self._node.background.reaper.add_hidden(partition, keys)
+            if (key := next(chain.from_iterable(hidden.values()), None)) is None:
+                return
+            shown = key.decode(errors="backslashreplace")
+            yield f"it has not erased the old value that a resent put left in the key {shown!r} yet"
 
     def _has_expired(self, acceptor: Acceptor, partition: int, key: bytes) -> bool:
         register = acceptor.registers.maps[partition].get(key)
@@ -94,22 +110,17 @@ class Preparation:
         return is_over(ttl_ms, has_no_margin(content), age_ms - (self._now_ms - self._began_ms))
 
 
-def _left_in(states: Any, wall_ms: int) -> str:
-    """Describe a value in a partition that is deleted or had expired at `wall_ms`, or return ""."""
+def _garbage(states: Any, wall_ms: int) -> Garbage:
+    """Return the keys of a partition that are dead, have long clocks, or expired by `wall_ms`."""
     due = Due(wall_ms, FOR_EVER_MS, FOR_EVER_MS, b"")
     if isinstance(states, dict):
-        found = garbage_in(states, states, due)
-    else:
-        found = Garbage(*states.garbage(-1, len(states) + 1, *due)[1:])
-    for key in (*found.droppable, *found.expired):
-        if hide_expired(states[key], wall_ms, keeps_deletes=True) != states[key]:
-            return "it has not removed all expired values yet"
-    for key in found.dead:
-        state = states[key]
-        if has_marks(state) and hide_puts(state, hidden_puts(decode(state))) != state:
-            shown = key.decode(errors="backslashreplace")
-            return f"a resent put has left a hidden value in the key {shown!r}; delete it again"
-    return ""
+        return garbage_in(states, states, due)
+    return Garbage(*states.garbage(-1, len(states) + 1, *due)[1:])
+
+
+def _has_expired_values(states: Any, found: Garbage, wall_ms: int) -> bool:
+    held = (states[key] for key in (*found.droppable, *found.expired))
+    return any(hide_expired(state, wall_ms, keeps_deletes=True) != state for state in held)
 
 
 def has_others_keys(node: Node) -> bool:

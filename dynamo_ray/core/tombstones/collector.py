@@ -42,6 +42,10 @@ The same four steps prune a writer's entry from a live key's vector clock, once 
 writer's versions is left. An expired key needs no tombstone and no rounds if all that it replaced
 has expired too (versions/self_contained.py): each node drops it alone (scanner.py).
 
+The four steps also erase the value of a hidden duplicate (versions/duplicate_puts.py), which only a
+different copy of the key could show again. That leaves the key's digest as it was, so anti-entropy
+would not help an owner that has missed the `Reap`. Any owner that still has the value thus leads.
+
 See the rules joint-removal, backup-grace and bounded-clocks in docs/internals/invariants.md, and
 the model specs/tombstones.pml.
 """
@@ -66,7 +70,7 @@ from dynamo_ray.core.replica.blocks import read_block
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings, Times
 from dynamo_ray.core.tombstones.backed_up import BackedUp
-from dynamo_ray.core.versions.garbage import Due, Fate, Pruning, fate_of, pruning_of
+from dynamo_ray.core.versions.garbage import Due, Fate, Pruning, fate_of, last_change_ms, pruning_of
 from dynamo_ray.core.versions.pruning import digest_of_writers
 from dynamo_ray.core.versions.self_contained import MARKED_MS
 from dynamo_ray.core.versions.version import SIMPLE_HEAD, SIMPLE_WRITER, decode, digest
@@ -120,6 +124,7 @@ class Waits(NamedTuple):
 class BatchKind(IntEnum):
     DEAD_KEYS = auto()
     CLOCKS = auto()  # of live keys
+    HIDDEN_VALUES = auto()
 
 
 @dataclass(slots=True)
@@ -139,7 +144,7 @@ class ReapBatch:
 
     @property
     def writers(self) -> Sequence[bytes | None]:
-        """For each key, the clock entries to prune, or None to remove the whole key."""
+        """For each key, the clock entries to prune, b"" for hidden values, or None for the key."""
         return [b"".join(pruning.writers) for pruning in self.prunings] or [None] * len(self.keys)
 
     def rows_by_partition(self) -> dict[int, list[int]]:
@@ -279,9 +284,25 @@ class Reaper:
         if not state or not self._may_lead(partition):
             return
         pruning = pruning_of(decode(state), self.due)
-        if pruning is None:
+        if pruning is not None:
+            self._add(BatchKind.CLOCKS, partition, key, state, pruning)
+
+    def add_hidden(self, partition: int, keys: Iterable[bytes]) -> None:
+        """Queue keys that have hidden values, if their puts can no longer be retried."""
+        kind = BatchKind.HIDDEN_VALUES
+        if self._is_paused or self._queue.has(kind, partition):
             return
-        batch = self._queue.batch_to_fill(BatchKind.CLOCKS, partition, self.due.backups)
+        for key in keys if partition in self._replica.owned else ():
+            state = self._replica.maps[partition].get(key)
+            if not state or fate_of(state, self.due) is Fate.DEAD:  # it leaves as a whole
+                continue
+            if last_change_ms(decode(state)) <= self.due.quiet_ms:
+                self._add(kind, partition, key, state, Pruning((), False, False))
+
+    def _add(
+        self, kind: BatchKind, partition: int, key: bytes, state: bytes, pruning: Pruning
+    ) -> None:
+        batch = self._queue.batch_to_fill(kind, partition, self.due.backups)
         batch.keys.append(key)
         batch.partitions.append(partition)
         batch.digests.append(
@@ -383,7 +404,7 @@ class Reaper:
     def _leave_out_backed_up(self, batch: ReapBatch) -> None:
         """Take out the keys that may be in a backup of which this node has learnt meanwhile."""
         due = self.due._replace(backups=self.backed_up.bounds(self.due.grace_ms))
-        if due.backups == batch.backups:
+        if due.backups == batch.backups or batch.kind is BatchKind.HIDDEN_VALUES:
             return
         rows = zip(batch.partitions, batch.keys, strict=True)
         states = [self._replica.maps[partition].get(key) for partition, key in rows]

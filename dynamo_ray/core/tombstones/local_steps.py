@@ -14,6 +14,7 @@ from dynamo_ray.core.replica.blocks import read_block
 from dynamo_ray.core.replica.hints import owners_in
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.replica.unpersisted import Changes
+from dynamo_ray.core.versions.duplicate_puts import without_hidden_values
 from dynamo_ray.core.versions.pruning import (
     digest_of_writers,
     with_dates,
@@ -72,6 +73,10 @@ def reap(replica: Replica, to: ReplyTo, message: Reap, retried_ms: int) -> list[
         if partition in replica.owned:
             if writers is None:
                 dead.setdefault(partition, {})[key] = None
+            elif not writers:
+                held = replica.maps[partition][key]
+                replica.maps[partition][key] = state = without_hidden_values(held)
+                changes.add(partition, key, held, state, b"")
             elif _holds(replica, key, partition, expected, writers):  # unless just pruned
                 _prune(replica, key, partition, expected, writers_in(writers), date_s, changes)
     for partition, keys in dead.items():

@@ -1,8 +1,9 @@
 """Scans a node's keys for garbage, drops the expired ones, and passes the rest to collector.py.
 
 Two scans run side by side. One looks for dead keys every few seconds, and works as fast as it finds
-any, so that it keeps up with any rate of writes. The other looks for clocks to prune, at a fixed
-low pace. While the node has clients, a tick's share of either is cut into slices.
+any, so that it keeps up with any rate of writes. The other looks for clocks to prune, and now and
+then for hidden values, at a fixed low pace. While the node has clients, a tick's share of either is
+cut into slices.
 """
 
 from collections.abc import Iterator, Sequence
@@ -15,9 +16,11 @@ from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Times
 from dynamo_ray.core.tombstones.collector import Reaper
 from dynamo_ray.core.tombstones.local_steps import drop, purge
-from dynamo_ray.core.versions.garbage import Garbage, garbage_in
+from dynamo_ray.core.versions.duplicate_puts import has_hidden_values
+from dynamo_ray.core.versions.garbage import FOR_EVER_MS, Due, Garbage, garbage_in
 
 SCAN_S, CLOCK_SCAN_S, FULL_SCAN_S = 5.0, 30.0, 1.0  # between scans; the last if memory is full
+HIDDEN_SCAN_S = 600.0  # rarely, because it looks at every tombstone
 SCANS_PER_PERIOD = 10  # at least, per `purge_s` and per `grace_s`
 # A unit of cost takes about a microsecond.
 STEP_COST = 2000
@@ -35,7 +38,7 @@ class Sweeper:
         self._longest_pause_s = min(times.purge_s, times.grace_s) / SCANS_PER_PERIOD
         self._dead: Iterator[int] | None = None  # the running scans, which yield their costs
         self._clocks: Iterator[int] | None = None
-        self._began_ms = self._clocks_began_ms = -(1 << 62)
+        self._began_ms = self._clocks_began_ms = self._hidden_began_ms = -(1 << 62)
         self._wake_ms: int | None = None
         self._effects: list[Effect] = []
         self._useful = 0  # the part of a slice's cost that went into garbage
@@ -134,6 +137,22 @@ class Sweeper:
                 for key in found.long_clocks if leads else ():
                     self._reaper.add_clock(partition, key)
                     yield DECODE_COST + len(states.get(key, b"")) // BYTES_PER_COST
+        if self._clocks_began_ms - self._hidden_began_ms >= HIDDEN_SCAN_S * 1000:
+            self._hidden_began_ms = self._clocks_began_ms
+            yield from self._scan_for_hidden()
+
+    def _scan_for_hidden(self) -> Iterator[int]:
+        # This reports even the dead keys that are kept for a backup.
+        every = self._reaper.due._replace(grace_ms=FOR_EVER_MS)
+        for partition, states in enumerate(self._replica.maps):
+            hidden = []
+            for found, cost in self._slices(states, every) if _may_have_clocks(states) else ():
+                yield cost
+                for key in (*found.dead, *found.long_clocks):
+                    if has_hidden_values(state := states.get(key, b"")):
+                        hidden.append(key)
+                    yield DEAD_KEY_COST + len(state) // BYTES_PER_COST
+            self._reaper.add_hidden(partition, hidden)
 
     def _purge(self, partition: int, keys: Sequence[bytes]) -> Iterator[int]:
         states, batch, cost = self._replica.maps[partition], [], 0
@@ -147,18 +166,18 @@ class Sweeper:
                 yield cost
                 batch, cost = [], 0
 
-    def _slices(self, states: Any) -> Iterator[tuple[Garbage, int]]:
+    def _slices(self, states: Any, due: Due | None = None) -> Iterator[tuple[Garbage, int]]:
         """Yield the garbage in each slice of a partition, with the cost of finding it."""
         if isinstance(states, dict):
             keys = list(states)
             for at in range(0, len(keys), DICT_SLICE):
                 some = keys[at : at + DICT_SLICE]
-                found = garbage_in(states, some, self._reaper.due)
+                found = garbage_in(states, some, due or self._reaper.due)
                 yield found, SLICE_COST + DICT_KEY_COST * len(some)
             return
         end = -1
         while end:
-            end, *columns = states.garbage(end, TABLE_SLICE, *self._reaper.due)
+            end, *columns = states.garbage(end, TABLE_SLICE, *(due or self._reaper.due))
             seen = min(TABLE_SLICE, len(states))
             yield Garbage(*columns), SLICE_COST + seen // TABLE_KEYS_PER_COST
 

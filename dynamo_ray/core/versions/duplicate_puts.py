@@ -20,7 +20,8 @@ cases, and otherwise shows the duplicates:
 #     shown       Cancels "replaced", where puts may each have overwritten a version of another.
 #
 # Hidden versions may thus be needed again, so they stay in the state until a write that has seen
-# them overwrites them. Those of a put with a context are not, so their writer drops them.
+# them overwrites them. Those of a put with a context are not, so their writer drops them. Once all
+# copies of a key are equal, none is needed again, and the nodes keep only the values' hashes.
 
 from collections.abc import Collection, Iterable
 from enum import IntEnum
@@ -279,9 +280,17 @@ def visible_state(state: bytes, now_ms: int) -> bytes:
     Clients must not see expired values, or leftover duplicates of a put that has been overwritten.
     The hashes let replicas still be compared. `now_ms` is the wall time.
     """
-    if has_marks(state) and (hidden := hidden_puts(decode(state))):
-        state = hide_puts(state, hidden)
-    return hide_expired(state, now_ms)
+    return hide_expired(without_hidden_values(state) if has_marks(state) else state, now_ms)
+
+
+def without_hidden_values(state: bytes) -> bytes:
+    """Return `state` with the values of its hidden duplicates replaced by their hashes."""
+    hidden = has_marks(state) and hidden_puts(decode(state))
+    return hide_puts(state, hidden) if hidden else state
+
+
+def has_hidden_values(state: bytes) -> bool:
+    return has_marks(state) and without_hidden_values(state) != state
 
 
 def value_versions(state: bytes) -> list[Version]:

@@ -41,6 +41,7 @@ from dynamo_ray.core.versions.version import (
 
 _VALUE = bytes((Kind.VALUE,))
 _KIND, _EXPIRY = slice(KIND_AT, WALL_AT), slice(EXPIRY_AT, EXPIRY_AT + len(NEVER))
+FOR_EVER_MS = 1 << 62
 SPARE_ENTRIES = 2
 MAX_ENTRIES = 1000  # up to which writers are put back in a clock; a payload can name any number
 

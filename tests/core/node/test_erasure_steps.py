@@ -2,11 +2,7 @@
 
 import pytest
 
-from dynamo_ray.core.node.erasure_steps import Step, _left_in, erase
-from dynamo_ray.core.versions.clock import Clock, Dot
-from dynamo_ray.core.versions.duplicate_puts import MARK
-from dynamo_ray.core.versions.version import Kind, State, Version, encode
-from dynamo_ray.native import new_map
+from dynamo_ray.core.node.erasure_steps import Step, erase
 
 WRITTEN = {"records": 1}
 
@@ -43,15 +39,3 @@ def test_node_that_is_down_is_reported_once_and_awaited_once():
     results, asked = results_of({**down, (Step.HANDOFF, "n1"): {"absent": ["n2"]}})
     assert results == {"n1": WRITTEN, "n2": {"problem": "down"}}
     assert asked == [Step.HANDOFF, Step.FILES]
-
-
-@pytest.mark.parametrize("new_table", [dict, new_map])
-def test_hidden_duplicate_beside_a_tombstone_is_found(new_table):
-    put, one, other = b"p" * 16, b"a" * 30, b"b" * 30
-    tombstone = Version(Dot(one, 2), Kind.TOMBSTONE, 2000, 0, b"q" * 16, b"")
-    duplicate = Version(Dot(other, 1), Kind.VALUE, 1000, 0, put, b"deleted")
-    clock, table = Clock({MARK + put + b"\xff" * 6: 1000, one: 2, other: 1}), new_table()
-    table[b"user:7"] = encode(State(clock, (tombstone, duplicate)))
-    assert "'user:7'; delete it again" in _left_in(table, 3000)
-    table[b"user:7"] = encode(State(clock, (tombstone,)))
-    assert _left_in(table, 3000) == ""
