@@ -3,11 +3,12 @@
 import pytest
 
 from dynamo_ray.add_ons.crdt.logic import policy
-from tests.add_ons.crdt.model import Copies
+from tests.add_ons.crdt.model import Copies, write_removals_as_deltas
 
 
 @pytest.fixture
-def copies():
+def copies(monkeypatch):
+    monkeypatch.setattr(policy, "erasure_patience_s", lambda *_: 0)  # these calls cannot sleep
     return Copies()
 
 
@@ -17,3 +18,5 @@ def either_way(request, monkeypatch):
     compactions = request.param == "compactions"
     monkeypatch.setattr(policy, "COMPACTION_PERIOD", 1 if compactions else 1 << 30)
     monkeypatch.setattr(policy, "SMALL_BYTES", 1 << 30 if compactions else -1)
+    if not compactions:
+        write_removals_as_deltas(monkeypatch)
