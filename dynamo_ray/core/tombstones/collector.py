@@ -43,8 +43,8 @@ writer's versions is left. An expired key needs no tombstone and no rounds if al
 has expired too (versions/self_contained.py): each node drops it alone (scanner.py).
 
 The four steps also erase the value of a hidden duplicate (versions/duplicate_puts.py), which only a
-different copy of the key could show again. That leaves the key's digest as it was, so anti-entropy
-would not help an owner that has missed the `Reap`. Any owner that still has the value thus leads.
+different copy of the key could show again. Anti-entropy does not spread that erasure to an owner
+that has missed the `Reap`, so any owner that still has the value leads.
 
 See the rules joint-removal, backup-grace and bounded-clocks in docs/internals/invariants.md, and
 the model specs/tombstones.pml.

@@ -20,10 +20,10 @@ KEY, SECRET = b"user:7", b"ada@example.org lives at 12 Elm Street"
 SETTINGS = Settings(partitions=1, times=Times(snapshot_s=1e9))
 
 
-def mint(cluster, name, value):
+def mint(cluster, name, value, ttl_ms=0):
     """Apply a resent put without a context at one node, and return that node's state."""
     server, put_id = cluster.nodes[name], (value or b"").ljust(16)[:16]
-    message = Mint([KEY], [0], [value], [None], [put_id], [0], again=True)
+    message = Mint([KEY], [0], [value], [None], [put_id], [ttl_ms], again=True)
     server.perform(server.node.replica.on_mint(None, message, runtime.wall_ms())[:1])
     return server.node.replica.maps[0][KEY]
 
@@ -33,10 +33,10 @@ def store(cluster, state, names):
         server.perform(server.node.replica.on_merge(None, Merge([KEY], [0], [state]))[:-1])
 
 
-async def hide(cluster, later):
+async def hide(cluster, later, ttl_ms=0):
     """Let the write of `later` miss a duplicate of the put of SECRET."""
-    mint(cluster, "n1", SECRET)
-    state = merge_all([mint(cluster, "n1", later), mint(cluster, "n2", SECRET)])
+    mint(cluster, "n1", SECRET, ttl_ms)
+    state = merge_all([mint(cluster, "n1", later), mint(cluster, "n2", SECRET, ttl_ms)])
     store(cluster, state, cluster.nodes)
     await asyncio.sleep(1)
     assert {one[:2] for one in files_with(cluster.folder, SECRET)} == set(cluster.nodes)
@@ -70,12 +70,13 @@ def test_hidden_value_leaves_the_files(tmp_path, later, how):
     run(scenario())
 
 
+@pytest.mark.parametrize("ttl_ms", [0, 10**9])
 def test_command_fails_while_an_owner_misses_the_erasure_and_that_owner_repeats_it(
-    tmp_path, monkeypatch
+    tmp_path, monkeypatch, ttl_ms
 ):
     async def scenario():
         async with Loopback(tmp_path, 3, 1, SETTINGS) as cluster:
-            await hide(cluster, b"anonymous")
+            await hide(cluster, b"anonymous", ttl_ms)
             last, reap = cluster.owners_of(KEY)[-1], repair_requests.reap
 
             def missed(replica, to, message, retried_ms):
