@@ -1,5 +1,7 @@
 """Changes the secret of a running cluster without restarts (core/secret_rotation.py)."""
 
+from __future__ import annotations
+
 import logging
 import time
 from collections import Counter

@@ -4,6 +4,8 @@ A member restarts with its original secrets, so it reads the current ones from t
 sealed with the key of ray_key.py.
 """
 
+from __future__ import annotations
+
 import logging
 import threading
 from collections.abc import Callable
