@@ -116,6 +116,10 @@ class ExactRestoreResult:
     """The first few of those keys."""
     expired: int = field(default=0, compare=False)
     """Keys that are absent, and not restored because their lifetime in the backup has ended."""
+    revived: int = field(default=0, compare=False)
+    """Always 0, because a merge that could bring back a deleted key is refused."""
+    replaced: int = field(default=0, compare=False)
+    """Always 0, because a merge that could replace a newer value is refused."""
 
     def count(self, held: int, version: int) -> None:
         comparison = self.comparison = self.comparison or DryRunCounts()
