@@ -51,10 +51,13 @@ def test_cluster_that_was_on_a_network_keeps_its_mode(tmp_path, where):
     assert start(tmp_path, **where, last_host=NETWORK) == ""
 
 
-def test_cluster_that_leaves_loopback_is_encrypted_even_if_that_start_is_interrupted(tmp_path):
+@pytest.mark.parametrize("where", [{"host": NETWORK}, {"machines": MACHINES[:1]}])
+def test_cluster_that_leaves_loopback_is_encrypted_even_if_its_start_is_interrupted(
+    tmp_path, where
+):
     assert start(tmp_path) == ""
-    assert start(tmp_path, NETWORK, last_host="127.0.0.1") == "secret"
-    assert start(tmp_path, NETWORK, last_host=NETWORK) == "secret"
+    assert start(tmp_path, **where, last_host="127.0.0.1") == "secret"
+    assert start(tmp_path, **where, last_host=NETWORK) == "secret"
 
 
 @pytest.mark.parametrize(

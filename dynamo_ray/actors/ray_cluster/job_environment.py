@@ -27,7 +27,10 @@ def members_environment() -> scheduling.Environment:
     """Return the part of the caller's runtime_env that new members need."""
     own = scheduling.own_environment()
     fields = tuple(sorted(own.keys() - INHERITED))
-    return _without(fields) if fields and _is_installed(fields, placement.candidate_ids()) else own
+    # A member's task on the head, which hands it the key to its secrets, has its environment too.
+    if fields and _is_installed(fields, placement.candidate_ids() | {scheduling.head_id()}):
+        return _without(fields)
+    return own
 
 
 def _without(fields: tuple[str, ...]) -> scheduling.Environment:

@@ -103,11 +103,9 @@ def listening_at(
     A cluster that enters a network is encrypted by default. One that was there keeps its mode.
     """
     stored = read_stored(folder)
-    if arguments.machines:
-        enters = stored is None
-    else:
-        enters = bool(host) and not is_loopback(host or "")
-        enters = enters and (stored is None or all(map(is_loopback, last_hosts(folder, do_on))))
+    enters = bool(arguments.machines or (host and not is_loopback(host)))
+    if enters and stored:
+        enters = not stored.machines and all(map(is_loopback, last_hosts(folder, do_on)))
     return replace(arguments, enters_network=enters)
 
 
