@@ -5,7 +5,6 @@ import re
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from functools import partial
 from itertools import repeat
-from operator import itemgetter
 from typing import Any
 
 from dynamo_ray.add_ons.keys import KeyKind, is_value_of, kind_of
@@ -32,13 +31,11 @@ from dynamo_ray.wire.keys import Credentials
 __all__ = [
     "ExactRow",
     "Values",
-    "columns_of",
     "is_lock",
     "keys_of",
     "liveness_of",
     "pages_of",
     "parts_of",
-    "rows_of",
     "scan_exact",
 ]
 
@@ -160,26 +157,6 @@ def _should_retry(result: ExactResult | DynamoError, deadline: float) -> bool:
     if not is_transient or asyncio.get_running_loop().time() > deadline:
         raise result
     return True
-
-
-async def rows_of(
-    reader: Reader, values: Values, partition: int, lost: set[int] | None = None
-) -> AsyncGenerator[list[ExactRow]]:
-    async for columns in columns_of(reader, values, partition, lost):
-        yield columns.rows()
-
-
-async def columns_of(
-    reader: Reader, values: Values, partition: int, lost: set[int] | None = None
-) -> AsyncGenerator[ExactColumns]:
-    """Yield a partition's exact keys that have a value, in order. See `keys_of` for `lost`."""
-    async for keys in keys_of(reader, partition, lost):
-        if await reader.has_lost_logs(partition):  # a get may need a vote
-            read: Sequence[tuple[Any, ...]] = await reader.peek(partition, keys)
-        else:
-            read = await values.get_tuples(keys)
-        versions, found, left_ms = ([*map(itemgetter(at), read)] for at in (-3, -2, -1))
-        yield ExactColumns(keys, found, versions, left_ms).where([x is not None for x in found])
 
 
 async def keys_of(
