@@ -17,7 +17,13 @@ from typing import Any, NamedTuple
 
 from dynamo_ray.add_ons.keys import KeyKind, composite_of_part, composite_of_root, kind_of
 from dynamo_ray.admin.add_ons import set_keys
-from dynamo_ray.admin.backup_parts import Parts, parts_named_by, void_marker_of
+from dynamo_ray.admin.backup_parts import (
+    DEFAULT_PREFIX,
+    Parts,
+    is_written_part,
+    parts_named_by,
+    void_marker_of,
+)
 from dynamo_ray.admin.exact import (
     BATCH_BYTES,
     BATCH_KEYS,
@@ -71,9 +77,10 @@ class ExactScan:
         self._used: set[int] = set()  # the partitions that have keys
         self._without_logs: set[int] = set()  # those in which a get could not vote
         self._is_incomplete = False  # some partitions are lost, so each key is saved as it is
-        self._sizes: dict[bytes, int] = {}  # of the listed keys of objects
+        self._sizes: dict[bytes, int] = {}  # of the listed keys of objects, until they are kept
         self._understood: set[bytes | None] = set()  # the objects whose root names their parts
         self._unknown: set[bytes | None] = set()  # those whose root has some other value
+        self._prefixes = {DEFAULT_PREFIX}  # those that LangGraph is known to use
         self._kept = defaultdict[int, list[_Kept]](list)
         self._file = SpooledTemporaryFile(IN_MEMORY_BYTES)  # noqa: SIM115
 
@@ -94,23 +101,29 @@ class ExactScan:
         self._sizes.update((key, sizes[key]) for key in filter(is_in_object, sizes))
 
     async def read_objects(self, keeps_leftovers: bool = False) -> None:
-        """Read the listed objects. Parts that no root names are left out, unless asked for."""
+        """Read the listed objects. Parts without a root are left out, unless asked for."""
         self._is_incomplete = bool(self._lost)
         if self._is_incomplete:
             return
         roots = set(filter(composite_of_root, self._sizes))
-        parts = [key for key in self._sizes if key not in roots]
-        if any(kind_of(key) is KeyKind.SET_LOG for key in parts):
+        if any(kind_of(key) is KeyKind.SET_LOG for key in self._sizes):
             roots.update(await self._listed(set_keys.ID_PREFIX))  # a set may have begun meanwhile
         async with LimitedTasks(CONCURRENCY) as tasks:
             async for rows in self._rows(sorted(roots)):
                 for row in rows:
                     named = parts_named_by(row.key, row.value)
+                    if named:
+                        self._prefixes.add(row.key.partition(b"/")[0])
                     if named and (named.named or named.prefix):
                         await tasks.start(self._read_object(row))
                     else:
                         self._keep(row, named, [])
-        others = [key for key in parts if composite_of_part(key) not in self._understood]
+        others = [
+            key
+            for key in self._sizes
+            if key not in roots
+            and not (self._is_ours(key) and composite_of_part(key) in self._understood)
+        ]
         self._add(await self._spooled(others if keeps_leftovers else await self._needed(others)))
 
     async def columns(self, partition: int) -> AsyncGenerator[ExactColumns]:
@@ -157,8 +170,16 @@ class ExactScan:
         return [
             key
             for key in parts
-            if composite_of_part(key) in self._unknown or (key in logs and logs[key] not in void)
+            if not self._is_ours(key)
+            or composite_of_part(key) in self._unknown
+            or (key in logs and logs[key] not in void)
         ]
+
+    def _is_ours(self, part: bytes) -> bool:
+        """Return whether an add-on has certainly written a key that is named like a part."""
+        if kind_of(part) is KeyKind.SET_LOG:
+            return True
+        return part.partition(b"/")[0] in self._prefixes and is_written_part(part)
 
     def _keep(self, root: ExactRow, named: Parts | None, parts: list[_Kept]) -> None:
         (self._unknown if named is None else self._understood).add(composite_of_root(root.key))
@@ -166,6 +187,7 @@ class ExactScan:
 
     def _add(self, kept: list[_Kept]) -> None:
         for one in kept:
+            self._sizes.pop(one.key, None)
             self._kept[partition_of(one.key, self._partitions)].append(one)
 
     async def _listed(self, prefix: bytes) -> list[bytes]:

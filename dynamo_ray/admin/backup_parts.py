@@ -8,6 +8,7 @@ The package langgraph/ cannot be imported unless LangGraph is installed.
 """
 
 import json
+import re
 from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
@@ -20,6 +21,12 @@ from dynamo_ray.admin.add_ons import set_keys
 HEAD_FORMATS = range(1, 5)
 MAX_PAGES = 10**12 - 1  # the key of a page has this number minus the page's position
 PIECES, PIECES_WITHIN = b'"pieces":[', 100  # the last field of an item
+DEFAULT_PREFIX = b"langgraph"
+# Stricter than `kind_of`, which accepts names that other programs may well use.
+_WRITTEN_PART = re.compile(
+    rb"[^/]+/(piece/[0-9a-f]{64}/\d+/[0-9a-f]{20}/\d+|data/[^/]*/[0-9a-f]{20}/"
+    rb"(renewed|value/\d{12}/\d{12}/\d+|page/[^/]*/\d{12}/\d+/[^/]*/[^/]*/\d+/[^/]*))"
+)
 
 
 class Parts(NamedTuple):
@@ -41,6 +48,11 @@ def parts_named_by(root: bytes, value: bytes) -> Parts | None:
         with suppress(ValueError, TypeError, LookupError):
             return _of_item(root, value) if kind is KeyKind.ITEM else _of_thread(root, value)
     return None
+
+
+def is_written_part(key: bytes) -> bool:
+    """Return whether each field of a name is as LangGraph's add-on writes it for a part."""
+    return _WRITTEN_PART.fullmatch(key) is not None
 
 
 def void_marker_of(part: bytes) -> bytes:

@@ -134,17 +134,26 @@ def test_backup_fails_if_an_object_is_rewritten_during_every_attempt(tmp_path, m
     run(story())
 
 
-def test_parts_of_a_thread_that_is_gone_are_left_out_but_not_other_programs_keys(tmp_path):
+@pytest.mark.parametrize("prefix", ["langgraph", "own"])
+def test_parts_of_a_thread_that_is_gone_are_left_out_but_not_other_programs_keys(tmp_path, prefix):
     async def story():
         async with serving(tmp_path / "old", SHAPE) as (cluster, client):
-            await grow_pages(client)
-            await client.exact.delete("langgraph/head/t")  # as when it expires, before its parts
+            for _ in range(4):
+                padding = {"padding": os.urandom(3900).hex()}
+                await step(DynamoRaySaver(client, prefix=prefix), metadata=padding, big=large())
+            await DynamoRayStore(client, prefix=prefix).aput(("a",), "k", {})
+            await client.exact.delete(f"{prefix}/head/t")  # as when it expires, before its parts
+            await step(DynamoRaySaver(client, prefix="live"))
             await client.exact.put_many(dict.fromkeys(others, b"mine"))
             await (old := Site(cluster, client)).back_up()
         async with serving(tmp_path / "new", SHAPE) as (cluster, client):
             (new := Site(cluster, client)).where = old.where
             await new.restore()
-            assert [key async for key in client.exact.keys("")] == others
+            roots = [b"live/head/t", f"{prefix}/item/a/!k".encode()]
+            assert [key async for key in client.exact.keys("")] == sorted(others + roots)
 
-    others = [b"git/data/main/" + b"0" * 20 + b"/page/1", b"git/head/main", b"git/item/!x"]
+    area = b"0" * 20
+    others = [b"git/head/main", b"git/item/!x", b"ml/data/run/%b/renewed" % area]
+    others += [b"%b/data/t/%b/page/1" % (x, area) for x in (b"docs", b"live", b"langgraph")]
+    others += [b"git/data/main/%b/page/1" % area, b"p2p/piece/%b/1/%b/0" % (b"0" * 64, area)]
     run(story())
