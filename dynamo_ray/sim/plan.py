@@ -86,7 +86,7 @@ class Plan:
     r: int = 2
     w: int = 2
     partitions: int = 4
-    durability: str = "written"
+    durability: str = "synced"
     keys: int = 1
     styles: tuple[str, ...] = ("mixed",)
     clients: int = 2
