@@ -3,23 +3,18 @@
 from __future__ import annotations
 
 import os
-import re
 import sys
-from collections.abc import Iterator
-from contextlib import suppress
-from fnmatch import fnmatch
+from collections.abc import Iterable, Iterator, Sequence
 from glob import glob
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
 
 from dynamo_ray import testing
+from dynamo_ray.testing import sources
 
 if TYPE_CHECKING:
     from dynamo_ray.testing.cluster import InProcessCluster
-
-USE = re.compile(rb"\bdynamo_ray_cluster\b|\bInProcessCluster\(")
 
 
 @pytest.fixture
@@ -42,57 +37,66 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
 
 
 def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
-    """Hide the real clusters from a suite that uses the in-process one, before its code runs."""
-    if early_config.known_args_namespace.dynamo_ray_real_clusters:
-        return
-    testing._isolates_run = True
-    is_loaded = "dynamo_ray.testing.cluster" in sys.modules  # as by another plugin
-    if is_loaded or any(map(_uses_cluster, _files_of_suite(early_config))):
-        from dynamo_ray.testing.isolation import isolate_run
-
-        isolate_run()
+    """Hide the real clusters from a project that uses the in-process one, before its code runs."""
+    if not early_config.known_args_namespace.dynamo_ray_real_clusters:
+        testing._isolates_run = True
+        guard = _Guard(early_config.getini("python_files"))
+        guard.check(sources.files_under(_tops(early_config)))
+        early_config.pluginmanager.register(guard)
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
     """Load the store if a test needs it, before any fixture has mocked what it imports.
 
-    That also isolates a run whose tests have the fixture only through other code.
+    That also isolates a run that has the fixture although no Python file names it.
     """
-    if "dynamo_ray_cluster" in getattr(item, "fixturenames", ()):
+    if sources.FIXTURE in getattr(item, "fixturenames", ()):
         _ = testing.InProcessCluster
 
 
-def _uses_cluster(file: Path) -> bool:
-    with suppress(OSError):
-        return bool(USE.search(file.read_bytes()))
-    return False
+class _Guard:
+    """Isolates the run at the first file that uses the in-process cluster.
+
+    Its hooks check the modules that the run imports, since a helper may be installed elsewhere.
+    """
+
+    def __init__(self, test_files: Sequence[str]) -> None:
+        self._test_files = test_files
+        self._checked: set[str] = set()
+        self._cause = ""
+        self._module_count = 0
+
+    def check(self, files: Iterable[str]) -> None:
+        for file in () if self._cause else files:
+            if file not in self._checked and sources.uses_cluster(file, self._test_files):
+                from dynamo_ray.testing.isolation import isolate_run
+
+                self._cause = file
+                isolate_run()
+                return
+            self._checked.add(file)
+
+    def pytest_plugin_registered(self) -> None:  # also for each conftest.py
+        if len(sys.modules) != self._module_count:
+            self._module_count = len(sys.modules)
+            self.check(sources.loaded_files())
+
+    def pytest_collection_finish(self) -> None:
+        self.check(sources.loaded_files())
+
+    def pytest_report_header(self) -> list[str]:
+        line = f"dynamo_ray: real clusters are hidden, as {self._cause} uses the in-process one"
+        return [line] if self._cause else []
 
 
-def _files_of_suite(config: pytest.Config) -> Iterator[Path]:
-    """Yield the test files of this run, of `testpaths`, and all that share a conftest.py with them.
+def _tops(config: pytest.Config) -> list[str]:
+    """Return the paths of the project's code, the likeliest to use the in-process cluster first.
 
-    The others count because a run of one file has the same fixtures as a run of all.
+    The root always counts, because a run of one file has the same fixtures as a run of all, and
+    because an argument may be the value of an option that pytest does not know yet.
     """
     here, root = config.invocation_params.dir, config.rootpath
+    given = [here / one.partition("::")[0] for one in config.known_args_namespace.file_or_dir]
     usual = [path for one in config.getini("testpaths") for path in glob(str(root / one))]
-    given = [one.partition("::")[0] for one in config.known_args_namespace.file_or_dir]
-    if not given and not (usual and here == root):
-        given = ["."]
-    tops = set()
-    for path in (Path(os.path.abspath(here / one)) for one in (*given, *usual)):
-        above = (one for one in path.parents if one.is_relative_to(root))
-        tops.add([path, *(one for one in above if os.path.isfile(one / "conftest.py"))][-1])
-    wanted, skipped = (
-        ["conftest.py", *config.getini("python_files")],
-        config.getini("norecursedirs"),
-    )
-    for top in tops:
-        yield top
-        for folder, folders, names in top.walk():
-            is_environment = "pyvenv.cfg" in names or "conda-meta" in folders
-            folders[:] = [x for x in folders if not (is_environment or _matches(x, skipped))]
-            yield from (folder / name for name in names if _matches(name, wanted))
-
-
-def _matches(name: str, patterns: list[str]) -> bool:
-    return any(fnmatch(name, one) for one in patterns)
+    paths = *usual, *([*filter(os.path.exists, given)] or [here]), root
+    return [os.path.abspath(one) for one in (*paths, *config.getini("pythonpath"))]

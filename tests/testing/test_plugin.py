@@ -24,7 +24,7 @@ import sys
 
 def test_store_is_neither_loaded_nor_recompiled():
     ours = [name for name in sys.modules if name.startswith("dynamo_ray")]
-    needed = "core.release", "process.lazy_imports", "testing.plugin"
+    needed = "core.release", "process.lazy_imports", "testing.plugin", "testing.sources"
     assert "dynamo_ray.testing.plugin" in ours
     assert all(any(f"dynamo_ray.{one}".startswith(name) for one in needed) for name in ours)
     import dynamo_ray.uris
@@ -65,13 +65,13 @@ def test_store_is_loaded_and_takes_snapshots_while_frozen():
         assert objects.decode(objects.encode([now, now.date()])) == [now, now.date()]
 """
 LOADED_LATE = """
-import pytest
+import dynamo_ray, pytest
 from unittest.mock import mock_open, patch
 
 def test_cause_is_named():
     for cause, name in ("sockets", "socket.socket"), ("files", "builtins.open"):
         with pytest.raises(ImportError, match=cause), patch(name, mock_open()):
-            from dynamo_ray.testing import InProcessCluster
+            getattr(dynamo_ray.testing, "InProcess" + "Cluster")
 """
 REAL = "--dynamo-ray-real-clusters"
 XDIST = "--disable-plugin-autoload -p dynamo_ray.testing.plugin -p xdist.plugin -n1 --basetemp=tmp"
@@ -118,6 +118,37 @@ THROUGH_A_HELPER = {
     "helper.py": HELPER,
     "test_it.py": "import app, helper\ndef test_it(): helper.use(); app.write('after')",
 }
+WRAPPER = THROUGH_A_PLUGIN["own.py"]
+OWN_CLUSTER = """
+import pytest
+from dynamo_ray import testing
+
+@pytest.fixture
+def store():
+    with testing.InProcessCluster() as cluster:
+        yield cluster
+"""
+IMPORTS, NAMES = "from own import store\n", "pytest_plugins = ['own']\n"
+OPTION = "def pytest_addoption(parser): parser.addoption('--env')\n"
+INSTALLED = ".env/site-packages"
+ALL = "child exit import setup teardown"
+OTHERS_CODE = {
+    "settings.py": "dynamo_ray_cluster = 'shop'",
+    "env/pyvenv.cfg": "",
+    "env/src/test_it.py": USES,
+    ".tox/test_it.py": USES,
+    "vendor/pyproject.toml": "",
+    "vendor/dynamo_ray/testing/plugin.py": WRAPPER,
+    "vendor/tests/test_it.py": USES,
+}
+
+
+def wrapped(conftest, helper, folder="."):
+    """Return a suite whose second test has the in-process cluster only through a helper."""
+    tests = {"tests/test_a.py": PLAIN, "tests/test_b.py": "def test_it(store): pass"}
+    return tests | {"tests/conftest.py": conftest, f"{folder}/own.py": helper}
+
+
 UNITTEST = """
 import unittest, app
 from dynamo_ray.testing import InProcessCluster
@@ -143,7 +174,7 @@ def run_pytest(folder, files, **variables):
     (folder / "installed").mkdir()
     (folder / "dynamo_ray").symlink_to(ROOT / "dynamo_ray")  # a RECORD's files must exist
     for path, text in (installed | files).items():
-        (folder / path).parent.mkdir(exist_ok=True)
+        (folder / path).parent.mkdir(parents=True, exist_ok=True)
         (folder / path).write_text(text)
     kept = {k: v for k, v in os.environ.items() if not k.startswith(("PYTEST", "DYNAMO_RAY_HOME"))}
     environment = {**kept, "HOME": str(home), "TMPDIR": str(home), **variables}
@@ -186,15 +217,35 @@ def real(tmp_path_factory):
         (SUITE, XDIST, ""),
         (THROUGH_A_PLUGIN, "-p own", ""),
         (THROUGH_A_HELPER, "", ""),
-        (SUITE, REAL, "child exit import setup teardown"),
-        (SUITE | {"tests/test_a.py": PLAIN}, "", "child exit import setup teardown"),
+        (SUITE, REAL, ALL),
+        (SUITE | {"tests/test_a.py": PLAIN}, "", ALL),
+        (SUITE | {"tests/test_a.py": PLAIN} | OTHERS_CODE, "tests", ALL),
+        (wrapped(NAMES + EVERYWHERE, WRAPPER), "tests/test_a.py", ""),
+        (wrapped(IMPORTS + EVERYWHERE, OWN_CLUSTER), "", ""),
+        (wrapped(EVERYWHERE + IMPORTS, WRAPPER), "", ""),
+        (SUITE | {"tests/conftest.py": EVERYWHERE + OPTION}, "--env ci", ""),
     ],
-    ids=["all", "other file", "xdist", "plugin", "helper", "on purpose", "no fixture"],
+    ids=[
+        *("all", "other file", "xdist", "plugin", "helper", "on purpose", "no fixture"),
+        *("others' code", "named helper", "helper's cluster", "imported helper", "own option"),
+    ],
 )
 def test_run_reaches_a_real_cluster_only_on_purpose(tmp_path, real, files, options, written):
     variables, client = real
     run_pytest(tmp_path, {"app.py": WRITE} | files, PYTEST_ADDOPTS=options, **variables)
     assert b" ".join(client.keys()).decode() == written
+
+
+@pytest.mark.parametrize("importer", ["conftest", "test_b"])
+def test_installed_helper_isolates_the_run_once_it_is_imported(tmp_path, real, importer):
+    variables, client = real
+    files = wrapped(FIXTURES, OWN_CLUSTER, INSTALLED) | {"app.py": WRITE}
+    files[f"tests/{importer}.py"] += f"\n{IMPORTS}"
+    if importer == "conftest":
+        files["tests/conftest.py"] += "def pytest_sessionstart(): write('start')"
+    output = run_pytest(tmp_path, files, PYTHONPATH=INSTALLED, PYTEST_ADDOPTS="-v", **variables)
+    assert not [*client.keys()]
+    assert ("own.py uses the in-process one" in output) == (importer == "conftest")
 
 
 def test_run_of_unittest_reaches_no_real_cluster(tmp_path, real):
