@@ -25,6 +25,7 @@ from dynamo_ray.cluster.connecting import (
     run_in_thread,
     with_address,
 )
+from dynamo_ray.cluster.connecting.arguments import hint_of
 from dynamo_ray.cluster.dataset_reading import (
     BASIC_CODECS,
     ERROR,
@@ -234,7 +235,9 @@ def arguments_for_tasks(
     cluster: str | None, address: str | Sequence[str] | None, token: str | None
 ) -> ConnectArguments:
     arguments = connect_args(cluster, address, token, None, "server", "wire", {})
-    return with_address(arguments) if arguments.address is None else arguments
+    if arguments.address and arguments.token:  # the tasks get it sealed, even if no profile has it
+        return replace(arguments, token_hint=hint_of(arguments.token))
+    return with_address(arguments)
 
 
 async def _partitions(read: ReadSpec) -> int:

@@ -58,6 +58,8 @@ class Cluster(NodeChanges, ClusterAddOns):
     It acts only on that cluster. If another takes the name, methods raise ClusterNotFoundError.
     """
 
+    _pickled: ConnectArguments  # with which the reader of a pickle finds the token
+
     def __init__(
         self,
         charter: ClusterConfig,
@@ -107,7 +109,7 @@ class Cluster(NodeChanges, ClusterAddOns):
     def _arguments(self) -> ConnectArguments:
         origin = self.name, self.config.cluster_id.hex()
         if "token" not in vars(self):
-            return ConnectArguments(self.name, origin=origin)
+            return replace(self._pickled, address=",".join(self.addresses) or None)
         return replace(arguments_for(self.addresses, self.token), origin=origin)
 
     def status(self) -> Status:
@@ -336,7 +338,8 @@ class Cluster(NodeChanges, ClusterAddOns):
             )
 
     def __getstate__(self) -> dict[str, Any]:
-        return {name: value for name, value in vars(self).items() if name != "token"}
+        state = {name: value for name, value in vars(self).items() if name != "token"}
+        return state | {"_pickled": self._arguments()}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update({"config": state.pop("charter", None)} | state)  # its name in old pickles

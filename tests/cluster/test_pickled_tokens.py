@@ -10,7 +10,10 @@ from ray import cloudpickle
 
 import dynamo_ray
 from dynamo_ray import AuthenticationError, Cluster, ClusterNotFoundError, ReadOnlyTokenError
-from dynamo_ray.cluster.connecting import client_of
+from dynamo_ray.actors.calls.sealing import Key
+from dynamo_ray.actors.ray_cluster import scheduling
+from dynamo_ray.actors.ray_state import ray_key
+from dynamo_ray.cluster.connecting import client_of, sealed_tokens
 from dynamo_ray.cluster.datasets import arguments_for_tasks
 from dynamo_ray.profiles.files import Profile, save_profile
 from dynamo_ray.wire.keys import client_token
@@ -25,8 +28,14 @@ WAYS = {
     "name": lambda one: dynamo_ray.connect(one.name),
     "name and token": lambda one: dynamo_ray.connect(one.name, token=one.token),
     "address": lambda one: dynamo_ray.connect(address=one.addresses),
+    "address and token": lambda one: dynamo_ray.connect(address=one.addresses, token=one.token),
     "dataset": lambda one: client_of(arguments_for_tasks(one.name, None, None)),
+    "dataset and token": lambda one: client_of(arguments_for_tasks(one.name, None, one.token)),
+    "dataset by address": lambda one: client_of(
+        arguments_for_tasks(None, one.addresses, one.token)
+    ),
 }
+WITH_ADDRESSES = [way for way in WAYS if not way.startswith("name")]
 
 
 @pytest.fixture(scope="module")
@@ -119,6 +128,84 @@ def test_reader_without_a_profile_needs_the_variable_or_a_pickle_with_the_token(
     monkeypatch.setenv("DYNAMO_RAY_TOKEN", handle.token)
     with without:
         assert not without.get("absent").found
+
+
+@extended
+@pytest.mark.parametrize("way", WITH_ADDRESSES)
+def test_reader_that_cannot_find_the_name_needs_only_the_variable(
+    handle, way, tmp_path, monkeypatch
+):
+    with WAYS[way](handle) as client:
+        copy, cluster = sent([client, handle], handle)
+    monkeypatch.setenv("DYNAMO_RAY_HOME", str(tmp_path / "other"))
+    monkeypatch.setenv("DYNAMO_RAY_TOKEN", WRONG)
+    with pytest.raises((AuthenticationError, ClusterNotFoundError), match="set DYNAMO_RAY_TOKEN"):
+        copy.get("absent")
+    monkeypatch.setenv("DYNAMO_RAY_TOKEN", handle.token)
+    with copy, sent(copy, handle) as second, cluster.connect(r=1) as third:
+        assert not any(one.get("absent").found for one in (copy, second, third))
+    assert cluster.status().name == handle.name
+
+
+@extended
+def test_reader_follows_a_cluster_whose_addresses_and_token_have_changed(handle):
+    before = Cluster(handle.config, ["127.0.0.1:1"], WRONG)
+    moved = Cluster(handle.config, before.addresses, handle.token)
+    for old in (before, moved):
+        with sent(old, handle).connect() as client:
+            assert not client.get("absent").found
+
+
+@extended
+def test_read_only_token_of_a_profile_stays_out_of_a_pickle_and_stays_read_only(handle):
+    with dynamo_ray.connect(address=handle.addresses, token=handle.read_only_token) as client:
+        with pytest.raises(ReadOnlyTokenError), sent(client, handle) as copy:
+            copy.put("absent", b"v")
+
+
+def test_token_that_another_ray_has_sealed_counts_as_absent(monkeypatch):
+    monkeypatch.setattr(sealed_tokens, "is_connected", lambda: True)
+    monkeypatch.setattr(ray_key, "get", lambda: Key(bytes(32)))
+    assert sealed_tokens.opened(sealed := sealed_tokens.sealed(WRONG)) == WRONG
+    monkeypatch.setattr(ray_key, "get", lambda: Key(b"x" * 32))
+    assert sealed_tokens.opened(sealed) == ""
+
+
+@pytest.mark.ray
+@pytest.mark.parametrize("is_on_head", [True, False])
+def test_task_in_another_ray_than_the_stores_opens_the_sealed_token(
+    ray_here, handle, is_on_head, tmp_path, monkeypatch
+):
+    @ray.remote(num_cpus=0, runtime_env={"env_vars": {"DYNAMO_RAY_HOME": str(tmp_path / "other")}})
+    def read(things):
+        cluster, (value,), *clients = things
+        return [one.get(ray.get(value)).found for one in (cluster.connect(), *clients)]
+
+    clients = [WAYS[way](handle) for way in WITH_ADDRESSES]
+    sent(clients, handle)
+    if not is_on_head:  # a task then fetches the key, while Ray pickles the arguments
+        monkeypatch.setattr(scheduling, "is_on_head", lambda: False)
+        monkeypatch.setattr(ray_key, "_known", {})
+    found = ray.get(read.remote([handle, [ray.put("absent")], *clients]), timeout=120)
+    for client in clients:
+        client.close()
+    assert found == [False] * (1 + len(clients))
+
+
+@pytest.mark.ray
+@pytest.mark.slow
+def test_dataset_tasks_get_a_token_that_nobody_can_look_up_sealed(
+    ray_here, handle, tmp_path, monkeypatch
+):
+    pytest.importorskip("pandas", reason="the extra `data` is not installed")
+    rows = ray.data.from_items([{"key": "sealed", "value": b"v"}], override_num_blocks=1)
+    assert dynamo_ray.write_dataset(rows, handle.name).objects == 1  # no worker has this profile
+    monkeypatch.setenv("DYNAMO_RAY_HOME", str(tmp_path / "other"))
+    where = {"address": handle.addresses, "token": handle.token}
+    assert sent(arguments_for_tasks(None, **where), handle).sealed_token
+    read = dynamo_ray.read_dataset(**where, prefix="sealed", tasks=1)
+    assert read.take_all() == [{"key": b"sealed", "value": b"v"}]
+    assert dynamo_ray.drop_seen(rows, column="key", **where).count() == 1
 
 
 @pytest.mark.ray

@@ -205,11 +205,14 @@ def connect_found(
 ) -> Client[Any]:
     """Connect like `connect`, to the cluster of an earlier lookup, by default with its token."""
     name, address = None, found.address
-    if found.origin and (address is None or (coordination, transport) != ("server", "wire")):
-        name, address = found.origin[0], None
+    is_direct = bool(address) and (coordination, transport) == ("server", "wire")
     token, origin = (found.token, found.origin) if token is None else (token, None)
+    if found.origin and not (is_direct and token is not None):
+        name, address = found.origin[0], None
     arguments = connect_args(name, address, token, resolver, coordination, transport, defaults)
-    if origin:  # DYNAMO_RAY_TOKEN may be that of another cluster
+    if origin and is_direct and token is None:  # `found` is from a pickle
+        arguments = replace(found, resolver=arguments.resolver, defaults=arguments.defaults)
+    elif origin:  # DYNAMO_RAY_TOKEN may be that of another cluster
         arguments = replace(arguments, token=token, token_hint=None, origin=origin)
     elif found.origin and token:
         arguments = replace(arguments, expected_name=found.origin[0], token_hint=hint_of(token))

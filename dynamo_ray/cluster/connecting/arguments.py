@@ -1,10 +1,12 @@
 """The arguments of `connect`: their checks, and their form in pickles."""
 
 from collections.abc import Hashable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 from dynamo_ray.client.arguments import bool_of, quorum_of, timeout_of
+from dynamo_ray.cluster.connecting.sealed_tokens import sealed
 from dynamo_ray.cluster.finding import redirection
 from dynamo_ray.cluster.finding.choice import choose
 from dynamo_ray.cluster.finding.redirection import Redirection
@@ -13,8 +15,10 @@ from dynamo_ray.errors import (
     WrongTypeError,
     shown,
 )
+from dynamo_ray.profiles.files import load_all
 from dynamo_ray.resolvers import Resolver, resolver_of
-from dynamo_ray.wire.keys import is_read_only, token_id
+from dynamo_ray.wire.errors import TokenError
+from dynamo_ray.wire.keys import is_read_only, read_only_token, token_id
 
 TRANSPORTS = "wire", "ray"
 
@@ -37,15 +41,19 @@ class ConnectArguments:
     test: Redirection | None = None
     """The way to the cluster of a test that has used these arguments. They then find no other."""
     token_hint: tuple[bytes, bool] | None = None
-    """The `hint_of` a given token that pickles leave out, because their reader can look it up."""
+    """The `hint_of` a token that pickles leave out, because their reader can look it up."""
+    sealed_token: bytes = field(default=b"", repr=False, compare=False)
+    """That token, for a reader in the Ray cluster of the pickle's writer."""
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         # The receiver may not be isolated, such as a worker that was started before the test.
         sent = replace(self, test=self.redirected)
         if self.origin:
-            sent = replace(sent, name=self.origin[0], address=None, token=None)
-        elif self.token_hint:
-            sent = replace(sent, token=None)
+            sent = replace(sent, name=self.origin[0])
+        if self.token and (self.origin or self.token_hint or _is_in_a_profile(self.token)):
+            sent = replace(sent, token=None, token_hint=hint_of(self.token))
+            if self.address and not sent.test:  # a reader that finds a name finds its token too
+                sent = replace(sent, sealed_token=sealed(self.token))
         return ConnectArguments, tuple(getattr(sent, one) for one in self.__slots__)
 
     @property
@@ -64,8 +72,8 @@ class ConnectArguments:
     @property
     def way(self) -> Hashable:
         """The arguments that decide which session a client gets."""
-        origin = self.token and self.origin  # which allows a lookup of a newer token
         token = self.token or self.token_hint
+        origin = token and self.origin  # which allows a lookup of a newer token
         return self.name, self.address, token, self.coordination, self.transport, origin
 
 
@@ -76,6 +84,15 @@ ConnectArguments.__setstate__ = lambda self, state: self.__init__(*state)  # typ
 def hint_of(token: str) -> tuple[bytes, bool]:
     """Return what identifies a token without giving access: its id, and whether it is read-only."""
     return token_id(token), is_read_only(token)
+
+
+def _is_in_a_profile(token: str) -> bool:
+    with suppress(OSError):
+        for profile in load_all():
+            with suppress(TokenError):  # a stopped cluster's profile has none
+                if token in (profile.token, read_only_token(profile.token)):
+                    return True
+    return False
 
 
 def connect_args(
@@ -92,7 +109,7 @@ def connect_args(
             "connect takes a cluster's name or address=..., not both; omit one of them"
         )
     choice = choose(name, address, token)
-    is_only_way = address is not None and token is not None  # so the token must travel in pickles
+    is_only_way = address is not None and token is not None  # unless a profile has the token
     token = choice.token_for_addresses() if choice.addresses else choice.token
     are_texts = isinstance(coordination, str) and isinstance(transport, str)
     if not are_texts or coordination not in ("server", "client") or transport not in TRANSPORTS:

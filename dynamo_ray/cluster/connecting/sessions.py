@@ -30,7 +30,7 @@ from dynamo_ray.cluster.connecting.locations import (
     moved_locations,
 )
 from dynamo_ray.cluster.connecting.naming import own_name
-from dynamo_ray.cluster.connecting.omitted_tokens import with_omitted_token
+from dynamo_ray.cluster.connecting.omitted_tokens import locations_of_origin, with_omitted_token
 from dynamo_ray.cluster.finding.choice import Choice, credentials_of, parse_address, wrong_token
 from dynamo_ray.core.membership.cluster_config import config_from
 from dynamo_ray.core.membership.membership import view_from
@@ -97,10 +97,12 @@ async def connect_first(
         raise BadRequestError(
             "transport='ray' does not work once eventlet has patched threads; omit transport"
         )
-    if arguments.token_hint and not arguments.token:
+    if arguments.token_hint and not (arguments.token or arguments.origin):
         arguments = await in_daemon_thread(partial(with_omitted_token, arguments, known))
     if arguments.address is None:
         locations = locations_of(arguments)
+    elif arguments.origin and not arguments.token:
+        locations = locations_of_origin(arguments)
     else:
         addresses = [*filter(None, arguments.address.split(","))]
         locations = iter([Location(addresses, arguments.token or "")])
