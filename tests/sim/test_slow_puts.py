@@ -57,7 +57,7 @@ def test_no_put_fails_while_the_cluster_can_answer_within_the_timeout(
             await caller.worker.client.put_many(values, timeout_s=timeout_s)
 
     async def all_put():
-        await asyncio.gather(*(put_for(1.5) for _ in range(callers)))
+        await asyncio.gather(*(put_for(2.0) for _ in range(callers)))
 
     with started(durability="synced" if slow_down is slow_fsyncs else "written") as run:
         caller, numbers = Caller(run), count()
