@@ -24,14 +24,14 @@ from dynamo_ray.langgraph import item_values, layout
 from dynamo_ray.langgraph.connection import ExactConnection, new_backoff
 from dynamo_ray.langgraph.errors import UnreadableDataError
 from dynamo_ray.langgraph.threads.records import check_format
-from dynamo_ray.langgraph.threads.thread import random_name
+from dynamo_ray.langgraph.threads.thread import MOST_EXTRA_S, random_name
 from dynamo_ray.process import runtime
 
 FORMAT, NEWEST_FORMAT = 1, 2  # format 1 is for items that are plain JSON in one key
 AnyItem = TypeVar("AnyItem", Item, SearchItem)
 
-# An item is stored for this multiple of its lifetime, so that only some reads have to renew it.
-LIFETIME_MARGIN = 1.1
+# An item is stored for this share of its lifetime longer, so that only some reads have to renew it.
+EXTRA_SHARE = 0.1
 PIECES_OUTLIVE_S = 60.0  # they are written and renewed before their item
 
 
@@ -101,7 +101,7 @@ class Items:
             by_lifetime: dict[float | None, dict[bytes, bytes]] = {}
             for key, (item, pieces) in new.items():
                 ttl_s = _lifetime_s(puts[key])
-                stored_s = ttl_s and LIFETIME_MARGIN * ttl_s
+                stored_s = ttl_s and _stored_s(ttl_s)
                 await self._connection.put_many(pieces, stored_s and stored_s + PIECES_OUTLIVE_S)
                 by_lifetime.setdefault(stored_s, {})[key] = item
             written: set[bytes] = set()
@@ -130,7 +130,7 @@ class Items:
         for item in items:
             ttl_s = item.fields["ttl_s"]
             if ttl_s is not None and item.left_s is not None and item.left_s < ttl_s:
-                stored_s = LIFETIME_MARGIN * ttl_s
+                stored_s = _stored_s(ttl_s)
                 await self._connection.renew_many(item.pieces, stored_s + PIECES_OUTLIVE_S)
                 by_lifetime.setdefault(stored_s, {})[item.key] = item.version
         for stored_s, versions in by_lifetime.items():
@@ -174,6 +174,10 @@ def _lifetime_s(op: PutOp) -> float | None:
     if op.ttl is not None and not 0 < op.ttl < math.inf:
         raise BadRequestError(f"ttl must be a positive number of minutes, not {op.ttl!r}")
     return None if op.ttl is None else 60 * op.ttl
+
+
+def _stored_s(ttl_s: float) -> float:
+    return ttl_s + min(EXTRA_SHARE * ttl_s, MOST_EXTRA_S)
 
 
 def _decode(key: bytes, found: ExactFound) -> Stored:

@@ -17,9 +17,11 @@ from dynamo_ray.process import runtime
 
 T = TypeVar("T")
 
-# Pages and large values must outlive the head. As multiples of the thread's lifetime, they live for
-# DATA_LIFETIME, and a commit renews them if RENEWAL_INTERVAL has passed. The rest is a margin.
-DATA_LIFETIME, RENEWAL_INTERVAL = 2.0, 0.5
+# Pages and large values must outlive the head, so they get an extra life. A commit renews them once
+# half of that has passed, and the rest is a margin. Nodes take up to 13 more hours to erase them,
+# and the sum must stay below a day (rule erased-values).
+MOST_EXTRA_S = 8 * 3600.0
+MARKER_SLACK_S = 600.0  # a key may report a little more time than its TTL
 # A run that was paused may write pieces after its epoch has ended, so several later runs look.
 WATCHED_EPOCHS = 4
 LISTED_THREADS = 100
@@ -38,6 +40,10 @@ class State(NamedTuple):
     def is_full(self) -> bool:
         """True if the thread's root record is so large that history must move to other keys."""
         return self.packed.size > paging.FLUSH_BYTES and bool(paging.divide(self.head)[1])
+
+
+def extra_life_s(ttl_s: float) -> float:
+    return min(ttl_s, MOST_EXTRA_S)
 
 
 def random_name() -> str:
@@ -112,7 +118,7 @@ class Thread:
 
     async def store(self, items: Mapping[bytes, bytes], head: Head) -> None:
         """Write key-value `items` of a LangGraph thread, with a TTL that outlasts the thread."""
-        await self.connection.put_many(items, head.ttl_s and DATA_LIFETIME * head.ttl_s)
+        await self.connection.put_many(items, head.ttl_s and head.ttl_s + extra_life_s(head.ttl_s))
 
     async def turn_holder(self) -> str:
         """Return the token of the current holder of the thread's lock, or "" if it is free."""
@@ -180,14 +186,16 @@ class Thread:
             return
         marker = self.keys.renewal(head.value_area)
         left_s = (await self.connection.get(marker)).left_s
-        if not left_s:
+        extra_s = extra_life_s(head.ttl_s)
+        # A marker of release 0.11 or earlier can outlast the extra life of the keys written now.
+        if not left_s or left_s > MOST_EXTRA_S / 2 + MARKER_SLACK_S:
             listed = await self.connection.keys(self.keys.data)
             if (await self.connection.get(self.keys.head)).version != state.version:
                 return  # the commit will fail, and the thread may have other areas by now
             # Other areas hold garbage, such as an expired thread that had the same id.
             own = [key for key in listed if key != marker and self.keys.area_of(key) in head.areas]
-            await self.connection.renew_many(own, DATA_LIFETIME * head.ttl_s)
-            left_s = RENEWAL_INTERVAL * head.ttl_s
+            await self.connection.renew_many(own, head.ttl_s + extra_s)
+            left_s = extra_s / 2
             await self.connection.put_many({marker: b""}, left_s)
         self._renewed = head.value_area, now + left_s
 
