@@ -4,6 +4,8 @@ Each add-on declares the client methods that it needs as a Protocol, and calls t
 view of the client that bypasses the codec.
 """
 
+from collections.abc import AsyncIterable, Set
+
 from dynamo_ray.add_ons.crdt.async_types import AsyncSharedValues
 from dynamo_ray.add_ons.crdt.blocking_types import SharedValues
 from dynamo_ray.add_ons.crdt.key import LazyCrdtKey
@@ -23,6 +25,14 @@ class AsyncClientAddOns(AsyncSharedValues):
     A plain put or delete that would destroy a CRDT raises WrongTypeError. This check costs a read,
     so it covers only the keys that this client has recently used as CRDTs.
     """
+
+    async def _erase_removed(
+        self, every_key: AsyncIterable[bytes], checksums: Set[int], timeout_s: float
+    ) -> str:
+        """Do the part of `node snapshot` that needs a client. Return a problem, or ""."""
+        from dynamo_ray.add_ons.crdt.erasing import erase_removed
+
+        return await erase_removed(self._raw, every_key, checksums, timeout_s)
 
 
 class LazyClientAddOns(AsyncClientAddOns):

@@ -134,7 +134,7 @@ class Deletion:
         self._reserved.append(dot)
 
     def _emptied(self, found: Found) -> bytes:
-        whole = compact(self._kind, state_of(found), _readable)
+        whole = compact(self._kind, state_of(found), readable)
         # These reservations name no items, and would leave gaps between the ids seen.
         own = having_seen(self._kind, ((dot.writer, block_of(dot)) for dot in self._reserved))
         parts = {writer: Part(part.seen) for writer, part in merge([whole, own]).parts.items()}
@@ -158,7 +158,8 @@ def _is_empty(payload: bytes) -> bool:
     return is_shared(payload) and not any(one.entries for one in decode(payload).parts.values())
 
 
-def _readable(payload: bytes) -> Value:
+def readable(payload: bytes) -> Value:
+    """Decode a sibling, and take a plain or damaged one for empty."""
     with suppress(WrongTypeError):
         return decode(payload)
     return Value()

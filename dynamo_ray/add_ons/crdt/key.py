@@ -4,16 +4,13 @@ Each new entry (such as a set item) needs a unique id. A client therefore first 
 placeholder, and derives the ids from the unique version id that the store gives to that put.
 
     addition     put a placeholder ─► get the expiry ─► overwrite it with the new entries
-    removal      get ─► put the value without the entries, or else their ids ─► get
+    removal      get ─► put the ids of the entries to remove
     assignment   put a placeholder ─► get ─► put the field's new entries and remove its old ones
 
 These deltas pile up as siblings until a client merges them (*compaction*). A small value is
-compacted by every assignment. Clients announce the compaction of a large value first, so that only
-one performs it (crdt/logic/policy.py). With a TTL, every edit compacts or waits for a compaction,
-so that all entries expire together. Without one, it keeps the expiry that it has read.
-
-A removal also compacts or waits for a compaction, so that its items leave the disks. Each client
-that has compacted reads the key again, because it may have stored items that another has removed.
+compacted by every removal or assignment. Clients announce the compaction of a large value first, so
+that only one performs it (crdt/logic/policy.py). With a TTL, every edit compacts or waits for a
+compaction, so that all entries expire together. Without one, it keeps the expiry that it has read.
 
 A removal that finds its item absent also compacts, because the compaction that removed the item may
 have fewer than W copies. An empty sibling then confirms a large value, so that this happens once.
@@ -38,7 +35,7 @@ from dynamo_ray.add_ons.crdt.guard import OpenedKeys
 from dynamo_ray.add_ons.crdt.logic import policy
 from dynamo_ray.add_ons.crdt.logic.compaction import compact
 from dynamo_ray.add_ons.crdt.logic.entries import Edit, finds_all, names_to_remove, shown_kind
-from dynamo_ray.add_ons.crdt.logic.erasing import leftovers, to_erase
+from dynamo_ray.add_ons.crdt.logic.erasing import leftovers
 from dynamo_ray.add_ons.crdt.logic.expiry import kept_expiry_ms
 from dynamo_ray.add_ons.crdt.logic.header import compaction_notice, header, is_shared
 from dynamo_ray.add_ons.crdt.logic.names import BLOCK, block_of, reserved_dot
@@ -83,11 +80,6 @@ PAUSE_S = 0.002  # the limit of the first random back-off, which then doubles
 MAX_PAUSE_S = 0.25
 MAX_POLL_S = 2.0
 NOT_RENEWED = "the change was written, but the rest of the shared value may expire before it"
-NOT_ERASED = "the removal was written, but its items may still be on the disks; repeat it"
-NOT_ERASABLE = (
-    "the shared value {key!r} is too large to rewrite, so the removed items stay on the disks;"
-    " remove more items, or raise the setting limits.value_bytes"
-)
 OLD_READ = "this process was held up for too long after it had read the shared value"
 LATE_WRITE = (
     "this process was held up while it rewrote the shared value {key!r}; if the value expired or"
@@ -97,6 +89,7 @@ NOT_REPEATED = (
     "the shared value {key!r} is too large to rewrite, so an earlier removal that failed may still"
     " have fewer than W copies; remove more items, or raise the setting limits.value_bytes"
 )
+TOO_BUSY = "too many clients are changing this shared value at once"
 SHRINK = "remove enough items in one call, and use a key per item for larger collections"
 
 
@@ -178,6 +171,10 @@ class CrdtKey(NamedTuple):
         found = self.degraded.note(await self.client.get(self.key))
         await Deletion(self.client, self.key, self.kind, TimeBudget(None), self.degraded).run(found)
 
+    async def erase_removed(self) -> None:
+        """Compact the value until no sibling holds an item that has been removed so far."""
+        await _Change(self, Edit(), TimeBudget(None)).erase_removed()
+
 
 class LazyCrdtKey(CrdtKey):
     """A CrdtKey whose client connects at its first call."""
@@ -219,8 +216,6 @@ class _Change:
         self._patience_s = (budget.timeout_s or math.inf) / 2  # left for other clients' compactions
         self._lock: UpdateLock | None = None
         self._must_compact = False  # because the key has no room for another sibling
-        self._has_compacted = False
-        self._must_erase = False  # this change removes items, and no compaction has dropped them
         self._expiry_ms: int | None = None  # what puts keep, by the latest read; 0 for nothing
         self._read_at: dict[int, tuple[float, int]] = {}  # when each read began, by its `id`
 
@@ -230,10 +225,7 @@ class _Change:
 
     async def run(self) -> Collection[Entry]:
         try:
-            removed = await self._with_retries()
-            if self._must_erase or self._has_compacted:
-                await self._erase()
-            return removed
+            return await self._with_retries()
         except WrongTypeError:
             if self._context != CONCURRENT:  # readers of a plain value would see it as a conflict
                 with suppress(DynamoError):
@@ -242,6 +234,21 @@ class _Change:
         finally:
             if self._lock is not None:
                 self._lock.end()
+
+    async def erase_removed(self) -> None:
+        left = leftovers(self._siblings(found := await self._get()).values())
+        for _ in range(TRIES):
+            if not left:
+                return
+            with suppress(TooManySiblingsError, _OldReadError):
+                siblings = self._siblings(found)
+                await self._replace(
+                    found, compact(self._kind, state_of(found), siblings.__getitem__)
+                )
+            # A concurrent compaction may have stored the items again.
+            left &= leftovers(self._siblings(found := await self._get()).values())
+        if left:
+            raise OverloadedError(1, TOO_BUSY)
 
     async def _with_retries(self) -> Collection[Entry]:
         refusal: TooManySiblingsError | None = None
@@ -257,7 +264,7 @@ class _Change:
                     raise OperationTimeoutError(0, 0, False, OLD_READ) from None
             if self._budget.is_exhausted:
                 break
-        raise OverloadedError(1, "too many clients are changing this shared value at once")
+        raise OverloadedError(1, TOO_BUSY)
 
     async def _attempt(self) -> Collection[Entry]:
         if self._reads:
@@ -374,9 +381,7 @@ class _Change:
             return await self._renew_together(found)
         # With a TTL, no sibling may outlive the others.
         must_compact = self._must_compact or self._ttl_s is not None
-        should_compact = (
-            must_compact or policy.should_compact(state_of(found)) or self._removes_items(found)
-        )
+        should_compact = must_compact or policy.should_compact(state_of(found))
         if not must_compact:
             if should_compact:
                 found, should_compact = await self._reserve_compaction(found)
@@ -385,56 +390,6 @@ class _Change:
                 if self._relies_on_compaction(found):
                     return await self._write_confirmed(found)
         return await self._write(found, should_compact, must_compact)
-
-    def _removes_items(self, found: Found) -> bool:
-        names = names_to_remove(self._edit, self._siblings(found).values())
-        return bool(to_erase(names.values(), self._edit.adds))
-
-    async def _erase(self) -> None:
-        """Make sure that the key holds no removed item, now that this change is written."""
-        try:
-            for _ in range(TRIES):  # any further removals are erased by their own clients
-                with suppress(TooManySiblingsError, _OldReadError):
-                    if (found := await self._await_erasure()) is None:
-                        return
-                    compacted = compact(self._kind, state_of(found), decode)
-                    dot = await self._replace(found, compacted)
-                    if self._expiry_ms or self._ttl_s is not None:
-                        if policy.large_versions(state_of(found)) and self._has_waiters(found):
-                            await self._confirm(dot)
-        except TooLargeError:
-            with suppress(DynamoError):
-                await self._withdraw_notices()
-            if self._must_erase:
-                warnings.warn(NOT_ERASABLE.format(key=self._key), RuntimeWarning, stacklevel=2)
-            return
-        except DynamoError:
-            pass
-        if self._must_erase:  # rule known-outcomes
-            raise OperationTimeoutError(0, 0, True, NOT_ERASED)
-
-    async def _await_erasure(self) -> Found | None:
-        """Return None once the items removed so far are erased, or else a read to compact."""
-        found, rng = await self._get(), runtime.rng()
-        if not (left := self._leftovers(found)):
-            return None
-        ends_at = runtime.monotonic() + policy.erasure_patience_s(self._patience_s, rng.random())
-        backoff = Backoff(policy.poll_s(state_of(found)), MAX_POLL_S, rng, (0.5, 1.5), factor=1.5)
-        while (left_s := ends_at - runtime.monotonic()) > 0:
-            # The pause lets concurrent removals share a compaction.
-            await self._sleep(min(left_s, backoff.next_s()))
-            found = await self._get()
-            if not (left := left & self._leftovers(found)):
-                return None
-            if not policy.large_versions(state_of(found)):
-                break
-            found, may_compact = await self._try_to_announce(found)
-            if may_compact:
-                break
-        return found
-
-    def _leftovers(self, found: Found) -> set[Entry]:
-        return leftovers(self._siblings(found).values()) if len(found.values) > 1 else set()
 
     async def _stays_absent(self, found: Found) -> bool:
         """Repeat a key's delete, which may lack W copies. Return False if it has items again."""
@@ -451,7 +406,6 @@ class _Change:
         siblings = self._siblings(found)
         compacted = _checked(compact(self._kind, state_of(found), siblings.__getitem__), self._kind)
         names = names_to_remove(self._edit, siblings.values())
-        self._must_erase = bool(to_erase(names.values(), self._edit.adds))
         removed = [entry for name, entry in names.items() if compacted.holds(name)]
         return compacted, merge([removal(self._kind, names), self._own_part()]), removed
 
@@ -511,7 +465,9 @@ class _Change:
         self, found: Found, should_compact: bool, must_compact: bool
     ) -> Collection[Entry]:
         compacted, change, removed = self._plan(found)
-        if should_compact:
+        # Removed items stay in the older siblings, and on the disks, until a compaction.
+        held = sum(len(part.entries) for part in compacted.parts.values())
+        if should_compact or 0 < held <= 2 * len(removed):
             try:
                 await self._replace(found, _changed(compacted, change))
                 return removed
@@ -581,19 +537,14 @@ class _Change:
                 # The other client may not have read the compaction on which this change `relies`.
                 if not (relies and self._relies_on_compaction(found)):
                     return None
-            found, may_compact = await self._try_to_announce(found)
-            if may_compact:
-                break
+            context = self._context
+            with suppress(TooManySiblingsError, UnconfirmedError):
+                found, may_compact = await self._announce_compaction(found)
+                if may_compact:
+                    break
+                if self._context != context:
+                    await self._withdraw_notices()
         return found
-
-    async def _try_to_announce(self, found: Found) -> tuple[Found, bool]:
-        """Announce a compaction after this change is written, and withdraw a notice that loses."""
-        context, may_compact = self._context, False
-        with suppress(TooManySiblingsError, UnconfirmedError):
-            found, may_compact = await self._announce_compaction(found)
-            if not may_compact and self._context != context:
-                await self._withdraw_notices()
-        return found, may_compact
 
     def _is_renewed(self, state: State, change: Dot) -> bool:
         if any(version.dot == change for version in state.versions):
@@ -754,7 +705,6 @@ class _Change:
                 self._key, payload, found, self._budget, self._ttl_s, self._expiry_of(found)
             )
         self._degraded.note(written)
-        self._has_compacted, self._must_erase = True, False
         if self._age_s(found) > policy.REMEMBERED_S:
             warnings.warn(LATE_WRITE.format(key=self._key), RuntimeWarning, stacklevel=2)
         return reserved_dot(_clock_of(written.context), _clock_of(found.context))

@@ -4,7 +4,8 @@ A snapshot writes what is in memory, and a node's memory may still have a value 
 elsewhere. So all nodes finish each step before any begins the next.
 """
 
-from collections.abc import Callable, Iterator, Mapping
+import zlib
+from collections.abc import Callable, Iterator, Mapping, Set
 from enum import IntEnum
 from itertools import chain
 from typing import Any
@@ -18,7 +19,8 @@ from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.node.status import is_rebuilt, repair_status, strays
 from dynamo_ray.core.versions.duplicate_puts import has_hidden_values
 from dynamo_ray.core.versions.garbage import FOR_EVER_MS, Due, Garbage, garbage_in
-from dynamo_ray.core.versions.version import hide_expired
+from dynamo_ray.core.versions.shared_rows import SHARED_MAGIC
+from dynamo_ray.core.versions.version import hide_expired, is_simple
 
 ABSENCE_MS = 5000  # for how long a step waits for a node that is unreachable
 Answers = Mapping[str, Mapping[str, Any]]  # by the name of the node
@@ -27,8 +29,9 @@ Answers = Mapping[str, Mapping[str, Any]]  # by the name of the node
 class Step(IntEnum):
     HANDOFF = 1  # hints may hold deleted values, or the only tombstones
     REPAIR = 2  # an owner may have missed a delete
-    EXPIRY = 3  # an expired value stays in memory for some seconds, a hidden one for minutes
-    FILES = 4  # new snapshots replace all older files
+    SHARED = 3  # a shared value's siblings hold removed items until a client compacts them
+    EXPIRY = 4  # an expired value stays in memory for some seconds, a hidden one for minutes
+    FILES = 5  # new snapshots replace all older files
 
 
 class Preparation:
@@ -38,10 +41,17 @@ class Preparation:
         self._node = node
         self._began_ms = self._now_ms = self._all_seen_ms = now_ms
         self._began_wall_ms = wall_ms
-        work = {Step.HANDOFF: self._hand_off, Step.REPAIR: self._repair, Step.EXPIRY: self._expire}
+        work = {
+            Step.HANDOFF: self._hand_off,
+            Step.REPAIR: self._repair,
+            Step.SHARED: self._find_shared,
+            Step.EXPIRY: self._expire,
+        }
         self._work = work[step]()
         self.absent = frozenset[bytes]()
         """The nodes for whose absence the step was given up."""
+        self.shared: list[int] = []
+        """The `checksum` of each key that has several siblings of a shared value."""
 
     def advance(self, now_ms: int, unreachable: frozenset[bytes]) -> str | None:
         """Do a slice of the work. Return what it waits for, or "" if it can go on at once."""
@@ -70,6 +80,16 @@ class Preparation:
             node.background.rounds.on_demand(every, frozenset())
             while repair_status(node)["demanded"] or repairer.status()["unhealed"]:
                 yield "it has not compared its data with the other owners yet"
+
+    def _find_shared(self) -> Iterator[str]:
+        for states in self._node.replica.maps:
+            for number, key in enumerate(list(states), 1):
+                state = states.get(key)
+                if state and not is_simple(state) and state.count(SHARED_MAGIC) > 1:
+                    self.shared.append(checksum(key))
+                if number % PAGE_KEYS == 0:
+                    yield ""
+            yield ""
 
     def _expire(self) -> Iterator[str]:
         hidden: dict[int, list[bytes]] = {}
@@ -110,6 +130,11 @@ class Preparation:
         return is_over(ttl_ms, has_no_margin(content), age_ms - (self._now_ms - self._began_ms))
 
 
+def checksum(key: bytes) -> int:
+    """Stand for a key in an answer, which travels through Ray and so may not be encrypted."""
+    return zlib.crc32(key)
+
+
 def _garbage(states: Any, wall_ms: int) -> Garbage:
     """Return the keys of a partition that are dead, have long clocks, or expired by `wall_ms`."""
     due = Due(wall_ms, FOR_EVER_MS, FOR_EVER_MS, b"")
@@ -131,16 +156,34 @@ def has_others_keys(node: Node) -> bool:
     return not held <= node.replica.owned
 
 
-def erase(ask: Callable[[Step], Answers]) -> dict[str, dict[str, Any]]:
+def erase(
+    ask: Callable[[Step], Answers], compact: Callable[[Set[int]], str]
+) -> dict[str, dict[str, Any]]:
     """Lead all nodes through the steps. Return each one's statistics, with any `problem`.
 
-    `ask` returns the answers of all nodes to a step. If a step fails, the nodes still write their
-    snapshots, which erase most values and shorten their logs.
+    `ask` returns the answers of all nodes to a step. `compact` erases the removed items of the
+    shared values with the given checksums, and returns any problem. If a step fails, the nodes
+    still write their snapshots, which erase most values and shorten their logs.
     """
     unprepared: dict[str, Mapping[str, Any]] = {}
-    for step in Step.HANDOFF, Step.REPAIR, Step.EXPIRY:
-        if not any("absent" in one for one in unprepared.values()):
-            unprepared = {name: one for name, one in ask(step).items() if one} | unprepared
+
+    def prepare(step: Step) -> Answers:
+        answers = {} if any("absent" in one for one in unprepared.values()) else ask(step)
+        for name, one in answers.items():
+            if "problem" in one or "absent" in one:
+                unprepared.setdefault(name, one)
+        return answers
+
+    prepare(Step.HANDOFF)
+    prepare(Step.REPAIR)
+    if shared := {
+        name: one["shared"] for name, one in prepare(Step.SHARED).items() if "shared" in one
+    }:
+        if problem := compact(set(chain.from_iterable(shared.values()))):
+            unprepared = {name: {"problem": problem} for name in shared} | unprepared
+        prepare(Step.HANDOFF)  # the compactions may have only W copies
+        prepare(Step.REPAIR)
+    prepare(Step.EXPIRY)
     results = {name: dict(one) for name, one in ask(Step.FILES).items()}
     for name, answer in unprepared.items():
         if "problem" in answer:

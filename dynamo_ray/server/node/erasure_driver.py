@@ -62,7 +62,7 @@ class ErasureDriver:
         return bool(has_others_keys(self._node) or has_files or has_quarantine)
 
     async def run(self, step: Step, timeout_s: float) -> dict[str, Any]:
-        """Carry out a step. FILES returns statistics, and the others nothing unless they fail."""
+        """Carry out a step. Return a failure, or else what SHARED finds or FILES writes."""
         if not self._disk_check.may_serve:
             return {"problem": "it is still checking whether its disk is an old copy"}
         if step is Step.FILES:
@@ -71,10 +71,12 @@ class ErasureDriver:
         work = Preparation(self._node, step, monotonic_ms(), member.time.wall_ms())
         while True:
             awaited = work.advance(monotonic_ms(), self._unreachable() - member.placement.empty)
+            if work.absent:
+                return {"absent": sorted(map(self._name, work.absent))}
             if awaited is None:
-                return {"absent": sorted(map(self._name, work.absent))} if work.absent else {}
+                return {"shared": work.shared} if work.shared else {}
             if runtime.monotonic() >= ends_s:
-                return {"problem": awaited or "it has not searched all keys for expired values yet"}
+                return {"problem": awaited or "it has not searched all keys for old values yet"}
             await runtime.sleep(POLL_S if awaited else 0)
 
     async def _rewrite_files(self) -> dict[str, Any]:

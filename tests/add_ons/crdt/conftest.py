@@ -3,12 +3,11 @@
 import pytest
 
 from dynamo_ray.add_ons.crdt.logic import policy
-from tests.add_ons.crdt.model import Copies, write_removals_as_deltas
+from tests.add_ons.crdt.model import Copies
 
 
 @pytest.fixture
-def copies(monkeypatch):
-    monkeypatch.setattr(policy, "erasure_patience_s", lambda *_: 0)  # these calls cannot sleep
+def copies():
     return Copies()
 
 
@@ -18,5 +17,3 @@ def either_way(request, monkeypatch):
     compactions = request.param == "compactions"
     monkeypatch.setattr(policy, "COMPACTION_PERIOD", 1 if compactions else 1 << 30)
     monkeypatch.setattr(policy, "SMALL_BYTES", 1 << 30 if compactions else -1)
-    if not compactions:
-        write_removals_as_deltas(monkeypatch)

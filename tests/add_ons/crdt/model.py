@@ -8,7 +8,7 @@ import types
 from itertools import count
 from typing import NamedTuple
 
-from dynamo_ray.add_ons.crdt import encoding, key
+from dynamo_ray.add_ons.crdt import encoding
 from dynamo_ray.add_ons.crdt.async_types import AsyncSharedDict, AsyncSharedFlag, AsyncSharedSet
 from dynamo_ray.add_ons.crdt.degraded import DegradedFlag
 from dynamo_ray.add_ons.crdt.key import CrdtKey
@@ -37,11 +37,6 @@ KEY, MAC = b"key", bytes(CLOCK_AT)
 NODES = range(3)
 GET = "get"
 GRACE_S = 100
-
-
-def write_removals_as_deltas(monkeypatch):
-    """Stop a large value's removals where they would wait for another client's compaction."""
-    monkeypatch.setattr(key, "to_erase", lambda *_: set())
 
 
 class Put(NamedTuple):

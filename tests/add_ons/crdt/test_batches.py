@@ -56,7 +56,7 @@ async def test_a_thousand_concurrent_crdt_changes_are_batched_into_a_few_request
     ):
         kinds.clear()
         await asyncio.gather(*map(change, range(1000)))
-        assert len(kinds) <= 8  # two batches, of up to two puts and two gets
+        assert len(kinds) <= 6
         assert await read() == expected
     assert not client._changes._schedules
 

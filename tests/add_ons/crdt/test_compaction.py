@@ -11,7 +11,7 @@ from dynamo_ray.core.versions.clock import EMPTY, Dot, clock
 from dynamo_ray.core.versions.context import CLOCK_AT
 from dynamo_ray.core.versions.duplicate_puts import mark_of
 from dynamo_ray.process import runtime
-from tests.add_ons.crdt.model import GET, Call, write_removals_as_deltas
+from tests.add_ons.crdt.model import Call
 
 WRITER, OTHER = b"\x01" * 30, b"\x02" * 30
 MARK = mark_of(bytes(16), b"p" * 16)
@@ -72,8 +72,7 @@ def test_set_add_succeeds_even_if_the_set_is_compacted_between_its_retries(
 def test_set_item_stays_removed_even_if_its_add_request_was_applied_twice(copies, either_way, seen):
     call = Call(copies.set.add("milk"))
     while call.request is not None:
-        if (request := copies.step(call, 0)) is not GET:
-            put = request
+        put = copies.step(call, 0)
     copies.mint(put, 1, again=True)
     copies.run(copies.set.discard("milk"), seen)
     assert copies.shows(1 - seen) == {"milk"}
@@ -228,7 +227,6 @@ def test_compaction_keeps_a_set_removal_that_reached_the_replica_before_the_addi
     copies.finish(call, 1)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(policy, "SMALL_BYTES", 0)
-        write_removals_as_deltas(patch)
         removal = Call(copies.set.discard("milk"))
         copies.step(removal, 1)
     copies.finish(removal, 0)  # node 0 has the removal, but not the addition

@@ -7,7 +7,7 @@ from itertools import permutations
 
 from dynamo_ray.add_ons.crdt.logic import policy
 from dynamo_ray.add_ons.crdt.payloads import merged_payload, shared_contents
-from tests.add_ons.crdt.model import Call, Copies, write_removals_as_deltas
+from tests.add_ons.crdt.model import Call, Copies
 
 
 def test_item_that_both_sides_removed_does_not_come_back(copies, either_way):
@@ -62,7 +62,6 @@ def shown_after(changes, monkeypatch):
         whole.run(change)
     monkeypatch.setattr(policy, "COMPACTION_PERIOD", 1 << 30)
     monkeypatch.setattr(policy, "SMALL_BYTES", -1)
-    write_removals_as_deltas(monkeypatch)
     for change in changes(small.dict):
         small.run(change)
     assert len(whole.versions(0)) == 1 and len(small.versions(0)) > 2

@@ -81,8 +81,8 @@ class History:
         put, (first, second) = call.request, self.rng.sample(NODES, 2)
         events = set() if put.is_reservation or put.is_notice else call.change
         events = frozenset(events | call.read if put.is_compaction else events)
-        if not (put.is_reservation or put.is_notice):  # further requests only confirm or erase
-            call.change, call.removes = set(), ()
+        if put.is_compaction:  # a further put only confirms it
+            call.change = set()
         result = self.mint(put, events, first, again=False)
         if self.rng.random() < 0.4:
             kind = (
@@ -178,7 +178,6 @@ def additions(events, *unless):
 
 def run_histories(monkeypatch, seeds, thins=False, history=History):
     monkeypatch.setattr(policy, "patience_s", lambda *_: 0)  # these calls cannot sleep
-    monkeypatch.setattr(policy, "erasure_patience_s", lambda *_: 0)
     counts = Counter()
     for name in ("_forgettable", "_surplus_repeats"):
         monkeypatch.setattr(compaction, name, counting(getattr(compaction, name), name, counts))

@@ -261,14 +261,13 @@ async def test_additions_go_on_after_a_client_died_while_compacting(cluster, cli
 
 
 @on_cluster()
-async def test_adding_to_a_large_set_writes_only_a_small_delta(cluster, client):
+async def test_changing_a_large_set_writes_only_small_deltas(cluster, client):
     big = client.shared_set("set")
     await big.update(f"item-{n:09}" for n in range(10_000))
     before = await size_of(client, "set")
     await big.add("one more")
-    assert len((await client.get("set")).values) == 2
-    assert before < await size_of(client, "set") < before + 200
     await big.discard("item-000000007")
+    assert before < await size_of(client, "set") < before + 200
     items = await big.read()
     assert len(items) == 10_000 and "item-000000007" not in items
 

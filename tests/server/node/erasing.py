@@ -1,6 +1,7 @@
 """Helpers that search the nodes' files for values, and run `node snapshot` without Ray."""
 
 import asyncio
+from collections.abc import Awaitable, Callable, Set
 from pathlib import Path
 from typing import Any
 
@@ -35,15 +36,20 @@ async def snapshot_all(cluster: Loopback, timeout_s: float = 100) -> dict[str, s
             return {"problem": "it is not running"}
         return await cluster.nodes[name].erasure.run(step, timeout_s)
 
-    def ask(step: Step) -> Answers:
+    def on_loop(work: Callable[[], Awaitable[Any]]) -> Any:
         answer = runtime.Answer()
+        loop.call_soon_threadsafe(
+            lambda: asyncio.ensure_future(work()).add_done_callback(answer.set_result)
+        )
+        return answer.result(10 * timeout_s).result()
 
-        def begin() -> None:
-            answers = asyncio.gather(*(run(name, step) for name in names))
-            answers.add_done_callback(answer.set_result)
+    def ask(step: Step) -> Answers:
+        answers = on_loop(lambda: asyncio.gather(*(run(name, step) for name in names)))
+        return dict(zip(names, answers, strict=True))
 
-        loop.call_soon_threadsafe(begin)
-        return dict(zip(names, answer.result(10 * timeout_s).result(), strict=True))
+    async def compact(checksums: Set[int]) -> str:
+        client = await cluster.connect()
+        return await client._erase_removed(client.keys(), checksums, timeout_s)
 
-    results = await asyncio.to_thread(erase, ask)
+    results = await asyncio.to_thread(erase, ask, lambda some: on_loop(lambda: compact(some)))
     return {name: one["problem"] for name, one in results.items() if "problem" in one}

@@ -87,11 +87,6 @@ def renewal_patience_s(state: State, most_s: float, chance: float) -> float:
     return min(2 * RENEWAL_S, most_s, *(one / 2 for one in left_s)) * (1 + chance) / 2
 
 
-def erasure_patience_s(most_s: float, chance: float) -> float:
-    """Return how long to wait for another client's compaction to drop removed items."""
-    return min(NOTICE_S + STAGGER_S, most_s) * (1 - chance * STAGGER_S / (NOTICE_S + STAGGER_S))
-
-
 def poll_s(state: State) -> float:
     """Return the seconds between polls while another client compacts the siblings in `state`."""
     return 0.01 + max(len(version.payload) for version in state.versions) / POLL_BYTES_PER_S

@@ -71,8 +71,7 @@ def _acknowledged(model: Model) -> Iterable[tuple[SharedCall, Events]]:
         if call.is_final and call.outcome == OK and call.key not in finals:
             finals[call.key] = model.read_by(call.read)
     for call in model.calls:
-        changes = [put for put in call.puts if put.has_change]
-        is_lost = any(put.write.number in model.history.lost for put in changes[-1:])
+        is_lost = any(put.write.number in model.history.lost for put in call.puts[-1:])
         if call.outcome == OK and not call.is_final and not is_lost and call.key in finals:
             yield call, finals[call.key]
 

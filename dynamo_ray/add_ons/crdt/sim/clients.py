@@ -60,14 +60,8 @@ class RecordingClient(AsyncClient):
         `batch` holds CRDT calls that are executed together as one update, oldest first.
         """
         self._batch, self._is_reserved = tuple(batch), False
-        self._last_read: Read | None = None
         for call in batch:
             call.read, call.batch = None, self._batch
-
-    @property
-    def _is_done(self) -> bool:
-        """Whether the change is acknowledged, so that further requests only confirm or compact."""
-        return any(put.has_change and put.write.outcome == OK for put in self._call.puts)
 
     async def get(self, key: Key, **options: Any) -> Found:
         worker, request = self._worker, self._get_options.request
@@ -79,8 +73,7 @@ class RecordingClient(AsyncClient):
             read.ended, read.outcome = worker.now_us, FAILED
         read.outcome, read.state, read.degraded = OK, found._state, found.degraded
         read.token = found.context
-        self._last_read = read
-        for call in () if self._is_done else self._batch:
+        for call in self._batch:
             call.read = read
         return found
 
@@ -103,24 +96,18 @@ class RecordingClient(AsyncClient):
         terms = request.quorum, request.strict, worker.now_us
         write = Write(number, worker.name, key, value, context, put_id, ttl_ms, *terms)
         worker.history.add_write(write)
-        read, is_done = self._last_read, self._is_done
-        is_compaction = read is not None and write.context == read.token
+        # Once the change is acknowledged, a further put only confirms its compaction.
+        is_done = any(put.has_change and put.write.outcome == OK for put in call.puts)
         replaces_nothing = value is None and context == CONCURRENT  # see client/rewriting.py
-        if not _is_reservation(write) and (is_compaction or not is_done) and not replaces_nothing:
+        if not _is_reservation(write) and not is_done and not replaces_nothing:
+            is_compaction = call.read is not None and write.context == call.read.token
             # A compaction before the reservation only makes room for it.
-            has_change = not is_done and (self._is_reserved or not lasting_additions(self._batch))
+            has_change = self._is_reserved or not lasting_additions(self._batch)
             repeats = _unsettled(call.puts) if is_compaction else None
-            put = Put(
-                write,
-                read if is_compaction else call.read,
-                is_compaction,
-                has_change,
-                self._batch,
-                repeats,
-            )
+            put = Put(write, call.read, is_compaction, has_change, self._batch, repeats)
             for one in self._batch:
                 one.puts.append(put)
-                if repeats and not is_done:  # a removal undoes only what its first read has found
+                if repeats is not None:  # a removal undoes only what its first read has found
                     one.read = repeats.read
         return write
 

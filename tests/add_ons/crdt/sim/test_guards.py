@@ -17,7 +17,6 @@ from dynamo_ray.errors import OperationTimeoutError
 from dynamo_ray.sim.network import LinkQuality
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import run_seed
-from tests.add_ons.crdt.model import write_removals_as_deltas
 from tests.support.guards import MS, Guard
 
 pytestmark = pytest.mark.extended
@@ -63,7 +62,6 @@ def entries_are_named_by_their_own_put(patch):
         renamed = State(state.clock, tuple(map(named, state.versions)))
         return Found(encode(renamed), found._mac, found.degraded)
 
-    write_removals_as_deltas(patch)  # such names would not survive a compaction
     patch.setattr(key._Change, "_add", add)
     patch.setattr(RecordingClient, "get", get_named)
 

@@ -10,7 +10,6 @@ from dynamo_ray.sim.checkers.history import FAILED, OK
 from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.plan import Plan, _with_any_settings
 from dynamo_ray.sim.run import Run, run_seed, run_shared_seed
-from tests.add_ons.crdt.model import write_removals_as_deltas
 
 pytestmark = pytest.mark.extended
 
@@ -98,9 +97,7 @@ def show_another_item(call):
         ("failures_invisible", lambda call: call.puts, report_as_failed),
     ],
 )
-def test_checker_notices_a_corrupted_history(checker, applies, corrupt, monkeypatch):
-    if checker == "removals_hold":  # or the dropped puts would take the additions with them
-        write_removals_as_deltas(monkeypatch)
+def test_checker_notices_a_corrupted_history(checker, applies, corrupt):
     plan = replace(SMALL, small_bytes=None) if checker == "removals_repeated" else SMALL
     with Run(1, plan, ()) as run:
         run.begin()
