@@ -6,11 +6,12 @@ leaves by itself. Its writer id names the backup.
 """
 
 from hashlib import blake2b
+from typing import Any
 
 from dynamo_ray.admin.node_connections import NodeConnections
 from dynamo_ray.admin.restore_report import RestoreResult, counted
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
-from dynamo_ray.core.restore_rules import MARKER, Differences, Standing, Target, Verdict
+from dynamo_ray.core.restore_rules import AHEAD_S, MARKER, Differences, Standing, Target, Verdict
 from dynamo_ray.core.versions.clock import KEY_EPOCH_BYTES, Dot
 from dynamo_ray.core.versions.restoring import overwriting, restorer_id
 from dynamo_ray.core.versions.self_contained import SELF_CONTAINED
@@ -19,6 +20,8 @@ from dynamo_ray.errors import BackupRefusedError, UnavailableError
 from dynamo_ray.storage.archive import Backup
 
 _REASONS = {
+    Standing.RESTARTED: "nodes have restarted or left since this restore was interrupted, and no"
+    " longer know whether keys were deleted",
     Standing.REMEMBERS_ORDINARY: "deletes of exact keys are remembered for only a minute",
     Standing.TOO_OLD: "the backup may be older than the time for which deletes are remembered"
     " (times.grace_s)",
@@ -58,10 +61,22 @@ async def target_of(
     # The backup's own tombstones leave too, so a removal counts only if programs have written.
     has_removed = any(one["garbage"]["removed"] for one in found)
     has_minted = any(one.get("has_minted") for one in found)
+    # One node mints a write, and at least W remove its tombstone. Only their own runs are counted.
+    unheard = len(nodes.ring.members) - len(found) + len(nodes.placement.view.removals)
+    runs_s = sorted([0.0] * unheard + [_run_s(one, now_ms) for one in found])
+    without_mints_s = 0 if has_minted else runs_s[0]
+    without_removals_s = 0 if has_removed else runs_s[min(settings.w, len(runs_s)) - 1]
     return target._replace(
         was_used=has_keys or has_collected,
         has_forgotten=has_collected or (has_removed and has_minted),
+        known_s=max(without_mints_s, without_removals_s),
     )
+
+
+def _run_s(status: dict[str, Any], now_ms: int) -> float:
+    """Return a time for which a node has certainly had its incarnation, whose id is dated."""
+    began_ms = int.from_bytes(bytes.fromhex(status["incarnation"])[:6]) or now_ms
+    return (now_ms - began_ms) / 1000 - (AHEAD_S if status["had_data"] else 0)
 
 
 def marker(held: bytes, backup: Backup, grace_s: float, now_ms: int, is_finished: bool) -> bytes:

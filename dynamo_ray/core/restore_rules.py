@@ -7,10 +7,12 @@ the restore adds the value only if the cluster is sure to remember its deletes:
     the cluster                               ordinary keys   exact keys
     has never stored a key                    added           added
     has only had a part of this restore       added           added
+    the same, but its nodes have restarted    refused         added
     made the backup within `times.grace_s`    added           refused
     any other                                 refused         refused
 """
 
+import math
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -37,6 +39,8 @@ class Target(NamedTuple):
     """The time since an unfinished restore of this backup found it unused, if one did."""
     has_forgotten: bool
     """Whether it may have removed the tombstone of a program's delete."""
+    known_s: float = math.inf
+    """How far back `has_forgotten` reaches for ordinary keys. A node's counts end with its run."""
 
 
 class Differences(NamedTuple):
@@ -55,17 +59,18 @@ class Standing(Enum):
 
     UNUSED = auto()
     INTERRUPTED = auto()
+    RESTARTED = auto()
     REMEMBERS_ORDINARY = auto()
     TOO_OLD = auto()
     IN_USE = auto()
 
     @property
     def adds_ordinary(self) -> bool:
-        return self.adds_exact or self is Standing.REMEMBERS_ORDINARY
+        return self in (Standing.UNUSED, Standing.INTERRUPTED, Standing.REMEMBERS_ORDINARY)
 
     @property
     def adds_exact(self) -> bool:
-        return self in (Standing.UNUSED, Standing.INTERRUPTED)
+        return self in (Standing.UNUSED, Standing.INTERRUPTED, Standing.RESTARTED)
 
 
 class Verdict(NamedTuple):
@@ -87,10 +92,10 @@ def judge(target: Target, found: Differences) -> Verdict:
         standing = Standing.REMEMBERS_ORDINARY if remembers else Standing.TOO_OLD
     elif not target.was_used:
         standing = Standing.UNUSED
-    elif _is_within(target.interrupted_s, target.grace_s):
-        standing = (
-            Standing.IN_USE if target.has_forgotten or found.disputed else Standing.INTERRUPTED
-        )
+    elif target.has_forgotten or found.disputed:
+        standing = Standing.IN_USE
+    elif (age_s := target.interrupted_s) is not None and _is_within(age_s, target.grace_s):
+        standing = Standing.INTERRUPTED if max(0, age_s) < target.known_s else Standing.RESTARTED
     else:
         standing = Standing.IN_USE
     ordinary = 0 if standing.adds_ordinary else found.ordinary
@@ -105,5 +110,5 @@ def _least_grace_s(target: Target) -> float:
     return min(target.grace_s, target.saved_grace_s or 0) if target.changes == 1 else 0
 
 
-def _is_within(age_s: float | None, grace_s: float) -> bool:
-    return age_s is not None and grace_s > 0 and -AHEAD_S < age_s < GRACE_SHARE * grace_s
+def _is_within(age_s: float, grace_s: float) -> bool:
+    return grace_s > 0 and -AHEAD_S < age_s < GRACE_SHARE * grace_s

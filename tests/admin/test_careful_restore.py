@@ -137,7 +137,11 @@ def test_older_backup_does_not_follow_a_newer_one(tmp_path):
 
 @both_kinds
 @pytest.mark.parametrize(
-    "then", ["nothing", "restart", "delete", "forgotten delete", "other backup"]
+    "then",
+    [
+        *("nothing", "restart", "restart of one", "other backup"),
+        *("delete", "forgotten delete", "forgotten delete and restart"),
+    ],
 )
 def test_interrupted_restore_can_be_repeated_unless_a_key_was_deleted(
     tmp_path, monkeypatch, kind, then
@@ -164,15 +168,24 @@ def test_interrupted_restore_can_be_repeated_unless_a_key_was_deleted(
         if "delete" in then:
             put(new, kind, missing[:1], b"later")
             delete(new, kind, missing[:1])
-            while then == "forgotten delete" and stored(new) > 3 * (len(KEYS) - len(missing) + 1):
+            while "forgotten" in then and stored(new) > 3 * (len(KEYS) - len(missing) + 1):
                 new.wait(5)
+            if "restart" in then:
+                new.restart()
             assert_refused(new, kind, saved)
         elif then == "other backup":
             assert_refused(new, kind, (folder, backup))
         else:
             if then == "restart":
                 new.restart()
-            new.restore(saved)
+            elif then == "restart of one":
+                new.cluster.nodes[0].stop(power_loss=True)
+                new.cluster.nodes[0].start()
+                new.wait(2)
+            cannot_tell = (then, kind) == ("restart", "ordinary")
+            if cannot_tell:
+                assert_refused(new, kind, saved)
+            new.restore(saved, only_missing=cannot_tell)
             assert values(new, kind) == dict.fromkeys(KEYS, b"saved")
 
 
