@@ -6,7 +6,7 @@ import asyncio
 import io
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import AsyncExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from itertools import compress
 from json.encoder import encode_basestring
@@ -28,8 +28,8 @@ from .csv_dump import CsvSink
 from .output_file import replacing, sync_output
 
 if TYPE_CHECKING:
+    from dynamo_ray.admin.backup_exact import ExactScan
     from dynamo_ray.admin.exact import ExactRow
-    from dynamo_ray.admin.scan import Reader
     from dynamo_ray.core.scan import partition_scan
 
 BATCH_KEYS = 100
@@ -121,8 +121,10 @@ async def dump(
     value. A shared set, dict or flag gets one row.
 
     Ordinary and exact keys are dumped with their expiry times. If the exact keys cannot be read,
-    the dump fails. With --db, one Redis database is dumped, which `load --db` can put into any
-    database. Only the file's owner can read it.
+    the dump fails. A --prefix also selects the column types of a table, and all keys of a
+    LangGraph thread, store item or first_seen set whose main key it selects. With --db, one Redis
+    database is dumped, which `load --db` can put into any database. Only the file's owner can read
+    it.
 
     With W or more nodes down, the dump is partial: it may lack writes that were not strict. The
     exit code is then 9, and if FILE exists, the dump goes beside it, with .partial in its name.
@@ -209,6 +211,7 @@ async def _write_dump(
     result: _Result,
 ) -> None:
     """Write the keys that begin with `prefix`, and their values, to `sink`."""
+    from dynamo_ray.admin.backup_exact import ExactScan  # loads pyarrow
     from dynamo_ray.admin.clock import clock_of
     from dynamo_ray.admin.scan import open_reader
 
@@ -231,8 +234,14 @@ async def _write_dump(
         )
 
     with render.Progress("dumping", min(1, steps)) as progress:
-        async with open_reader(session, connection.credentials) as reader:
+        async with AsyncExitStack() as stack:
+            reader = await stack.enter_async_context(open_reader(session, connection.credentials))
+            scan = stack.enter_context(closing(ExactScan(session, reader)))
             clock = await clock_of(session, connection.credentials)
+            has_both = not (only_exact or no_exact)
+            if has_both:
+                with _naming_no_exact(has_both):
+                    await _read_tables(scan, prefix)
             for partition in range(0 if only_exact else session.settings.partitions):
                 async for page in reader.states(partition, prefix):
                     write(_table(page, clock(), session.settings.limits.value_bytes))
@@ -240,37 +249,53 @@ async def _write_dump(
             result.is_partial = reader.is_partial
             if no_exact:
                 return
-            try:
-                async for rows in _exact_rows(connection, reader, prefix, draw):
+            with _naming_no_exact(has_both):
+                if has_both and prefix:  # a table may have begun meanwhile
+                    await _read_tables(scan, prefix)
+                async for rows in _exact_rows(connection, scan, prefix, draw):
                     if database is not None:
                         rows = redis_databases.named_rows(database, rows)
                     write(_exact_table(rows, clock(), only_exact))
-            except UnavailableError:
-                if not only_exact:
-                    render.log("exact keys cannot be read; --no-exact dumps the others", "yellow")
-                raise
+
+
+@contextmanager
+def _naming_no_exact(is_possible: bool) -> Iterator[None]:
+    try:
+        yield
+    except UnavailableError:
+        if is_possible:
+            render.log("exact keys cannot be read; --no-exact dumps the others", "yellow")
+        raise
+
+
+async def _read_tables(scan: ExactScan, prefix: bytes) -> None:
+    from dynamo_ray.admin.restore_selection import has_types_of_rows
+
+    await scan.read_tables(lambda key: key.startswith(prefix) or has_types_of_rows(prefix, key))
 
 
 async def _exact_rows(
-    connection: ClusterAccess, reader: Reader, prefix: bytes, on_partition: Callable[[], None]
+    connection: ClusterAccess, scan: ExactScan, prefix: bytes, on_partition: Callable[[], None]
 ) -> AsyncIterator[list[ExactRow]]:
-    from dynamo_ray.admin.backup_exact import ExactScan, is_in_object  # loads pyarrow
+    """Yield the exact keys that a restore of `prefix` would select: a root brings its parts."""
+    from dynamo_ray.admin.restore_selection import selects
 
-    partitions = range(reader.config.settings.partitions)
-    with closing(ExactScan(connection.client.session, reader)) as scan:
-        if prefix:
-            async for rows in _scan_exact(connection, prefix):
-                scan.add_listed({row.key: len(row.value) for row in rows})
-                yield [row for row in rows if not is_in_object(row.key)]
-        else:
-            for partition in partitions:
-                await scan.list_partition(partition)
-        await scan.read_objects(keeps_leftovers=bool(prefix))
+    partitions = range(connection.client.session.settings.partitions)
+    if prefix:
+        async for rows in _scan_exact(connection, prefix):
+            scan.add_listed({row.key: len(row.value) for row in rows})
+            yield [row for row in rows if not scan.keeps(row.key)]
+        if selects(prefix, prefix[:-1]):
+            scan.add_listed({prefix[:-1]: 0})
+    else:
         for partition in partitions:
-            async for page in scan.columns(partition):
-                yield [row for row in page.rows() if row.key.startswith(prefix)]
-            if not prefix:
-                on_partition()
+            await scan.list_partition(partition)
+    await scan.read_objects(keeps_leftovers=bool(prefix))
+    for partition in partitions:
+        async for page in scan.columns(partition):
+            yield page.rows()
+        if not prefix:
+            on_partition()
 
 
 async def _scan_exact(connection: ClusterAccess, prefix: bytes) -> AsyncIterator[list[ExactRow]]:

@@ -12,8 +12,10 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import closing, contextmanager
 from functools import partial
+from hashlib import blake2b
 from typing import Any, NamedTuple, TypeVar
 
+from dynamo_ray.admin.add_ons import removals_of
 from dynamo_ray.admin.backup_exact import ExactScan
 from dynamo_ray.admin.backup_retries import ending_retries, retried
 from dynamo_ray.admin.backup_settings import settings_in_use, status_of
@@ -22,9 +24,22 @@ from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.restore_rules import MARKER
 from dynamo_ray.core.scan.listing import ExactColumns
 from dynamo_ray.core.scan.partition_scan import Rows
+from dynamo_ray.core.versions.clock import Dot
 from dynamo_ray.core.versions.columns import Shape, rows_where
+from dynamo_ray.core.versions.expiry import DELETED_MS
 from dynamo_ray.core.versions.garbage import is_live
-from dynamo_ray.core.versions.version import hide_expired
+from dynamo_ray.core.versions.merge import merge
+from dynamo_ray.core.versions.restoring import overwriting, restorer_id
+from dynamo_ray.core.versions.version import (
+    EMPTY_CLOCK,
+    Kind,
+    State,
+    decode,
+    encode,
+    hide_expired,
+    purged,
+    siblings,
+)
 from dynamo_ray.errors import (
     BackupError,
     BackupNotFoundError,
@@ -206,11 +221,12 @@ class _BackupWriter:
     async def run(self, session: Session | None) -> None:
         """Write the ordinary keys, and with a `session` the exact ones."""
         self._total *= 2 if session else 1
-        # A table's column types are stored before its rows, so they must be read after them.
-        await self._for_each_partition(self._write_ordinary)
         if session is None:
+            await self._for_each_partition(self._write_ordinary)
             return
         with closing(ExactScan(session, self._reader, self.lost)) as scan:
+            await scan.read_tables()
+            await self._for_each_partition(self._write_ordinary)
             await self._for_each_partition(partial(self._list_exact, scan))
             await scan.read_objects()
             await self._for_each_partition(partial(self._write_exact, scan))
@@ -279,9 +295,28 @@ def _saved(rows: Rows, began_ms: int) -> Rows:
     keys, states = list(rows.keys), list(rows.states)
     for row in rows_where(map(Shape.LIVE.__ne__, shapes_of(states, began_ms))):
         states[row] = hide_expired(states[row], began_ms, keeps_deletes=True)
+        if siblings(states[row]) > 1:
+            states[row] = _without_expired_items(keys[row], states[row], began_ms)
     if MARKER in keys and not is_live(states[at := keys.index(MARKER)], began_ms):
         del keys[at], states[at]
     return Rows(keys, states)
+
+
+def _without_expired_items(key: bytes, state: bytes, began_ms: int) -> bytes:
+    """Replace the expired siblings that a shared value still needs by one with their removals."""
+    held = decode(state)
+    expired = [
+        x for x in held.versions if x.kind == Kind.VALUE and DELETED_MS < x.expiry_ms <= began_ms
+    ]
+    if (payload := removals_of(expired)) is None:
+        return state
+    # The new sibling has its own dot, because the cluster may still hold the others' values. It is
+    # the same in each backup of this state.
+    last = max(expired, key=lambda one: one.expiry_ms)
+    name = blake2b(repr([one.dot for one in expired]).encode(), digest_size=8).digest()
+    dot, removals = Dot(restorer_id(last.wall_ms, name), 1), last._replace(payload=payload)
+    rest = State(held.clock, tuple(purged(x) if x in expired else x for x in held.versions))
+    return merge(encode(rest), overwriting(key, EMPTY_CLOCK, [removals], dot, last.wall_ms))
 
 
 def _origin(reader: Reader, created_ms: int, version: str) -> Origin:

@@ -3,19 +3,28 @@
 A scan reads each key at another time, so it could save a root with the parts of another moment.
 Therefore the keys are listed first. Each object is then read on its own (backup_parts.py), and kept
 in a temporary file. At last the scan reads all other keys, and takes the objects' from that file.
+
+A table's column types are stored before its rows and deleted after them. So they are read both
+before and after the ordinary keys.
 """
 
 import heapq
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import AsyncGenerator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from operator import itemgetter
 from tempfile import SpooledTemporaryFile
 from typing import Any, NamedTuple
 
-from dynamo_ray.add_ons.keys import KeyKind, composite_of_part, composite_of_root, kind_of
+from dynamo_ray.add_ons.keys import (
+    COLUMNS_PREFIX,
+    KeyKind,
+    composite_of_part,
+    composite_of_root,
+    kind_of,
+)
 from dynamo_ray.admin.add_ons import set_keys
 from dynamo_ray.admin.backup_parts import (
     DEFAULT_PREFIX,
@@ -24,6 +33,7 @@ from dynamo_ray.admin.backup_parts import (
     parts_named_by,
     void_marker_of,
 )
+from dynamo_ray.admin.backup_tables import united_types
 from dynamo_ray.admin.exact import (
     BATCH_BYTES,
     BATCH_KEYS,
@@ -44,10 +54,11 @@ from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.core.batches import batches_of
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.scan.listing import ExactColumns, ExactRow
-from dynamo_ray.errors import BackupError, OperationTimeoutError
+from dynamo_ray.errors import BackupError, OperationTimeoutError, UnavailableError
 
 CONCURRENCY = 8
 ATTEMPTS = 100  # to read an object between two of its rewrites
+TABLES_RETRY_S = 1.0  # short, because a backup in an outage may do without exact keys
 IN_MEMORY_BYTES = 16 * 1024 * 1024
 UNLISTED_BYTES = 256 * 1024  # the assumed size of a part that is newer than the listing
 ENDED_MS = 1  # the lifetime of a key that outlives its TTL by the margin for clock drift
@@ -68,6 +79,8 @@ def is_in_object(key: bytes) -> bool:
 class ExactScan:
     """Call `list_partition` for each partition, then `read_objects`, then `columns` for each.
 
+    If ordinary keys are saved too, call `read_tables` before those are read, and the rest after.
+
     To skip partitions whose votes are lost, pass a set as `lost`, which gets their numbers.
     """
 
@@ -81,11 +94,28 @@ class ExactScan:
         self._understood: set[bytes | None] = set()  # the objects whose root names their parts
         self._unknown: set[bytes | None] = set()  # those whose root has some other value
         self._prefixes = {DEFAULT_PREFIX}  # those that LangGraph is known to use
+        self._tables: dict[bytes, ExactRow] = {}  # column types, as they were at first
+        self._unread_tables: Exception | None = None  # why those are unknown
+        self._lacks_types = False  # they are unknown, and a table has been listed
         self._kept = defaultdict[int, list[_Kept]](list)
         self._file = SpooledTemporaryFile(IN_MEMORY_BYTES)  # noqa: SIM115
 
     def close(self) -> None:
         self._file.close()
+
+    async def read_tables(self, wanted: Callable[[bytes], bool] = bool) -> None:
+        """Read the column types with `wanted` keys that an earlier call has not found."""
+        try:
+            listed = await self._listed(COLUMNS_PREFIX, TABLES_RETRY_S)
+            keys = [key for key in listed if wanted(key) and key not in self._tables]
+            for partition in {partition_of(key, self._partitions) for key in keys}:
+                if await self._reader.has_lost_logs(partition):
+                    self._without_logs.add(partition)
+            self._tables |= {row.key: row async for rows in self._rows(keys) for row in rows}
+        except (UnavailableError, OperationTimeoutError) as error:
+            if self._lost is None:
+                raise
+            self._unread_tables = error
 
     async def list_partition(self, partition: int) -> None:
         majority = self._reader.config.settings.n // 2 + 1
@@ -99,14 +129,17 @@ class ExactScan:
     def add_listed(self, sizes: Mapping[bytes, int]) -> None:
         """Note the objects among some keys, given the sizes of their values."""
         self._sizes.update((key, sizes[key]) for key in filter(is_in_object, sizes))
+        if self._unread_tables and any(key.startswith(COLUMNS_PREFIX) for key in sizes):
+            self._lacks_types = True
 
     async def read_objects(self, keeps_leftovers: bool = False) -> None:
         """Read the listed objects. Parts without a root are left out, unless asked for."""
         self._is_incomplete = bool(self._lost)
         if self._is_incomplete:
             return
+        await self._keep_tables()
         roots = set(filter(composite_of_root, self._sizes))
-        if any(kind_of(key) is KeyKind.SET_LOG for key in self._sizes):
+        if not keeps_leftovers and any(kind_of(key) is KeyKind.SET_LOG for key in self._sizes):
             roots.update(await self._listed(set_keys.ID_PREFIX))  # a set may have begun meanwhile
         async with LimitedTasks(CONCURRENCY) as tasks:
             async for rows in self._rows(sorted(roots)):
@@ -131,7 +164,7 @@ class ExactScan:
         kept = sorted(self._kept.pop(partition, ()))
         if partition in self._used:
             async for keys in keys_of(self._reader, partition, self._lost):
-                plain = keys if self._is_incomplete else [x for x in keys if not is_in_object(x)]
+                plain = keys if self._is_incomplete else [x for x in keys if not self.keeps(x)]
                 page = await self._read(plain, partition)
                 if end := bisect_right(kept, keys[-1], key=itemgetter(0)):
                     for merged in _pages(heapq.merge(page.rows(), map(self._row, kept[:end]))):
@@ -141,6 +174,24 @@ class ExactScan:
                     yield page
         for page in _pages(map(self._row, kept)):
             yield page
+
+    def keeps(self, key: bytes) -> bool:
+        """Return whether `read_objects` decides what is saved of a key."""
+        return key in self._tables or is_in_object(key)
+
+    async def _keep_tables(self) -> None:
+        if self._unread_tables and self._lacks_types:
+            raise self._unread_tables
+        now = {row.key: row async for rows in self._rows([*self._tables]) for row in rows}
+        for key, first in self._tables.items():
+            last = now.get(key, first)
+            if (both := united_types(first.value, last.value)) is None:
+                table = key.removeprefix(COLUMNS_PREFIX).decode(errors="replace")
+                raise BackupError(
+                    f"the column types of the table {table!r} changed while its rows were read;"
+                    " try again"
+                )
+            self._add([self._spool(last._replace(value=both))])
 
     async def _read_object(self, root: ExactRow) -> None:
         for _ in range(ATTEMPTS):
@@ -190,10 +241,10 @@ class ExactScan:
             self._sizes.pop(one.key, None)
             self._kept[partition_of(one.key, self._partitions)].append(one)
 
-    async def _listed(self, prefix: bytes) -> list[bytes]:
+    async def _listed(self, prefix: bytes, for_s: float = RETRY_FOR_S) -> list[bytes]:
         cursor, keys = ScanCursor(prefix), list[bytes]()
         more = partial(cursor.keys, self._session, 0, OPTIONS.timeout_s, True)
-        while page := await retried(more, Backoff(PAUSE_S), RETRY_FOR_S, (OperationTimeoutError,)):
+        while page := await retried(more, Backoff(PAUSE_S), for_s, (OperationTimeoutError,)):
             keys += page
         return keys
 

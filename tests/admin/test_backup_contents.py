@@ -1,12 +1,16 @@
 """A backup is private, has a table's column types, and has no value that had expired."""
 
+import json
 import os
 import stat
 
 import pytest
 
+from dynamo_ray.add_ons.crdt.encoding import encode
+from dynamo_ray.add_ons.crdt.logic.value import Kind, Part, Value
 from dynamo_ray.admin import backup as backups
 from dynamo_ray.client.results import CONCURRENT
+from dynamo_ray.errors import BackupError
 from tests.admin.simulated_sites import site
 
 pytestmark = pytest.mark.extended
@@ -48,6 +52,62 @@ def test_column_types_are_read_after_the_rows(tmp_path, monkeypatch):
     monkeypatch.setattr(backups._BackupWriter, "_write_ordinary", beside_a_writer)
     with site(1) as old:
         assert old.back_up(tmp_path)[1].exact_keys == len(records)
+
+
+def types(**columns):
+    return json.dumps({"format": 1, "columns": columns}).encode()
+
+
+@pytest.mark.parametrize(
+    ("later", "saved"),
+    [
+        (None, types(at=["date32"])),
+        (types(name=["string"]), types(at=["date32"], name=["string"])),
+        (types(at=["binary"]), None),
+    ],
+)
+def test_table_that_is_dropped_meanwhile_keeps_its_types(tmp_path, monkeypatch, later, saved):
+    write, key = backups._BackupWriter._write_ordinary, "dynamo-ray:columns:t:"
+
+    async def then_drop(writer, partition):
+        await write(writer, partition)
+        await (old.exact.put(key, later) if later else old.exact.delete(key))
+
+    monkeypatch.setattr(backups._BackupWriter, "_write_ordinary", then_drop)
+    with site(1) as old:
+        old.call(old.exact.put(key, types(at=["date32"])))
+        if saved is None:
+            with pytest.raises(BackupError, match="types of the table 't:' changed"):
+                old.back_up(tmp_path)
+            return
+        made = old.back_up(tmp_path)
+    with site(2) as new:
+        new.restore(made)
+        assert new.get(key).value == saved
+
+
+def test_expired_sibling_of_a_shared_value_is_saved_as_its_removals(tmp_path):
+    def sibling(seen, entries):
+        return encode(Value(Kind.SET, {bytes(30): Part(((0, seen),), entries)}))
+
+    def items(one):
+        return one.call(one.worker.client.shared_set("s").read())
+
+    with site(1) as old:
+        put = old.worker.client.put
+        old.call(put("s", sibling(3, {0: "removed", 1: "both", 2: "removed too"})))
+        old.call(put("s", sibling(4, {1: "both", 3: "secret"}), ttl_s=2, context=CONCURRENT))
+        old.wait(3)
+        before, saved = items(old), old.back_up(tmp_path)
+        assert not old.restore(saved).shared.restored and items(old) == before
+    assert not [x for x in tmp_path.glob("*/*") if b"secret" in x.read_bytes()]
+    for options in {}, {"overwrite": True}, {"only_missing": True}:
+        with site(2, after_s=10) as new:
+            new.restore(saved, **options)
+            new.wait(300)
+            assert items(new) == {"both"}
+            new.call(new.worker.client.shared_set("s").add("new"))
+            assert items(new) == {"both", "new"}
 
 
 def test_only_the_owner_can_read_a_backup(tmp_path):
