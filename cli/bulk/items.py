@@ -9,6 +9,7 @@ from itertools import count
 from typing import Any
 from unicodedata import normalize
 
+from dynamo_ray.add_ons.keys import COLUMNS_PREFIX
 from dynamo_ray.add_ons.rows.encoding import (
     DECOMPOSED,
     KEPT_BYTES,
@@ -286,7 +287,10 @@ class Converter:
             if columns.is_dump:  # nothing has been written yet
                 raise DumpError(mixture)
             return Refusal(where, mixture)
-        key = bounds.destination.stored(key)
+        if is_exact and not columns.exact and key.startswith(COLUMNS_PREFIX):  # it follows its rows
+            key = COLUMNS_PREFIX + bounds.prefix + key.removeprefix(COLUMNS_PREFIX)
+        else:
+            key = bounds.destination.stored(key)
         if self._encoder.notes:
             if columns.is_dump and KEPT_BYTES in self._encoder.notes:
                 raise DumpError(f"{where}: the dump was not saved as UTF-8; {SET_ENCODING}")

@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from dynamo_ray.client.bulk_write import BulkInput, Tally
 
     from .inputs import Source
+    from .live_objects import LiveObjects
 
 MAX_LISTED = 20
 MAX_WHERE = 300  # characters; the path of a part file is long, and its line number comes last
@@ -125,6 +126,8 @@ async def load(
         chosen(target).check_may_change()
     from dynamo_ray.client import bulk_write
 
+    from .live_objects import LiveObjects
+
     options = bulk_write.WriteOptions(writing.ttl, writing.w, quorum.strict, quorum.timeout)
     tally, written, is_interrupted = bulk_write.Tally(), DuplicateCounter(), False
     try:
@@ -132,9 +135,11 @@ async def load(
             name = "" if target.address else connection.client.session.config.name
             clock = _lazy_clock(connection)
             reader = connection.client.exact if writing.exact else connection.client
-            stored = partial(_stored, reader, quorum.timeout, asyncio.get_running_loop())
+            loop = asyncio.get_running_loop()
+            stored = partial(_stored, reader, quorum.timeout, loop)
+            objects = LiveObjects(connection.client, loop, quorum.timeout, writing.if_absent)
             # In a thread, because a pipe may block before its first byte.
-            open_input = partial(_source, path, rows, writing, connection, clock, stored)
+            open_input = partial(_source, path, rows, writing, connection, clock, stored, objects)
             source = await bulk_write.in_daemon_thread(open_input)
             progress = render.Progress("would load" if dry_run else "loading", source.total)
 
@@ -213,6 +218,7 @@ def _source(
     connection: ClusterAccess,
     clock: Clock,
     stored: Callable[[list[bytes]], list[tuple[bytes, bytes]]],
+    objects: LiveObjects,
 ) -> Source:
     from .inputs import InputFormat
     from .items import Columns, SizeLimits
@@ -230,7 +236,7 @@ def _source(
     source = open_source(path, form, columns, bounds)
     if len(keys) > 1:  # of a repeated option, users may expect only the last to count
         source.notes[f"the key joins {' and '.join(map(repr, keys))} with a colon"] = 0
-    return WholeDump(source, clock, writing.exact, None if writing.if_absent else stored)
+    return WholeDump(source, clock, writing.exact, None if writing.if_absent else stored, objects)
 
 
 def _column_name(name: str | None) -> str | None:

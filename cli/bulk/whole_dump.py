@@ -17,6 +17,7 @@ from .csv_dump import field_of
 from .dump_rows import KEYS, VALUES, DumpError, DumpItem, ExactKey, Origin, PairItem
 from .inputs import Source
 from .items import EXPIRED, ONLY_VALUES
+from .live_objects import LiveObjects
 
 IN_MEMORY_BYTES = 16 * 1024 * 1024
 MIXED = (
@@ -49,6 +50,7 @@ class WholeDump(Source):
     """A source that holds back the items of `source` from its first dumped row to its end.
 
     It does so for rows that may be cut from a dump, too. `stored` reads what those would replace.
+    `objects` checks the dump's exact keys against the cluster's.
     """
 
     def __init__(
@@ -57,10 +59,11 @@ class WholeDump(Source):
         clock: Callable[[], int],
         is_exact: bool = False,
         stored: Callable[[list[bytes]], Iterable[tuple[bytes, bytes]]] | None = None,
+        objects: LiveObjects | None = None,
     ) -> None:
         super().__init__(source.total)
         self._clock, self._is_exact, self._stored = clock, is_exact, stored
-        self._source, self.notes = source, source.notes
+        self._source, self.notes, self._objects = source, source.notes, objects
         self._share = 1.0  # of the items read, those that have been passed on
         self._siblings: dict[bytes, _Siblings] = {}
 
@@ -89,8 +92,12 @@ class WholeDump(Source):
                     if origins >= {Origin.ORDINARY, Origin.EXACT}:
                         raise DumpError(MIXED)
                     self._check_pairs(chunk)
+                    if self._objects:
+                        self._objects.check(self._exact_items(chunk))
                     rows = list(map(_as_row, chunk))
                     sizes.append(file.write(msgpack.packb(rows, unicode_errors="surrogatepass")))
+                if self._objects:
+                    self._objects.finish()
                 file.seek(0)
                 for done, size in enumerate(sizes, 1):
                     self._share = done / len(sizes)
@@ -102,6 +109,11 @@ class WholeDump(Source):
                 f"the dump cannot be kept in a temporary file while it is checked ({error}); set "
                 "TMPDIR to a folder with room for it",
             ) from error
+
+    def _exact_items(self, chunk: list[BulkInput]) -> Iterator[DumpItem]:
+        for one in chunk:
+            if isinstance(one, DumpItem) and (self._is_exact or isinstance(one.key, ExactKey)):
+                yield one
 
     def _check_pairs(self, chunk: list[BulkInput]) -> None:
         keys = [one.key for one in chunk if isinstance(one, PairItem) and not one.is_asked_for]
@@ -121,6 +133,8 @@ class WholeDump(Source):
         if is_exact and item.expiry_ms and _is_lock(item):
             self.notes[LOCKS] += 1
             return Omitted(repr(item.key))
+        if is_exact and self._objects and (types := self._objects.types.get(bytes(item.key))):
+            return Item(item.key, types, False, item.expiry_ms)
         loaded = self._siblings.pop(item.key, None)
         if item.siblings == 1:
             return item
