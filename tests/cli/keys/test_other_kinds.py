@@ -43,7 +43,8 @@ def test_empty_prefix_names_the_kind_that_has_keys(dr: Command, command: str, co
         "job: --exact": "Redis databases 3 and 12 have such keys",
     }.items():
         done = dr(*command.split(), *arguments.split())
-        assert done.code == code and message in done.err, arguments
+        is_found = "dump" in command and arguments == "login:"  # a dump has both kinds
+        assert done.code == code and ("dumped 1 " if is_found else message) in done.err, arguments
     assert "such" not in dr(*command.split(), "nobody:").err
 
 
@@ -53,7 +54,7 @@ def test_empty_database_names_where_the_keys_are(dr: Command, command: str) -> N
         "cache: --db 3": "there are such ordinary keys: leave out --db for them",
         "login: --db 3": "Redis database 0 has such keys: use --db 0",
         "job: --db 0": "Redis databases 3 and 12 have such keys: use --db 3",
-        f"{DB}3:": "only for exact keys",
+        f"{DB}3:": "dumped 1 " if "dump" in command else "only for exact keys",
     }.items():
         assert message in dr(*command.split(), *arguments.split()).err
 
