@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import json
 import math
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from dynamo_ray.errors import DynamoError, WrongTypeError
+from dynamo_ray.errors import BatchError, DynamoError, WrongTypeError
 
 from .. import render
 from ..escaping import json_text
@@ -16,7 +18,7 @@ from ..options import key_bytes
 
 if TYPE_CHECKING:
     from dynamo_ray.client.async_client import AsyncClient
-    from dynamo_ray.client.results import Found
+    from dynamo_ray.client.results import Found, Written
     from dynamo_ray.resolvers import Sibling
 
 TYPE_NAMES: dict[type, str] = {frozenset: "set", dict: "dict", bool: "flag"}
@@ -147,3 +149,48 @@ async def check_plain_write(
         Exit.REFUSED,
         f"{render.quoted(key)} holds a shared {name or 'value'}, so nothing was changed; {advice}",
     )
+
+
+async def delete_if_shared(
+    client: AsyncClient, key: bytes, options: dict[str, Any]
+) -> Written | None:
+    """Delete `key` as `delete_key` does. Return None if no read shows that it holds a CRDT."""
+    client = client.with_options(**options)
+    try:
+        found = await client.get(key)
+    except DynamoError:  # a delete must remain possible without a read quorum
+        return None
+    return await client._delete_if_shared(key, found)
+
+
+async def delete_many(
+    client: AsyncClient, keys: Sequence[bytes], **options: Any
+) -> dict[Any, Written]:
+    """Do what `client.delete_many` does, but delete CRDTs as `delete_key` does.
+
+    After a plain delete, a concurrent change could write all their items again.
+    """
+    client = client.with_options(**options)
+    done: dict[Any, Written] = {}
+    failures: dict[Any, DynamoError] = {}
+    try:
+        reads: dict[Any, Found] = await client.get_many(keys)
+    except BatchError as error:
+        reads, failures = error.results, error.failures
+
+    async def delete(key: bytes) -> None:
+        try:
+            if (written := await client._delete_if_shared(key, reads[key])) is not None:
+                done[key] = written
+        except DynamoError as error:
+            failures[key] = error
+
+    await asyncio.gather(*map(delete, reads))
+    try:
+        done |= await client.delete_many(reads.keys() - done.keys() - failures.keys())
+    except BatchError as error:
+        done |= error.results
+        failures |= error.failures
+    if failures:
+        raise BatchError(failures, done)
+    return done

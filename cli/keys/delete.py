@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from dynamo_ray.errors import BatchError, DynamoError
@@ -62,7 +63,7 @@ async def delete(
     the keys that begin with TEXT, ask for confirmation, and delete them all.
 
     If KEY holds a shared set, dict or flag, fails with exit code 8 unless you add --force.
-    --prefix deletes such keys without this check.
+    With that or with --prefix, it is deleted as by delete_key(), so its items cannot come back.
     """
     options: dict[str, Any]
     context, w, if_version = deleting.context, deleting.w, deleting.if_version
@@ -99,9 +100,17 @@ async def delete(
                 checked = shared.Checked(
                     await other_kinds.has_value(client, key, exact, quorum.timeout)
                 )
-            space = key_space(client.with_options(trace=traces.callback), exact)
+            traced, written = client.with_options(trace=traces.callback), None
+            if deleting.force and context is None:
+                terms = {"w": w, "strict": quorum.strict, "timeout_s": quorum.timeout}
+                written = await shared.delete_if_shared(traced, key_bytes(key), terms)
+            space = key_space(traced, exact)
             async with exactly.explaining_refusal(client, key, quorum.timeout, output.as_json):
-                written = await space.delete(key_bytes(key), timeout_s=quorum.timeout, **options)
+                written = (
+                    written
+                    if written is not None
+                    else await space.delete(key_bytes(key), timeout_s=quorum.timeout, **options)
+                )
             if is_shown:
                 name = render.quoted(key)
                 message = (
@@ -149,7 +158,9 @@ async def _delete_prefix(
         async with connected(target) as connection:
             if connection.client.session.cluster_id != listed:
                 raise other_cluster(connection.client.session.config.name)
-            failures = await _delete(key_space(connection.client, exact), found, options)
+            client = connection.client
+            delete_many = client.exact.delete_many if exact else partial(shared.delete_many, client)
+            failures = await _delete(delete_many, found, options)
     deleted = len(found) - len(failures)
     if as_json:
         fields = {**render.named("prefix", key_bytes(prefix)), "deleted": deleted}
@@ -175,14 +186,14 @@ def _sample(found: Sequence[bytes]) -> str:
 
 
 async def _delete(
-    space: Any, found: Sequence[bytes], options: dict[str, Any]
+    delete_many: Any, found: Sequence[bytes], options: dict[str, Any]
 ) -> dict[bytes, DynamoError]:
     failures: dict[bytes, DynamoError] = {}
     degraded = 0
     with render.Progress("deleting", len(found)) as progress:
         for at in range(0, len(found), BATCH_KEYS):
             try:
-                done = await space.delete_many(found[at : at + BATCH_KEYS], **options)
+                done = await delete_many(found[at : at + BATCH_KEYS], **options)
             except BatchError as error:
                 failures |= error.failures
                 done = error.results

@@ -8,8 +8,10 @@ from collections.abc import AsyncIterable, Set
 
 from dynamo_ray.add_ons.crdt.async_types import AsyncSharedValues
 from dynamo_ray.add_ons.crdt.blocking_types import SharedValues
+from dynamo_ray.add_ons.crdt.deleting import delete_if_shared
 from dynamo_ray.add_ons.crdt.key import LazyCrdtKey
 from dynamo_ray.add_ons.first_seen.api import AsyncFirstSeen, FirstSeen
+from dynamo_ray.client.results import Found, Written
 
 
 def exact_namespaces() -> dict[bytes, str]:
@@ -25,6 +27,9 @@ class AsyncClientAddOns(AsyncSharedValues):
     A plain put or delete that would destroy a CRDT raises WrongTypeError. This check costs a read,
     so it covers only the keys that this client has recently used as CRDTs.
     """
+
+    async def _delete_if_shared(self, key: bytes, found: Found) -> Written | None:
+        return await delete_if_shared(self._raw, key, found)
 
     async def _erase_removed(
         self, every_key: AsyncIterable[bytes], checksums: Set[int], timeout_s: float

@@ -18,7 +18,7 @@ from dynamo_ray.add_ons.crdt.logic.names import block_of, reserved_dot
 from dynamo_ray.add_ons.crdt.logic.value import Kind, Part, Value, having_seen, merge
 from dynamo_ray.add_ons.crdt.unconfirmed import HasTimeout, UnconfirmedError, UnconfirmedPuts
 from dynamo_ray.client.arguments import Row, put_row
-from dynamo_ray.client.results import CONCURRENT, Found, Written, state_of
+from dynamo_ray.client.results import CONCURRENT, Found, Written, as_degraded, state_of
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.core.versions import version
 from dynamo_ray.core.versions.clock import Dot
@@ -69,6 +69,8 @@ class Deletion:
         self._degraded = degraded
         self._reserved: list[Dot] = []
         self._unconfirmed = UnconfirmedPuts(client, budget)
+        self.written: Written | None = None
+        """The result of the latest write of a record or a tombstone."""
 
     async def run(self, found: Found, only_if_empty: bool = False) -> bool:
         """Delete the key, given a read of it. Return False if `only_if_empty` prevented that."""
@@ -143,7 +145,19 @@ class Deletion:
     async def _write(self, found: Found, value: bytes | None, ttl_ms: int) -> None:
         row = (*put_row(self._key, value, found.context, None)[:-1], ttl_ms)
         with self._unconfirmed.watch():
-            self._degraded.note(await self._client._write_with_retries(row, self._budget))
+            written = await self._client._write_with_retries(row, self._budget)
+        self.written = self._degraded.note(written)
+
+
+async def delete_if_shared(client: Writer, key: bytes, found: Found) -> Written | None:
+    """Do what `delete_key` does if `found` has a shared value. None leaves it to a plain delete."""
+    if not any(map(is_shared, found.values)):
+        return None
+    kind, degraded = merge(map(readable, found.values)).kind, DegradedFlag()
+    deletion = Deletion(client, key, kind, TimeBudget(None), degraded)
+    await deletion.run(degraded.note(found))
+    written = deletion.written
+    return as_degraded(written) if written is not None and degraded.is_set else written
 
 
 def is_deleted(found: Found) -> bool:

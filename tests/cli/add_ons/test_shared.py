@@ -1,5 +1,6 @@
 """Tests of the commands that read, write, dump and back up shared sets, dicts and flags."""
 
+import asyncio
 import base64
 import json
 from collections.abc import Iterator
@@ -216,6 +217,20 @@ def test_force_option_lets_put_and_delete_replace_a_crdt(dr, client, key):
     assert dr("put", key, "v", "--force", "--exact").code == 2
     assert dr("delete", key, "--force", "--exact").code == 2
     assert dr("delete", "--prefix", key, "--force", "--yes").code == 2
+
+
+@pytest.mark.parametrize("options", [("--force",), ("--yes", "--prefix")])
+def test_concurrent_compaction_does_not_undo_a_delete(dr, client, key, monkeypatch, options):
+    write_back = AsyncClient._write_back
+
+    async def after_the_delete(*arguments):
+        assert (await asyncio.to_thread(dr, "delete", *options, key)).code == 0
+        return await write_back(*arguments)
+
+    (items := client.shared_set(key)).update(["a", "b"])
+    monkeypatch.setattr(AsyncClient, "_write_back", after_the_delete)
+    items.discard("a")
+    assert not items.read()
 
 
 def test_put_of_the_bytes_of_a_crdt_creates_a_copy_of_the_crdt(dr, client, key):
