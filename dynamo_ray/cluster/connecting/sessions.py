@@ -101,7 +101,7 @@ async def connect_first(
         arguments = await in_daemon_thread(partial(with_omitted_token, arguments, known))
     if arguments.address is None:
         locations = locations_of(arguments)
-    elif arguments.origin and not arguments.token:
+    elif arguments.origin and arguments.address and not arguments.token:
         locations = locations_of_origin(arguments)
     else:
         addresses = [*filter(None, arguments.address.split(","))]
