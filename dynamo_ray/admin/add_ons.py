@@ -1,13 +1,11 @@
 """Registers the add-ons' admin hooks: Redis' status and databases, CRDTs, first_seen's keys."""
 
-from bisect import bisect_left
-from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from typing import Protocol
 
 from dynamo_ray.add_ons.crdt.logic.header import is_reservation
-from dynamo_ray.add_ons.crdt.logic.names import Span
-from dynamo_ray.add_ons.crdt.logic.value import Part, having_seen
-from dynamo_ray.add_ons.crdt.restoring import encode, saved_value  # type: ignore[attr-defined]
+from dynamo_ray.add_ons.crdt.restoring import removals_of as removals_of
+from dynamo_ray.add_ons.crdt.restoring import saved_value
 from dynamo_ray.add_ons.first_seen.logic import keys
 from dynamo_ray.add_ons.redis.admin.status import RedisStatus as RedisStatus
 from dynamo_ray.add_ons.redis.admin.status import redis_status as redis_status
@@ -38,24 +36,3 @@ class MergedValue(Protocol):
 
 merged_value: Callable[[Sequence[Version]], MergedValue | None] = saved_value
 is_placeholder: Callable[[Version], bool] = is_reservation  # a sibling that readers never see
-
-
-def removals_of(versions: Sequence[Version]) -> bytes | None:
-    """Return a sibling that removes what these siblings of a CRDT remove, and holds no item.
-
-    Returns None if they are no valid CRDT.
-    """
-    if (saved := saved_value(versions)) is None:
-        return None
-    parts = saved.value.parts.items()
-    removed = ((writer, span) for writer, part in parts for span in _removed_spans(part))
-    return encode(having_seen(saved.value.kind, removed))
-
-
-def _removed_spans(part: Part) -> Iterator[Span]:
-    # A live sibling may hold the same items, so their ids must not count as removed.
-    held = sorted(part.entries)
-    for start, end in part.seen:
-        within = held[bisect_left(held, start) : bisect_left(held, end)]
-        spans = zip([start, *(number + 1 for number in within)], [*within, end], strict=True)
-        yield from (span for span in spans if span[0] < span[1])
