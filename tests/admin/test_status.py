@@ -34,7 +34,7 @@ def test_status_reports_all_members_of_a_healthy_cluster(tmp_path: Path) -> None
             assert found.healthy and found.name == "loopback"
             assert found.cluster_id == cluster.config.cluster_id.hex()
             assert (found.n, found.r, found.w, found.partitions) == (3, 2, 2, 256)
-            assert found.durability == "written"
+            assert found.durability == "synced"
             assert [node.name for node in found.nodes] == ["n1", "n2", "n3", "n4", "n5"]
             assert [node.zone for node in found.nodes] == ["a", "b", "a", "b", "a"]
             for node in found.nodes:

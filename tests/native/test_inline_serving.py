@@ -43,7 +43,8 @@ pytestmark = [
     pytest.mark.extended,
     pytest.mark.skipif(not has_poller(), reason="needs epoll and C code"),
 ]
-SINGLE = Settings(n=1, r=1, w=1, partitions=4)
+WRITTEN = Settings(durability="written")  # the C code appends only if no fsync must follow
+SINGLE = replace(WRITTEN, n=1, r=1, w=1, partitions=4)
 MINT_MS = 2000
 
 
@@ -112,7 +113,7 @@ def test_linearizable_writes_use_the_c_fast_path_until_their_concurrency_limit_i
 
 def test_requests_served_in_c_are_counted_logged_and_recovered(tmp_path, monkeypatch):
     async def scenario():
-        async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
+        async with Loopback(tmp_path, nodes=3, coordinators=1, settings=WRITTEN) as cluster:
             client, coordinator = await cluster.connect(), cluster.coordinators["c1"]
             await client.put("warm-up", b"", w=3)
             before = coordinator.requests

@@ -46,7 +46,7 @@ def test_status_shows_encryption_and_certificate_expiry(
     with Threaded(tmp_path / "sealed") as threaded:
         known_as("sealed", threaded)
         threaded.run(threaded.cluster.healthy())
-        assert "written   encrypted until 2099-12-24   HEALTHY" in dr("status").out.decode()
+        assert "synced   encrypted until 2099-12-24   HEALTHY" in dr("status").out.decode()
 
 
 def test_status_with_the_json_option_prints_the_cluster_state_as_json(
