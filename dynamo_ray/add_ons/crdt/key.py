@@ -35,7 +35,7 @@ from dynamo_ray.add_ons.crdt.guard import OpenedKeys
 from dynamo_ray.add_ons.crdt.logic import policy
 from dynamo_ray.add_ons.crdt.logic.compaction import compact
 from dynamo_ray.add_ons.crdt.logic.entries import Edit, finds_all, names_to_remove, shown_kind
-from dynamo_ray.add_ons.crdt.logic.erasing import leftovers
+from dynamo_ray.add_ons.crdt.logic.erasing import has_new_tombstone, has_record_of_delete, leftovers
 from dynamo_ray.add_ons.crdt.logic.expiry import kept_expiry_ms
 from dynamo_ray.add_ons.crdt.logic.header import compaction_notice, header, is_shared
 from dynamo_ray.add_ons.crdt.logic.names import BLOCK, block_of, reserved_dot
@@ -88,6 +88,10 @@ LATE_WRITE = (
 NOT_REPEATED = (
     "the shared value {key!r} is too large to rewrite, so an earlier removal that failed may still"
     " have fewer than W copies; remove more items, or raise the setting limits.value_bytes"
+)
+DELETE_UNDONE = (
+    "a plain delete ran while the value was compacted, so its items are back; delete it again with"
+    " `delete_key()`"
 )
 TOO_BUSY = "too many clients are changing this shared value at once"
 SHRINK = "remove enough items in one call, and use a key per item for larger collections"
@@ -237,18 +241,29 @@ class _Change:
 
     async def erase_removed(self) -> None:
         left = leftovers(self._siblings(found := await self._get()).values())
+        is_deleted_meanwhile = False
         for _ in range(TRIES):
             if not left:
-                return
+                break
             with suppress(TooManySiblingsError, _OldReadError):
                 siblings = self._siblings(found)
                 await self._replace(
                     found, compact(self._kind, state_of(found), siblings.__getitem__)
                 )
-            # A concurrent compaction may have stored the items again.
-            left &= leftovers(self._siblings(found := await self._get()).values())
+            before, found = state_of(found), await self._get()
+            held = leftovers(self._siblings(found).values())
+            if has_record_of_delete(state_of(found)):  # ours has stored the deleted items again
+                left, is_deleted_meanwhile = held, True
+            elif has_new_tombstone(before, state_of(found)):
+                # A tombstone does not say which of the items it was meant for.
+                raise BadRequestError(DELETE_UNDONE)
+            else:
+                left &= held  # a concurrent compaction may have stored them again
         if left:
             raise OverloadedError(1, TOO_BUSY)
+        if is_deleted_meanwhile:
+            deletion = Deletion(self._client, self._key, self._kind, self._budget, self._degraded)
+            await deletion.run(found, only_if_empty=True)
 
     async def _with_retries(self) -> Collection[Entry]:
         refusal: TooManySiblingsError | None = None

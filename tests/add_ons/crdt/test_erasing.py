@@ -149,3 +149,34 @@ async def test_snapshot_fails_if_the_time_ends_during_a_compaction(cluster, clie
     await items.discard(SECRET)
     slow_compactions(monkeypatch, 30)
     assert "not all erased yet" in (await snapshot_all(cluster, 20))["n1"]
+
+
+async def snapshot_beside(cluster, client, monkeypatch, delete):
+    """Call `delete` with another client between the read and the write of the compaction."""
+
+    async def write_back(*arguments):
+        monkeypatch.undo()
+        await delete(other)
+        return await AsyncClient._write_back(*arguments)
+
+    other = await cluster.connect()
+    await client.shared_set("set").update([*KEPT, SECRET, "gone"])
+    await client.shared_set("set").discard("gone")
+    with monkeypatch.context() as monkeypatch:
+        monkeypatch.setattr(AsyncClient, "_write_back", write_back)
+        return await snapshot_all(cluster)
+
+
+@on_cluster()
+async def test_snapshot_does_not_undo_a_concurrent_delete_key(cluster, client, monkeypatch):
+    problems = await snapshot_beside(
+        cluster, client, monkeypatch, lambda other: other.shared_set("set").delete_key()
+    )
+    assert problems == {} and not (await client.get("set")).found
+    assert files_with(cluster.folder, SECRET.encode()) == []
+
+
+@on_cluster()
+async def test_snapshot_fails_if_it_has_undone_a_plain_delete(cluster, client, monkeypatch):
+    problems = await snapshot_beside(cluster, client, monkeypatch, lambda one: one.delete("set"))
+    assert "'set'" in str(problems) and "delete it again with `delete_key()`" in str(problems)
