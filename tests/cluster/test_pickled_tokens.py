@@ -3,6 +3,7 @@
 import asyncio
 import pickle
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 import ray
@@ -13,7 +14,7 @@ from dynamo_ray import AuthenticationError, Cluster, ClusterNotFoundError, ReadO
 from dynamo_ray.actors.calls.sealing import Key
 from dynamo_ray.actors.ray_cluster import scheduling
 from dynamo_ray.actors.ray_state import ray_key
-from dynamo_ray.cluster.connecting import client_of, sealed_tokens
+from dynamo_ray.cluster.connecting import client_of, connect_args, sealed_tokens
 from dynamo_ray.cluster.datasets import arguments_for_tasks
 from dynamo_ray.profiles.files import Profile, save_profile
 from dynamo_ray.wire.keys import client_token
@@ -163,8 +164,31 @@ def test_read_only_token_of_a_profile_stays_out_of_a_pickle_and_stays_read_only(
             copy.put("absent", b"v")
 
 
-def test_token_that_another_ray_has_sealed_counts_as_absent(monkeypatch):
+def join_ray(monkeypatch):
     monkeypatch.setattr(sealed_tokens, "is_connected", lambda: True)
+    monkeypatch.setattr(sealed_tokens, "_sealed", {})
+
+
+@pytest.mark.parametrize("answer", [Key(bytes(32)), dynamo_ray.UnavailableError(1, 0)], ids=type)
+def test_ray_is_not_asked_for_its_key_at_every_pickling(monkeypatch, answer):
+    join_ray(monkeypatch)
+    monkeypatch.setattr(ray_key, "get", Mock(side_effect=[answer]))
+    assert sealed_tokens.sealed(WRONG) == sealed_tokens.sealed(WRONG)
+    assert ray_key.get.call_count == 1
+
+
+def test_copy_that_was_made_before_ray_init_is_sealed_afterwards(monkeypatch):
+    monkeypatch.setenv("DYNAMO_RAY_TOKEN", WRONG)
+    given = connect_args(None, "127.0.0.1:1", None, None, "server", "wire", {})
+    copy = pickle.loads(pickle.dumps(given))  # as Serve's `ingress` does
+    join_ray(monkeypatch)
+    monkeypatch.setattr(ray_key, "get", lambda: Key(bytes(32)))
+    assert WRONG.encode() not in (data := pickle.dumps(copy))
+    assert sealed_tokens.opened(pickle.loads(data).sealed_token) == WRONG
+
+
+def test_token_that_another_ray_has_sealed_counts_as_absent(monkeypatch):
+    join_ray(monkeypatch)
     monkeypatch.setattr(ray_key, "get", lambda: Key(bytes(32)))
     assert sealed_tokens.opened(sealed := sealed_tokens.sealed(WRONG)) == WRONG
     monkeypatch.setattr(ray_key, "get", lambda: Key(b"x" * 32))

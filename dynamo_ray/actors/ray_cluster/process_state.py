@@ -27,6 +27,13 @@ def is_connected() -> bool:
     return bool(is_joined and not joining.has_ended())
 
 
+def session_name() -> str:
+    """Return a name for the Ray that this process is connected to, or "" if that takes a call."""
+    if not is_connected() or ray_internals.is_client():
+        return ""
+    return ray_internals.session_name(sys.modules["ray"].get_runtime_context())
+
+
 def is_worker() -> bool:
     """Return whether Ray has started this process to run tasks or an actor."""
     return is_connected() and ray_internals.task_worker() is not None

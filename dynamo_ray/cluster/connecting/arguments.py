@@ -1,6 +1,7 @@
 """The arguments of `connect`: their checks, and their form in pickles."""
 
-from collections.abc import Hashable, Sequence
+import os
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -8,7 +9,7 @@ from typing import Any
 from dynamo_ray.client.arguments import bool_of, quorum_of, timeout_of
 from dynamo_ray.cluster.connecting.sealed_tokens import sealed
 from dynamo_ray.cluster.finding import redirection
-from dynamo_ray.cluster.finding.choice import choose
+from dynamo_ray.cluster.finding.choice import TOKEN_VARIABLE, choose
 from dynamo_ray.cluster.finding.redirection import Redirection
 from dynamo_ray.errors import (
     BadRequestError,
@@ -50,10 +51,13 @@ class ConnectArguments:
         sent = replace(self, test=self.redirected)
         if self.origin:
             sent = replace(sent, name=self.origin[0])
-        if self.token and (self.origin or self.token_hint or _is_in_a_profile(self.token)):
-            sent = replace(sent, token=None, token_hint=hint_of(self.token))
+        token = self.token
+        if self.token_hint and not (token or self.sealed_token):  # unpickled before `ray.init`
+            token = hinted(self.token_hint, tokens_at_hand())
+        if token and (self.origin or self.token_hint or _is_in_a_profile(token)):
+            sent = replace(sent, token=None, token_hint=hint_of(token))
             if self.address and not sent.test:  # a reader that finds a name finds its token too
-                sent = replace(sent, sealed_token=sealed(self.token))
+                sent = replace(sent, sealed_token=sealed(token))
         return ConnectArguments, tuple(getattr(sent, one) for one in self.__slots__)
 
     @property
@@ -84,6 +88,22 @@ ConnectArguments.__setstate__ = lambda self, state: self.__init__(*state)  # typ
 def hint_of(token: str) -> tuple[bytes, bool]:
     """Return what identifies a token without giving access: its id, and whether it is read-only."""
     return token_id(token), is_read_only(token)
+
+
+def hinted(hint: tuple[bytes, bool] | None, tokens: Iterable[str]) -> str:
+    """Return the token with this hint, if it is among `tokens` or the read-only one of one."""
+    for found in tokens:
+        with suppress(TokenError):
+            for token in (found, read_only_token(found)):
+                if hint_of(token) == hint:
+                    return token
+    return ""
+
+
+def tokens_at_hand() -> Iterator[str]:
+    yield os.environ.get(TOKEN_VARIABLE, "").strip()
+    with suppress(OSError):
+        yield from (profile.token for profile in load_all())
 
 
 def _is_in_a_profile(token: str) -> bool:

@@ -1,19 +1,16 @@
 """Finds a token again in the reader of a pickle, which has only a hint of it."""
 
-import os
-from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from collections.abc import Iterator
 from dataclasses import replace
 from itertools import chain
 
-from dynamo_ray.cluster.connecting.arguments import ConnectArguments, hint_of
+from dynamo_ray.cluster.connecting.arguments import ConnectArguments, hinted, tokens_at_hand
 from dynamo_ray.cluster.connecting.locations import Location, locations_of
 from dynamo_ray.cluster.connecting.sealed_tokens import opened
 from dynamo_ray.cluster.finding.choice import TOKEN_VARIABLE
 from dynamo_ray.errors import AuthenticationError, ClusterNotFoundError, parts_of
 from dynamo_ray.profiles.files import load_all
-from dynamo_ray.wire.errors import TokenError
-from dynamo_ray.wire.keys import client_token, read_only_token
+from dynamo_ray.wire.keys import client_token
 
 NOT_FOUND = (
     "this client or Dataset was pickled without its token, and this process finds only other tokens"
@@ -24,7 +21,7 @@ NOT_FOUND = (
 def with_omitted_token(arguments: ConnectArguments, known: Location | None) -> ConnectArguments:
     """Return `arguments` with the token that the user gave them, and never with another."""
     tokens = chain([known.token] if known else [], _at_hand(arguments), _by_name(arguments))
-    if token := _hinted(arguments, tokens):
+    if token := hinted(arguments.token_hint, tokens):
         return replace(arguments, token=token)
     raise AuthenticationError(NOT_FOUND)
 
@@ -37,7 +34,7 @@ def locations_of_origin(arguments: ConnectArguments) -> Iterator[Location]:
     addresses = arguments.address.split(",")
     if saved and saved.cluster_id == cluster_id:  # it may have restarted on other ports
         addresses = saved.addresses or addresses
-    if token := _hinted(arguments, _at_hand(arguments)):
+    if token := hinted(arguments.token_hint, _at_hand(arguments)):
         yield Location(addresses, token)
     try:
         for one in locations_of(arguments):
@@ -51,18 +48,8 @@ def locations_of_origin(arguments: ConnectArguments) -> Iterator[Location]:
         raise ClusterNotFoundError(f"{parts_of(error)[0]}, and {NOT_FOUND}") from error
 
 
-def _hinted(arguments: ConnectArguments, tokens: Iterable[str]) -> str:
-    for found in tokens:
-        with suppress(TokenError):
-            for token in (found, read_only_token(found)):
-                if hint_of(token) == arguments.token_hint:
-                    return token
-    return ""
-
-
 def _at_hand(arguments: ConnectArguments) -> Iterator[str]:
-    yield os.environ.get(TOKEN_VARIABLE, "").strip()
-    yield from (profile.token for profile in load_all())
+    yield from tokens_at_hand()
     yield opened(arguments.sealed_token)
 
 
