@@ -58,7 +58,7 @@ from dynamo_ray.errors import BackupError, OperationTimeoutError, UnavailableErr
 
 CONCURRENCY = 8
 ATTEMPTS = 100  # to read an object between two of its rewrites
-TABLES_RETRY_S = 1.0  # short, because a backup in an outage may do without exact keys
+OUTAGE_RETRY_S = 1.0  # short, because a backup in an outage may do without exact keys
 IN_MEMORY_BYTES = 16 * 1024 * 1024
 UNLISTED_BYTES = 256 * 1024  # the assumed size of a part that is newer than the listing
 ENDED_MS = 1  # the lifetime of a key that outlives its TTL by the margin for clock drift
@@ -106,7 +106,8 @@ class ExactScan:
     async def read_tables(self, wanted: Callable[[bytes], bool] = bool) -> None:
         """Read the column types with `wanted` keys that an earlier call has not found."""
         try:
-            listed = await self._listed(COLUMNS_PREFIX, TABLES_RETRY_S)
+            for_s = OUTAGE_RETRY_S if self._reader.missing_names else RETRY_FOR_S
+            listed = await self._listed(COLUMNS_PREFIX, for_s)
             keys = [key for key in listed if wanted(key) and key not in self._tables]
             for partition in {partition_of(key, self._partitions) for key in keys}:
                 if await self._reader.has_lost_logs(partition):

@@ -1,5 +1,6 @@
 """A backup is private, has a table's column types, and has no value that had expired."""
 
+import asyncio
 import json
 import os
 import stat
@@ -9,9 +10,13 @@ import pytest
 from dynamo_ray.add_ons.crdt.encoding import encode
 from dynamo_ray.add_ons.crdt.logic.value import Kind, Part, Value
 from dynamo_ray.admin import backup as backups
+from dynamo_ray.client.ranges import ScanCursor
 from dynamo_ray.client.results import CONCURRENT
-from dynamo_ray.errors import BackupError
+from dynamo_ray.core.settings import Settings
+from dynamo_ray.errors import BackupError, OperationTimeoutError
+from tests.admin import exact_backups
 from tests.admin.simulated_sites import site
+from tests.support.loopback import Loopback, run
 
 pytestmark = pytest.mark.extended
 
@@ -121,3 +126,23 @@ def test_only_the_owner_can_read_a_backup(tmp_path):
         os.umask(before)
     modes = [stat.S_IMODE(one.stat().st_mode) for one in tmp_path.rglob("*")]
     assert sorted(modes) == [0o600] * 3 + [0o700] * 2
+
+
+def test_backup_of_a_table_outlasts_a_slow_listing(tmp_path, monkeypatch):
+    keys, delays = ScanCursor.keys, [1.5, 1.5]
+
+    async def slow(*arguments):
+        if delays:
+            await asyncio.sleep(delays.pop())
+            raise OperationTimeoutError(2, 1, False)
+        return await keys(*arguments)
+
+    async def scenario():
+        async with Loopback(tmp_path / "a", 3, 1, Settings(partitions=4)) as cluster:
+            client = await cluster.connect(timeout_s=20)
+            await client.exact.put("dynamo-ray:columns:t:", b'{"format": 1, "columns": {}}')
+            monkeypatch.setattr(ScanCursor, "keys", slow)
+            await exact_backups.back_up(cluster, client, tmp_path / "b")
+            assert not delays
+
+    run(scenario())
