@@ -7,6 +7,7 @@ import base64
 import json
 import math
 from collections.abc import Sequence
+from itertools import batched
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from dynamo_ray.errors import BatchError, DynamoError, WrongTypeError
@@ -22,6 +23,8 @@ if TYPE_CHECKING:
     from dynamo_ray.resolvers import Sibling
 
 TYPE_NAMES: dict[type, str] = {frozenset: "set", dict: "dict", bool: "flag"}
+
+READ_AT_ONCE = 128  # keys, whose whole values are in memory together
 
 
 class Shown(NamedTuple):
@@ -173,21 +176,23 @@ async def delete_many(
     client = client.with_options(**options)
     done: dict[Any, Written] = {}
     failures: dict[Any, DynamoError] = {}
-    try:
-        reads: dict[Any, Found] = await client.get_many(keys)
-    except BatchError as error:
-        reads, failures = error.results, error.failures
 
-    async def delete(key: bytes) -> None:
+    async def delete(key: bytes, found: Found) -> None:
         try:
-            if (written := await client._delete_if_shared(key, reads[key])) is not None:
+            if (written := await client._delete_if_shared(key, found)) is not None:
                 done[key] = written
         except DynamoError as error:
             failures[key] = error
 
-    await asyncio.gather(*map(delete, reads))
+    for some in batched(keys, READ_AT_ONCE, strict=False):
+        try:
+            reads: dict[Any, Found] = await client.get_many(some)
+        except BatchError as error:
+            reads = error.results
+            failures |= error.failures
+        await asyncio.gather(*(delete(*one) for one in reads.items()))
     try:
-        done |= await client.delete_many(reads.keys() - done.keys() - failures.keys())
+        done |= await client.delete_many({*keys} - done.keys() - failures.keys())
     except BatchError as error:
         done |= error.results
         failures |= error.failures
