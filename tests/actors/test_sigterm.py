@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 
 from dynamo_ray.actors.fleet import NODE, ClusterInfo
-from dynamo_ray.actors.fleet.cluster_info import row_of
+from dynamo_ray.actors.fleet.cluster_info import row_of, sealed
 from dynamo_ray.actors.fleet.creating import CLASSES
+from dynamo_ray.actors.ray_state import ray_key
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
@@ -30,7 +31,7 @@ def test_node_closes_its_log_on_sigterm(ray_here: str, tmp_path: Path) -> None:
     founding = {**ClusterInfo(config, View(), [bytes(32)]).member_spec(), "first_start": True}
     # Disable restarts, so that the files can be inspected after the exit.
     options = {"num_cpus": 0, "max_restarts": 0, "max_concurrency": 64}
-    given = founding, row_of(member), str(tmp_path / "n1"), "127.0.0.1"
+    given = sealed(founding, ray_key.get()), row_of(member), str(tmp_path / "n1"), "127.0.0.1"
     actor = ray.remote(CLASSES[NODE]).options(**options).remote(*given)
     description = ray.get(actor.describe.remote(30.0), timeout=60)
     assert description["state"] == "up", description

@@ -34,7 +34,7 @@ SAME_AND_OTHER = {
     "r": (2, 1),
     "w": (2, 1),
     "partitions": (8, 16),
-    "durability": ("written", "synced"),
+    "durability": ("synced", "written"),
     "redis_consistency": ("strict", "per_key"),
     "limits": ({"key_bytes": 99}, {"key_bytes": 100}),
     "times": ({"timeout_s": 3}, {"timeout_s": 4}),
@@ -72,6 +72,8 @@ def flag(option, value):
     if isinstance(value, dict):
         [(name, number)] = value.items()
         return f"--set={option}.{name}={number}"
+    if option == "redis_consistency":
+        return f"--set={option}={value}"
     if isinstance(value, bool):
         return f"--{option}" if value else f"--no-{option}"
     return f"--{option.replace('_', '-')}={','.join(value) if isinstance(value, list) else value}"
@@ -128,7 +130,7 @@ class TestRunningCluster:
     )
     def test_option_for_several_machines_is_refused_on_one(self, cluster, refusal, given):
         before = state(cluster)
-        assert "machines" in refusal(**given, coordinators=3, redis_port=free_port())
+        assert "machines" in refusal(**given, coordinators=3, redis_port=free_port(), encrypt="off")
         assert state(cluster) == before
 
     def test_options_are_applied(self, cluster, refusal):
