@@ -32,7 +32,7 @@ from dynamo_ray.server.host import ENVIRONMENT
 from dynamo_ray.server.member_server import MemberServer, monotonic_ms
 from dynamo_ray.server.ray_worker import lower_oom_score
 from dynamo_ray.storage.errors import InUseElsewhereError
-from dynamo_ray.wire.keys import CLIENT, SECRET_BYTES, client_token, token_id
+from dynamo_ray.wire.keys import CLIENT, client_token, token_id
 from dynamo_ray.wire.tls import encryption
 
 ANSWER_S = 5.0
@@ -120,9 +120,7 @@ class MemberActor:
         """Return an up-to-date spec, with which a caller can connect or create another member."""
         rows = self.hosted.view_rows(ANSWER_S)
         is_current = bool(rows) and not self._began_stale
-        # The real secrets stay sealed. A client of 0.11 needs some secret to reach the handshake,
-        # where it learns that it must be upgraded.
-        current = {"secrets": [os.urandom(SECRET_BYTES)], "view": rows or self.spec["view"]}
+        current = {"secrets": [], "view": rows or self.spec["view"]}  # only the sealed ones travel
         current["deployment_id"] = self.config.deployment_id
         return {**self.spec, **current, "is_current": is_current, RELEASE: [*OWN]}
 

@@ -10,7 +10,7 @@ from typing import Any
 from dynamo_ray.core.membership.ring import Member, Ring, claim
 from dynamo_ray.core.settings import PER_KEY, Settings, settings_from
 
-FORMAT = 2  # format 2 added each member's machine
+FORMAT = 3  # format 2 added each member's machine, and 3 the setting `redis_consistency`
 # The id of a cluster that began as a copy of a data directory is its original's, with more bytes.
 ID_BYTES, COPY_BYTES = 16, 8
 

@@ -50,7 +50,7 @@ for options in {}, {"coordination": "client"}, {"transport": "ray"}:
     try:
         with dynamo_ray.connect("carts", **options) as client:
             client.put("key 1", b"from another release")
-    except dynamo_ray.DynamoError as error:
+    except (dynamo_ray.DynamoError, ValueError) as error:
         print("refused:", error)
 """
 
@@ -63,7 +63,8 @@ def files_of(folder):
 def assert_clients_are_refused(installed, release):
     refusals = installed.python(release, TRY_EACH_WAY).split("refused:")[1:]
     assert len(refusals) == 3
-    del refusals[1 if release == OLD else 3 :]  # in the other two ways, 0.11 hides the reason
+    if release == OLD:  # in the other two ways, it first reads the cluster's config from Ray
+        assert all("upgrade dynamo-ray" in refusals.pop() for _ in range(2))
     assert all(VERSION in one and "0.11" in one and "install" in one for one in refusals), refusals
 
 
