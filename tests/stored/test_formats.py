@@ -71,6 +71,7 @@ FORMATS = {
     "53aa9e1a": ("dumps of both kinds of keys", "both_kinds", "../cli/bulk/test_both_kinds.py"),
     "6d366d5a": ("the date of a snapshot", "dated_snapshot", "test_dated_snapshot.py"),
     "6ca47d57": ("the key redis_consistency", "redis_consistency", "test_redis_consistency.py"),
+    "cd019394": ("CLUSTER.json of format 3", "cluster_format3", "test_redis_consistency.py"),
 }
 # Runs each file's tests until they have opened its samples, and prints the samples that are left.
 RECORDER = """
