@@ -162,7 +162,7 @@ def test_node_that_was_left_out_of_a_restore(s: Story) -> None:
     async def run_restore():
         nodes = peer_connections(ClusterInternals(config, first.server.view, [s.cluster.secret]))
         return await _Restorer(
-            nodes, config.settings, Saved(), lambda *_: None, False, lambda: 0
+            nodes, config.settings, Saved(), lambda *_: None, lambda: 0, set(), dry_run=False
         ).run()
 
     full.set_shortage("all memory")

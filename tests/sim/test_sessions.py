@@ -360,7 +360,7 @@ def test_shared_set_that_never_rests_does_not_grow_with_restarts(monkeypatch, na
 
 
 def test_clock_stays_bounded_under_regular_backups_and_none_brings_back_an_old_value():
-    with simulated(**QUICK, grace_s=45.0) as store:
+    with simulated(**QUICK, grace_s=45.0, durability="written") as store:
         backups, sizes = [], []
         for day in range(16):
             store.restart(store.nodes[0])
