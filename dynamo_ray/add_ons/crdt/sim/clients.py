@@ -65,7 +65,8 @@ class RecordingClient(AsyncClient):
 
     async def get(self, key: Key, **options: Any) -> Found:
         worker, request = self._worker, self._get_options.request
-        read = Read(worker.name, self._call.key, request.quorum, request.strict, worker.now_us)
+        r = options.get("r") or request.quorum
+        read = Read(worker.name, self._call.key, r, request.strict, worker.now_us)
         worker.history.reads.append(read)
         try:
             found = await super().get(key, **options)
