@@ -56,7 +56,8 @@ def _exchanged(wanted: bytes | None, members: Iterable[Any]) -> Key:
     ray.cancel(task)
     raise StepFailedError(
         "no task on Ray's head has handed over the key that protects the cluster's secret; check"
-        " that the head runs tasks, and that this release of dynamo-ray is installed there"
+        " that the head runs tasks, and that this release of dynamo-ray is installed there, or that"
+        " it can build the job's runtime_env"
     )
 
 
