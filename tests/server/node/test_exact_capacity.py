@@ -119,12 +119,12 @@ def test_restore_goes_on_until_a_quarter_beyond_the_memory_limit(tmp_path: Path,
             with pytest.raises(ClusterFullError):
                 for number in range(300):
                     await client.exact.put(f"own:{number}", bytes(10_000))
-            await restored(cluster, backups[0], only_missing=True)
+            await restored(cluster, backups[0], overwrite=True)
             for key, value in saved[0].items():
                 found = await (client.exact if kind == "exact" else client).get(key)
                 assert found.value == value
             with pytest.raises(UnavailableError, match="the keys restored so far are kept"):
-                await restored(cluster, backups[1], only_missing=True)
+                await restored(cluster, backups[1], overwrite=True)
 
     run(scenario())
 
