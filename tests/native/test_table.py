@@ -1,5 +1,6 @@
 """Tests that the fast path's C hash table behaves like a dict from bytes to bytes."""
 
+import gc
 import random
 import tracemalloc
 from collections.abc import Callable, Iterator
@@ -229,6 +230,7 @@ def left_by(act: Callable[[], Any]) -> tuple[Any, int]:
     tracemalloc.start()
     try:
         result = act()
+        gc.collect()  # empties the free lists, whose contents depend on earlier tests
         in_file = tracemalloc.Filter(True, act.__code__.co_filename)
         own = tracemalloc.take_snapshot().filter_traces([in_file])
         return result, sum(trace.size for trace in own.traces)
