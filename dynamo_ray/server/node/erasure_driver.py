@@ -22,6 +22,7 @@ from dynamo_ray.storage import quarantine
 from dynamo_ray.storage.errors import StorageError
 
 SWEEP_S, POLL_S = 10.0, 0.2
+REST = 4  # times the length of a slice, because all nodes search their keys at once
 
 
 class ErasureDriver:
@@ -70,6 +71,7 @@ class ErasureDriver:
         member, ends_s = self._member, runtime.monotonic() + timeout_s
         work = Preparation(self._node, step, monotonic_ms(), member.time.wall_ms())
         while True:
+            began_s = runtime.monotonic()
             awaited = work.advance(monotonic_ms(), self._unreachable() - member.placement.empty)
             if work.absent:
                 return {"absent": sorted(map(self._name, work.absent))}
@@ -77,7 +79,7 @@ class ErasureDriver:
                 return {"shared": work.shared} if work.shared else {}
             if runtime.monotonic() >= ends_s:
                 return {"problem": awaited or "it has not searched all keys for old values yet"}
-            await runtime.sleep(POLL_S if awaited else 0)
+            await runtime.sleep(POLL_S if awaited else REST * (runtime.monotonic() - began_s))
 
     async def _rewrite_files(self) -> dict[str, Any]:
         try:
