@@ -40,19 +40,26 @@ class LiveObjects:
         loop: asyncio.AbstractEventLoop,
         timeout_s: float | None,
         if_absent: bool,
+        renames: bool,
     ) -> None:
         self.types: dict[bytes, bytes] = {}
         """The column types to load in place of the dumped ones, since live rows need them too."""
         self._exact, self._loop = client.exact, loop
-        self._timeout_s, self._if_absent = timeout_s, if_absent
+        self._timeout_s, self._if_absent, self._renames = timeout_s, if_absent, renames
         self._areas: set[bytes] = set()  # the prefixes of the parts of threads without a live root
         self._parts: set[bytes] = set()  # the dumped parts of threads
 
     def check(self, items: Iterable[Item]) -> None:
-        """Raise CommandError if one of these items would damage a live object."""
+        """Raise CommandError if one of these items would damage a live object, or be unreadable."""
         dumped: dict[bytes, bytes] = {}
         for item in items:
             kind = kind_of(key := bytes(item.key))
+            if kind is KeyKind.ITEM and self._renames and _has_parts(key, item.value):
+                raise CommandError(
+                    Exit.REFUSED,
+                    f"the large LangGraph store item {_quoted(key)} would be unreadable under this"
+                    " new name, so nothing was loaded; omit --prefix, or leave its rows out",
+                )
             if kind is KeyKind.THREAD_DATA:
                 self._parts.add(key)
             elif kind in OBJECTS or key.startswith(COLUMNS_PREFIX):

@@ -137,7 +137,13 @@ async def load(
             reader = connection.client.exact if writing.exact else connection.client
             loop = asyncio.get_running_loop()
             stored = partial(_stored, reader, quorum.timeout, loop)
-            objects = LiveObjects(connection.client, loop, quorum.timeout, writing.if_absent)
+            objects = LiveObjects(
+                connection.client,
+                loop,
+                quorum.timeout,
+                writing.if_absent,
+                renames=bool(rows.prefix),
+            )
             # In a thread, because a pipe may block before its first byte.
             open_input = partial(_source, path, rows, writing, connection, clock, stored, objects)
             source = await bulk_write.in_daemon_thread(open_input)

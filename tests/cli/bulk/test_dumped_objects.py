@@ -110,3 +110,11 @@ def test_rows_bring_their_column_types_which_keep_later_columns(dr, client):
     for live, code in (types(a=["date32"], b=["binary"]), 0), (types(a=["binary"]), 8):
         client.exact.put(TYPES + "t:", live)
         assert load(dr, dump).code == code and client.exact.get(TYPES + "t:").value == live
+
+
+def test_item_of_several_keys_is_not_loaded_under_another_prefix(dr, client):
+    store = pytest.importorskip("dynamo_ray.langgraph").DynamoRayStore(client)
+    store.put(("a",), "k", {"v": os.urandom(1_100_000)})
+    done = load(dr, dumped(dr), "--prefix", "copy-")
+    assert done.code == 8 and "--prefix" in done.err
+    assert [*client.exact.keys("copy-")] == []
