@@ -101,13 +101,10 @@ class MemberActor:
         """Serve one request that comes as a Ray call instead of over TCP, and return the reply.
 
         Such a call has no handshake, so it names the caller's `Release`. The request and the reply
-        are sealed, except with a client of 0.11, which names no release.
+        are sealed.
         """
-        theirs = Release(*release)
-        if not release:
-            return refusal(request, mismatch(OWN, theirs))
         request = self._key.open(request)
-        if not OWN.works_with(theirs):
+        if not OWN.works_with(theirs := Release(*release)):
             return self._key.seal(refusal(request, mismatch(OWN, theirs)))
         return self._key.seal(self.hosted.handle(request, self._role))
 

@@ -6,6 +6,7 @@ from unittest.mock import Mock
 
 import msgpack
 import pytest
+from cryptography.exceptions import InvalidTag
 
 from dynamo_ray.actors import fleet, members
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
@@ -96,8 +97,6 @@ def test_cluster_on_one_machine_ends_once_another_has_taken_over_its_directory(
 def test_ray_call_of_another_protocol_is_refused_with_both_releases(actor, release, monkeypatch):
     def ask(*release):
         request = msgpack.packb((7, STATUS))
-        if not release:  # release 0.11 seals nothing
-            return msgpack.unpackb(actor.handle(request))
         return msgpack.unpackb(KEY.open(actor.handle(KEY.seal(request), *release)))
 
     use_key(monkeypatch)
@@ -105,6 +104,12 @@ def test_ray_call_of_another_protocol_is_refused_with_both_releases(actor, relea
     call, kind, _, reason = ask(*release)
     assert (call, kind) == (7, Refused.KIND)
     assert OWN.version in reason and (release[0] if release else "0.11") in reason
+
+
+def test_ray_call_that_is_not_sealed_is_not_served(actor, monkeypatch):
+    use_key(monkeypatch)
+    with pytest.raises(InvalidTag):
+        actor.handle(msgpack.packb((7, STATUS, bytes(32))), *OWN)
 
 
 @pytest.mark.parametrize("release", [None, ["0.99.0", PROTOCOL + 2]])
