@@ -44,7 +44,7 @@ class ConnectArguments:
     token_hint: tuple[bytes, bool] | None = None
     """The `hint_of` a token that pickles leave out, because their reader can look it up."""
     sealed_token: bytes = field(default=b"", repr=False, compare=False)
-    """That token, for a reader in the Ray cluster of the pickle's writer."""
+    """The token that a pickle leaves out, encrypted so that tasks in the writer's Ray can open it."""
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         # The receiver may not be isolated, such as a worker that was started before the test.

@@ -34,7 +34,7 @@ def store(cluster, state, names):
 
 
 async def hide(cluster, later, ttl_ms=0):
-    """Let the write of `later` miss a duplicate of the put of SECRET."""
+    """Mint one put of SECRET at two nodes, and overwrite only one of its versions with `later`."""
     mint(cluster, "n1", SECRET, ttl_ms)
     state = merge_all([mint(cluster, "n1", later), mint(cluster, "n2", SECRET, ttl_ms)])
     store(cluster, state, cluster.nodes)
