@@ -44,7 +44,7 @@ class ConnectArguments:
     token_hint: tuple[bytes, bool] | None = None
     """The `hint_of` a token that pickles leave out, because their reader can look it up."""
     sealed_token: bytes = field(default=b"", repr=False, compare=False)
-    """The token that a pickle leaves out, encrypted so that tasks in the writer's Ray can open it."""
+    """The token that a pickle leaves out, encrypted for the tasks in the writer's Ray."""
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         # The receiver may not be isolated, such as a worker that was started before the test.
