@@ -8,7 +8,8 @@ import pytest
 from dynamo_ray import actors
 from dynamo_ray.cluster import directory
 from dynamo_ray.cluster.changing import upgrading
-from dynamo_ray.cluster.starting import preparing
+from dynamo_ray.cluster.finding.choice import Choice
+from dynamo_ray.cluster.starting import launch, preparing, start_plan
 from dynamo_ray.cluster.starting.start_arguments import StartArguments, check_stays_private
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import MemberRecord, View
@@ -107,3 +108,16 @@ def test_change_of_the_mode_that_the_next_start_would_undo_is_refused(tmp_path, 
     observed = SimpleNamespace(place=SimpleNamespace(config=PLAIN.config("carts")))
     with pytest.raises(DataDirectoryError, match="where the cluster was started"):
         upgrading._save_encryption(observed, "secret")
+
+
+@pytest.mark.parametrize("ray_address", ["", "127.0.0.1:6379"])
+@pytest.mark.parametrize(("host", "is_encrypted"), [("127.0.0.1", False), ("0.0.0.0", True)])
+def test_plan_of_a_start_follows_the_host(tmp_path, monkeypatch, ray_address, host, is_encrypted):
+    monkeypatch.setattr(launch, "with_machines", lambda arguments, *_: arguments)
+    monkeypatch.setattr(start_plan, "_warnings", lambda *_: [])
+    choice = Choice("carts", given_dir=tmp_path / "new")
+    request = start_plan.Request(choice, PLAIN, host, False, ray_address=ray_address)
+    plan = start_plan.plan_members(request)
+    assert ("encrypted" in plan.summary) == is_encrypted
+    created = preparing.create_or_read(tmp_path / "new", "carts", plan.request.arguments)
+    assert bool(created.encrypt) == is_encrypted
