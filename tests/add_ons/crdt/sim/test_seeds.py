@@ -99,16 +99,13 @@ def show_another_item(call):
 )
 def test_checker_notices_a_corrupted_history(checker, applies, corrupt):
     plan = replace(SMALL, small_bytes=None) if checker == "removals_repeated" else SMALL
-
-    def violations(seed):
-        with Run(seed, plan, ()) as run:
-            run.begin()
-            run.work()
-            run.heal()
-            assert run.result().ok
-        for call in run.add_ons.shared.calls:
-            if call.outcome == OK and applies(call):
-                corrupt(call)
-        return dict(check_shared(run.history, run.add_ons.shared.calls, ()))[checker]
-
-    assert any(map(violations, range(1, 20)))  # not every history has a call that matters
+    seed = 6 if checker == "removals_hold" else 1  # a history in which a removal matters
+    with Run(seed, plan, ()) as run:
+        run.begin()
+        run.work()
+        run.heal()
+        assert run.result().ok
+    for call in run.add_ons.shared.calls:
+        if call.outcome == OK and applies(call):
+            corrupt(call)
+    assert dict(check_shared(run.history, run.add_ons.shared.calls, ()))[checker]
