@@ -22,7 +22,8 @@ from dynamo_ray.storage import quarantine
 from dynamo_ray.storage.errors import StorageError
 
 SWEEP_S, POLL_S = 10.0, 0.2
-REST = 4  # times the length of a slice, because all nodes search their keys at once
+# After each slice of a search, a node rests this many times as long, since all search at once.
+REST = 4
 
 
 class ErasureDriver:
@@ -79,7 +80,8 @@ class ErasureDriver:
                 return {"shared": work.shared} if work.shared else {}
             if runtime.monotonic() >= ends_s:
                 return {"problem": awaited or "it has not searched all keys for old values yet"}
-            await runtime.sleep(POLL_S if awaited else REST * (runtime.monotonic() - began_s))
+            rest_s = REST * (runtime.monotonic() - began_s)  # long if the process was paused
+            await runtime.sleep(POLL_S if awaited else min(POLL_S, rest_s))
 
     async def _rewrite_files(self) -> dict[str, Any]:
         try:
