@@ -2,6 +2,7 @@
 
 import gc
 import random
+import timeit
 import tracemalloc
 from collections.abc import Callable, Iterator
 from itertools import islice
@@ -230,7 +231,9 @@ def left_by(act: Callable[[], Any]) -> tuple[Any, int]:
     tracemalloc.start()
     try:
         result = act()
-        gc.collect()  # empties the free lists, whose contents depend on earlier tests
+        # This empties the free lists, whose contents depend on earlier tests. The arguments of
+        # Hypothesis's callback then enter them, so the collection runs in a frame of another file.
+        timeit.timeit(gc.collect, number=1)
         in_file = tracemalloc.Filter(True, act.__code__.co_filename)
         own = tracemalloc.take_snapshot().filter_traces([in_file])
         return result, sum(trace.size for trace in own.traces)
