@@ -18,6 +18,7 @@ from dynamo_ray.client.results import CONCURRENT, ExactFound
 from dynamo_ray.client.transport import single_requests
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.client import call as client_call
+from dynamo_ray.core.lateness import MAX_LATE_S, Lateness
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.native import has_poller
 from dynamo_ray.server.coordinator.embedded import embedded_channel
@@ -168,8 +169,13 @@ def test_interrupted_get_does_not_disturb_later_ones(setup):
 
 
 @pytest.mark.parametrize("threads", [1, 3])
-def test_blocking_calls_get_correct_results_while_the_event_loop_wakes_at_random(setup, threads):
+def test_blocking_calls_get_correct_results_while_the_event_loop_wakes_at_random(
+    setup, threads, monkeypatch
+):
     """Another thread wakes the loop at random moments, about once per operation."""
+    # On a busy machine a put would be hedged, and its duplicate would change the key's context.
+    monkeypatch.setattr(Lateness, "usual_s", MAX_LATE_S)
+    time.sleep(0.3)  # the C code gets the new time at a tick
     is_done, rng = threading.Event(), random.Random(1)
 
     def disturb():
