@@ -297,6 +297,20 @@ def kv_put(key: str, value: str | bytes, namespace: bytes, overwrite: bool = Tru
     return bool(_ray(KV)._internal_kv_put(key, value, overwrite=overwrite, namespace=namespace))
 
 
+def kv_random(key: str, size: int, namespace: bytes) -> Callable[[], bytes]:
+    """Return a function that reads `key` from Ray's store, after storing random bytes if it is new.
+
+    The function is pickled by value, so it also runs where dynamo-ray is not installed.
+    """
+
+    def read() -> bytes:
+        store = importlib.import_module(f"ray.{KV}")
+        store._internal_kv_put(key, os.urandom(size), overwrite=False, namespace=namespace)
+        return bytes(store._internal_kv_get(key, namespace=namespace))
+
+    return read
+
+
 @_needs_store
 def kv_del(key: str | bytes, namespace: bytes) -> None:
     _ray(KV)._internal_kv_del(key, namespace=namespace)

@@ -1,6 +1,8 @@
 """Nothing that passes between Ray's machines shows a secret, or the key that seals it."""
 
 import pickle
+import subprocess
+import sys
 from collections import defaultdict
 from contextlib import contextmanager
 from types import SimpleNamespace
@@ -8,11 +10,12 @@ from types import SimpleNamespace
 import pytest
 import ray
 from cryptography.exceptions import InvalidTag
+from ray.experimental import internal_kv
 
 from dynamo_ray.actors import fleet
 from dynamo_ray.actors.calls.sealing import Recipient, seal_for
 from dynamo_ray.actors.ray_cluster import placement, scheduling
-from dynamo_ray.actors.ray_state import current_secrets, ray_key
+from dynamo_ray.actors.ray_state import current_secrets, key_holder, ray_key
 from dynamo_ray.cluster import directory, rotating
 from dynamo_ray.cluster.finding import on_disks
 from dynamo_ray.cluster.starting import preparing
@@ -33,15 +36,22 @@ class Ray:
     def __init__(self, patch):
         self.here, self.keys, self.store, self.seen = "worker", defaultdict(dict), {}, b""
         self.head_tasks, self.head_works, self._patch = 0, True, patch
+        self.head_has_package = True
         patch.setattr(ray_key, "_known", self.keys[self.here])
         patch.setattr(scheduling, "is_on_head", lambda: self.here == "head")
         patch.setattr(scheduling, "task_in_turn", self._task)
+        patch.setattr(scheduling, "helper", lambda *where: {})
+        patch.setattr(scheduling, "bare_environment", dict)
+        patch.setattr(scheduling, "create_actor", self._on_head)
+        patch.setattr(internal_kv, "_internal_kv_get", self._get)
+        patch.setattr(internal_kv, "_internal_kv_put", self._put)
         patch.setattr(ray_internals, "kv_get", self._get)
         patch.setattr(ray_internals, "kv_put", self._put)
         patch.setattr(ray_internals, "kv_list", lambda *_: [])
         patch.setattr(ray_key, "result_of", self._result)
         patch.setattr(ray, "wait", lambda calls, timeout: (calls[:1], calls[1:]))
         patch.setattr(ray, "cancel", lambda call: None)
+        patch.setattr(ray, "kill", lambda actor: None)
         patch.setattr(placement, "do_on_each", lambda *call: [self.call("other", *call)])
 
     @contextmanager
@@ -66,9 +76,18 @@ class Ray:
 
     def _task(self, function, where):
         self.head_tasks += 1
-        return SimpleNamespace(
-            remote=lambda *x: self.head_works and self.call("head", function, *x)
-        )
+        works = self.head_works and self.head_has_package
+        return SimpleNamespace(remote=lambda *x: works and self.call("head", function, *x))
+
+    def _on_head(self, kind, options, args, environment):
+        actor = ray.cloudpickle.loads(ray.cloudpickle.dumps(kind))(*args)
+
+        def method(name):
+            return SimpleNamespace(
+                remote=lambda *x: self.head_works and self.call("head", getattr(actor, name), *x)
+            )
+
+        return SimpleNamespace(hello=method("hello"), hand_over=method("hand_over"))
 
     def _result(self, call):
         if call is False:
@@ -91,7 +110,9 @@ def fake(monkeypatch):
     return Ray(monkeypatch)
 
 
-def test_processes_get_one_key_and_only_the_head_reads_it_from_the_store(fake):
+@pytest.mark.parametrize("has_package", [True, False])
+def test_processes_get_one_key_and_only_the_head_reads_it_from_the_store(fake, has_package):
+    fake.head_has_package = has_package
     key = ray_key.get()
     for process in "head", "other":
         with fake.at(process):
@@ -104,10 +125,33 @@ def test_member_hands_the_key_over_while_the_head_runs_no_task(fake):
     with fake.at("n2"):
         key = ray_key.get()
     fake.head_works = False
-    with pytest.raises(UnavailableError, match="installed there"):
+    with pytest.raises(UnavailableError, match="runs tasks"):
         ray_key.get([fake.member("n1")])
     assert ray_key.get([fake.member("n1"), fake.member("n2")]).raw == key.raw
     assert key.raw not in fake.seen
+
+
+def test_actor_on_the_head_needs_no_package_of_ours():
+    pickled = ray.cloudpickle.dumps((key_holder.KeyHolder, ray_key._read_stored))
+    blocked = "import sys; sys.modules.update(dynamo_ray=None, cryptography=None)"
+    code = (
+        f"{blocked}; import pickle; kind, read = pickle.load(sys.stdin.buffer); kind(read).hello()"
+    )
+    subprocess.run([sys.executable, "-c", code], input=pickled, check=True)
+
+
+def test_tunnel_agrees_on_a_fresh_secret_although_its_psk_is_public():
+    holder, tunnel = key_holder.KeyHolder(lambda: SECRET), key_holder.Tunnel(is_server=True)
+    answer = tunnel.shake(holder.hello())
+    # RFC 8446, section 4.1.3: the extensions follow the ServerHello's session id and three bytes.
+    at = 5 + 4 + 2 + 32
+    at += 1 + answer[at] + 3 + 2
+    extensions, end = set(), 5 + int.from_bytes(answer[3:5])
+    while at < end:
+        extensions.add(int.from_bytes(answer[at : at + 2]))
+        at += 4 + int.from_bytes(answer[at + 2 : at + 4])
+    assert 51 in extensions, "key_share"
+    assert tunnel.decrypt(holder.hand_over(answer)) == SECRET
 
 
 def test_process_that_moves_to_another_ray_takes_its_key(fake):

@@ -19,22 +19,14 @@ from dynamo_ray.actors.hosting.actor_stub import MEMBERS
 from dynamo_ray.actors.ray_cluster import placement, scheduling
 from dynamo_ray.core.release import VERSION
 
-INHERITED = {"env_vars", "config", "excludes", "_ray_commit"}
 _log = logging.getLogger("dynamo_ray.start")
 
 
 def members_environment() -> scheduling.Environment:
     """Return the part of the caller's runtime_env that new members need."""
-    own = scheduling.own_environment()
-    fields = tuple(sorted(own.keys() - INHERITED))
-    # A member's task on the head, which hands it the key to its secrets, has its environment too.
-    if fields and _is_installed(fields, placement.candidate_ids() | {scheduling.head_id()}):
-        return _without(fields)
-    return own
-
-
-def _without(fields: tuple[str, ...]) -> scheduling.Environment:
-    return {name: one for name, one in scheduling.own_environment().items() if name not in fields}
+    own, bare = scheduling.own_environment(), scheduling.bare_environment()
+    fields = tuple(sorted(own.keys() - bare.keys()))
+    return bare if fields and _is_installed(fields, placement.candidate_ids()) else own
 
 
 @lru_cache(maxsize=1)
@@ -58,7 +50,7 @@ def _is_installed(fields: tuple[str, ...], node_ids: frozenset[str]) -> bool:
 
     probes = {
         one: scheduling.create_actor(
-            Probe, scheduling.helper(placement.at_ray_node(one)), (), _without(fields)
+            Probe, scheduling.helper(placement.at_ray_node(one)), (), scheduling.bare_environment()
         )
         for one in placement.reachable_among(node_ids)
     }

@@ -36,6 +36,7 @@ ON_HEAD: Where = {"head": True}  # looked up at each use, since a restarted head
 NEAR = "near"  # in a `Where`, the id of a Ray node to use while it is alive
 SHARE = 0.0001  # the least that Ray can reserve of a resource
 TURNS = 4
+WITHOUT_CODE = {"env_vars", "config", "excludes", "_ray_commit"}  # fields of a runtime_env
 CLIENT_S = 120.0
 # Ray's workers read these from their environment, so they need no change to Ray, and no privileges.
 PRIORITY = {"RAY_worker_niceness": "0"}  # other people's tasks have 15
@@ -120,6 +121,11 @@ def on_new_machine(present: Collection[str], labels: Mapping[str, str]) -> Where
 
 def own_environment() -> dict[str, Any]:
     return {name: one for name, one in ray.get_runtime_context().runtime_env.items() if one}
+
+
+def bare_environment() -> dict[str, Any]:
+    """Return the caller's runtime_env without the fields that supply or run code, such as "pip"."""
+    return {name: one for name, one in own_environment().items() if name in WITHOUT_CODE}
 
 
 def own_job() -> str:

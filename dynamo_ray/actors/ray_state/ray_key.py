@@ -3,9 +3,9 @@
 The key lies in Ray's key-value store, so that members can restart after all of them have died.
 Only processes on Ray's head read or write it there, because a reply of that store crosses the
 network in clear text. The others get it by a key exchange with a member or a task on the head.
+If the head cannot run our tasks, an actor that needs no package hands it over (key_holder.py).
 """
 
-import os
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -16,13 +16,17 @@ import ray
 from dynamo_ray.actors.calls.replies import result_of
 from dynamo_ray.actors.calls.sealing import KEY_BYTES, Key, Recipient, seal_for
 from dynamo_ray.actors.ray_cluster import scheduling
+from dynamo_ray.actors.ray_state import key_holder
 from dynamo_ray.errors import StepFailedError
 from dynamo_ray.ray_adapter import ray_internals
 
 NAMESPACE = b"dynamo_ray/key"
 MEMBERS_S = 0.5  # how long the members may take before the head is asked too
 HEAD_S = 120.0  # the head may have to build the caller's runtime_env
+HOLDER_S = 60.0
 _known: dict[bytes | None, Key] = {}  # by id, because a process can move to another Ray
+_read_stored = ray_internals.kv_random("key", KEY_BYTES, NAMESPACE)  # only for Ray's head
+ray.cloudpickle.register_pickle_by_value(key_holder)  # type: ignore[no-untyped-call]
 
 
 def get(members: Iterable[Any] = ()) -> Key:
@@ -32,47 +36,58 @@ def get(members: Iterable[Any] = ()) -> Key:
     """
     wanted = ray_internals.kv_get("id", NAMESPACE)
     if (key := _known.get(wanted)) is None:
-        key = _stored() if scheduling.is_on_head() else _exchanged(wanted, members)
+        key = Key(_read_stored() if scheduling.is_on_head() else _exchanged(wanted, members))
+        if wanted is None:
+            ray_internals.kv_put("id", key.id, NAMESPACE, overwrite=False)
         _known[key.id] = key
     return key
 
 
-def _stored() -> Key:
-    """Read the key from Ray's store, after making it if there is none. Only for Ray's head."""
-    ray_internals.kv_put("key", os.urandom(KEY_BYTES), NAMESPACE, overwrite=False)
-    key = Key(ray_internals.kv_get("key", NAMESPACE) or b"")
-    ray_internals.kv_put("id", key.id, NAMESPACE, overwrite=False)
-    return key
-
-
-def _exchanged(wanted: bytes | None, members: Iterable[Any]) -> Key:
+def _exchanged(wanted: bytes | None, members: Iterable[Any]) -> bytes:
     me = Recipient()
     calls = [one.__ray_call__.remote(_from_member, wanted, me.public) for one in members]
     if sealed := next(_answers(calls, MEMBERS_S), None):
-        return Key(me.open(sealed))
+        return me.open(sealed)
     task = scheduling.task_in_turn(_from_head, scheduling.ON_HEAD).remote(me.public)
-    if sealed := next(_answers([task, *calls], HEAD_S), None):
-        return Key(me.open(sealed))
+    if sealed := next(_answers([task, *calls], HEAD_S, until=task), None):
+        return me.open(sealed)
     ray.cancel(task)
+    if raw := _from_bare_head():
+        return raw
     raise StepFailedError(
-        "no task on Ray's head has handed over the key that protects the cluster's secret; check"
-        " that the head runs tasks, and that this release of dynamo-ray is installed there, or that"
-        " it can build the job's runtime_env"
+        "Ray's head has not handed over the key that protects the cluster's secret; check that the"
+        " head is up, and that it runs tasks and actors"
     )
 
 
-def _answers(calls: list[Any], within_s: float) -> Iterator[bytes]:
-    """Yield the results of `calls` as they arrive, except errors and empty ones."""
+def _from_bare_head() -> bytes:
+    """Return the key, or b"". Unlike a task, this takes a new process on the head."""
+    options, environment = scheduling.helper(scheduling.ON_HEAD), scheduling.bare_environment()
+    holder = scheduling.create_actor(key_holder.KeyHolder, options, [_read_stored], environment)
+    tunnel = key_holder.Tunnel(is_server=True)
+    try:
+        for hello in _answers([holder.hello.remote()], HOLDER_S):
+            for encrypted in _answers([holder.hand_over.remote(tunnel.shake(hello))], HOLDER_S):
+                return tunnel.decrypt(encrypted)
+        return b""
+    finally:
+        ray.kill(holder)
+
+
+def _answers(calls: list[Any], within_s: float, until: Any = None) -> Iterator[bytes]:
+    """Yield the results of `calls`, except errors and empty ones, `until` one of them has ended."""
     deadline = time.monotonic() + within_s
     while calls and (left_s := deadline - time.monotonic()) > 0:
         done, calls = ray.wait(calls, timeout=left_s)
         with suppress(ray.exceptions.RayError):
             yield from filter(None, map(result_of, done))
+        if until in done:
+            return
+
+
+def _from_head(public: bytes) -> bytes:
+    return seal_for(public, _read_stored())
 
 
 def _from_member(_actor: Any, wanted: bytes | None, public: bytes) -> bytes:
     return seal_for(public, key.raw) if (key := _known.get(wanted)) else b""
-
-
-def _from_head(public: bytes) -> bytes:
-    return seal_for(public, _stored().raw)

@@ -25,7 +25,7 @@ def sealed(token: str) -> bytes:
         if not (result := _seal(token)):
             _log.warning(
                 "Ray's head has not handed over its key, so a pickled client lacks its token;"
-                " install dynamo-ray there, or set DYNAMO_RAY_TOKEN where the pickle is read"
+                " check that it is up, or set DYNAMO_RAY_TOKEN where the pickle is read"
             )
         _sealed[which] = result, math.inf if result and which[0] else time.monotonic() + RETRY_S
     return result

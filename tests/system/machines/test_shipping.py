@@ -96,6 +96,7 @@ def run_job(host, way):
         (job / "pyproject.toml").write_text(PROJECT)
     elif not way.startswith("installed"):
         shutil.copytree(ROOT / "dynamo_ray", job / "dynamo_ray", ignore=lambda *_: ["__pycache__"])
+        make_wheel(host.folder / "lib" / WHEEL)
     host.run(f"{BARE} cd /tmp/job; {'uv run' if way == 'uv run' else 'python'} main.py", 600)
     shutil.rmtree(job)
 
@@ -132,7 +133,6 @@ def test_store_comes_back_after_its_job_has_ended(way):
         for host in head, worker:
             host.run("mkdir ~/.ray; echo 0123456789abcdef >~/.ray/auth_token")
             make_python(host.folder / "tmp", way.startswith("installed"))
-            make_wheel(host.folder / "lib" / WHEEL)
         (worker.folder / "tmp/check.py").write_text(CHECK)
         start_head()
         start_worker()
