@@ -182,9 +182,8 @@ def snapshot(
 ) -> None:
     """Take new snapshots, and erase deleted, replaced and expired values from all disks.
 
-    Nodes also do that by themselves, within a day, except for the items that were removed from
-    shared values. The parts of an expired LangGraph thread expire up to eight hours after it, and
-    are not erased before that.
+    Nodes also do that by themselves, within a day. The parts of an expired LangGraph thread expire
+    up to eight hours after it, and are not erased before that.
 
     With NODE, only that node rewrites its files, and keeps a value whose delete it has missed. A
     recent snapshot speeds up the next restart.

@@ -4,8 +4,6 @@ Each add-on declares the client methods that it needs as a Protocol, and calls t
 view of the client that bypasses the codec.
 """
 
-from collections.abc import AsyncIterable, Set
-
 from dynamo_ray.add_ons.crdt.async_types import AsyncSharedValues
 from dynamo_ray.add_ons.crdt.blocking_types import SharedValues
 from dynamo_ray.add_ons.crdt.deleting import delete_if_shared
@@ -30,14 +28,6 @@ class AsyncClientAddOns(AsyncSharedValues):
 
     async def _delete_if_shared(self, key: bytes, found: Found) -> Written | None:
         return await delete_if_shared(self._raw, key, found)
-
-    async def _erase_removed(
-        self, every_key: AsyncIterable[bytes], checksums: Set[int], timeout_s: float
-    ) -> str:
-        """Do the part of `node snapshot` that needs a client. Return a problem, or ""."""
-        from dynamo_ray.add_ons.crdt.erasing import erase_removed
-
-        return await erase_removed(self._raw, every_key, checksums, timeout_s)
 
 
 class LazyClientAddOns(AsyncClientAddOns):

@@ -227,7 +227,7 @@ class Cluster(NodeChanges, ClusterAddOns):
                         f" {', '.join(known)}"
                     )
             if nodes is None:
-                return erasing.erase_all(self.name, known, timeout_s, self._arguments())
+                return erasing.erase_all(self.name, known, timeout_s)
             return actors.fleet.node_calls.snapshot(self.name, wanted, timeout_s)
 
     def scale_coordinators(

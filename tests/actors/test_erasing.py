@@ -7,19 +7,14 @@ import pytest
 
 from dynamo_ray.actors import fleet
 from dynamo_ray.actors.members import NodeActor
-from dynamo_ray.cluster.connecting import ConnectArguments
-from dynamo_ray.cluster.connecting.by_address import arguments_for, client_at
 from dynamo_ray.cluster.maintenance.erasing import erase_all
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
-from dynamo_ray.core.node.erasure_steps import Step
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.testing.loopback import until
-from tests.server.node.erasing import files_with
 from tests.storage.stores import NODE, OTHER, record, started
-from tests.support.loopback import Threaded
 
 MEMBER = Member(bytes(7) + b"1", "n1", "")
 CONFIG = ClusterConfig(bytes(16), "c", Settings(n=1, r=1, w=1, partitions=2), (MEMBER,))
@@ -42,33 +37,11 @@ def test_directory_of_a_former_node_is_kept_and_makes_the_command_fail(
         assert actor.describe(30)["state"] == "up"
         server = actor.hosted.server
         actor.hosted.run(until(lambda: server.disk_check.may_serve))
-        assert erase_all("c", ["n1"], 60, ConnectArguments("c")) == {
-            "n1": actor.describe()["snapshot"]
-        }
+        assert erase_all("c", ["n1"], 60) == {"n1": actor.describe()["snapshot"]}
         actor.hosted.call(server.learn, View(removals={NODE: b""}))
-        problem = erase_all("c", ["n1"], 60, ConnectArguments("c"))["n1"]["problem"]
+        problem = erase_all("c", ["n1"], 60)["n1"]["problem"]
         assert f"left data in {tmp_path / 'replaced'} on 127.0.0.1; delete" in problem
         assert list((tmp_path / "replaced").glob("log-*"))
         assert "problem" not in actor.snapshot(60)
     finally:
         actor.stop()
-
-
-@pytest.mark.extended
-def test_command_connects_a_client_to_erase_removed_items(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    with Threaded(tmp_path, nodes=1, coordinators=1, settings=CONFIG.settings) as threaded:
-
-        def snapshot(_: str, names: list[str], timeout_s: float, step: int) -> dict[str, object]:
-            erasure = threaded.cluster.nodes["n1"].erasure
-            return {"n1": threaded.run(erasure.run(Step(step), timeout_s))}
-
-        monkeypatch.setattr(fleet.node_calls, "snapshot", snapshot)
-        with client_at(threaded.address, threaded.cluster.token) as client:
-            client.shared_dict("user").update(mail="ada@example.org", large="x" * 10_000, age=36)
-            client.shared_dict("user").update(mail="new")
-        assert files_with(tmp_path, b"ada@example.org")
-        arguments = arguments_for(threaded.address, threaded.cluster.token)
-        assert "problem" not in erase_all("c", ["n1"], 60, arguments)["n1"]
-        assert files_with(tmp_path, b"ada@example.org") == []

@@ -118,6 +118,7 @@ LAYERS |= {
     "crdt.logic": {"core", "core.versions"},
     "crdt.encoding": {"crdt.logic"} | BASE,
     "crdt.payloads": {"resolvers"} | CRDT_FORMAT | BASE,
+    "crdt.erasing": CRDT_FORMAT | BASE,
     "crdt.restoring": CRDT_FORMAT | BASE,
     "crdt": {"client", "crdt.payloads", RUNTIME} | CRDT_FORMAT | BASE,
     "crdt.sim": {"crdt", "crdt.payloads"} | CRDT_FORMAT | SIMULATOR,
@@ -146,6 +147,7 @@ REGISTRATIONS = {
     "dynamo_ray/codecs/add_ons.py": {"crdt.logic", "crdt.payloads"},
     "dynamo_ray/client/add_ons.py": {"crdt", "first_seen", "redis.logic"},
     "dynamo_ray/server/coordinator/add_ons.py": {"first_seen.server", "redis.port"},
+    "dynamo_ray/server/node/add_ons.py": {"crdt.erasing"},
     "dynamo_ray/admin/add_ons.py": {"crdt.logic", "crdt.restoring", "first_seen.logic"}
     | {"redis.admin.status", "redis.logic"},
     "dynamo_ray/cluster/add_ons.py": {"redis.admin"},

@@ -136,7 +136,7 @@ class Deletion:
         self._reserved.append(dot)
 
     def _emptied(self, found: Found) -> bytes:
-        whole = compact(self._kind, state_of(found), readable)
+        whole = compact(self._kind, state_of(found), _readable)
         # These reservations name no items, and would leave gaps between the ids seen.
         own = having_seen(self._kind, ((dot.writer, block_of(dot)) for dot in self._reserved))
         parts = {writer: Part(part.seen) for writer, part in merge([whole, own]).parts.items()}
@@ -153,7 +153,7 @@ async def delete_if_shared(client: Writer, key: bytes, found: Found) -> Written 
     """Do what `delete_key` does if `found` has a shared value. None leaves it to a plain delete."""
     if not any(map(is_shared, found.values)):
         return None
-    kind, degraded = merge(map(readable, found.values)).kind, DegradedFlag()
+    kind, degraded = merge(map(_readable, found.values)).kind, DegradedFlag()
     deletion = Deletion(client, key, kind, TimeBudget(None), degraded)
     await deletion.run(degraded.note(found))
     written = deletion.written
@@ -172,7 +172,7 @@ def _is_empty(payload: bytes) -> bool:
     return is_shared(payload) and not any(one.entries for one in decode(payload).parts.values())
 
 
-def readable(payload: bytes) -> Value:
+def _readable(payload: bytes) -> Value:
     """Decode a sibling, and take a plain or damaged one for empty."""
     with suppress(WrongTypeError):
         return decode(payload)

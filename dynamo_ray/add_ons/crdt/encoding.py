@@ -5,7 +5,8 @@ writer, sorted by writer id. A row holds:
 
 1. The writer id.
 2. Whether the key's vector clock listed the writer when this value was built. With this flag,
-   crdt/logic/compaction.py decides when rows can be garbage-collected.
+   crdt/logic/compaction.py decides when rows can be garbage-collected. It is 0 or 1 instead of a
+   boolean if a node has erased removed elements from the row (crdt/erasing.py).
 3. The ranges of sequence numbers seen so far, as sorted, delta-encoded bounds.
 4. The sequence numbers of the current elements, sorted and delta-encoded.
 5. Those elements, in the same order.
@@ -45,7 +46,9 @@ def encode(value: Value) -> bytes:
         numbers = sorted(part.entries)
         bounds = _differences(list(chain.from_iterable(part.seen)))
         entries = list(map(part.entries.__getitem__, numbers))
-        rows.append([writer, writer in value.clock_writers, bounds, _differences(numbers), entries])
+        in_clock = writer in value.clock_writers
+        flag = int(in_clock) if writer in value.erased else in_clock
+        rows.append([writer, flag, bounds, _differences(numbers), entries])
     return header(value.kind) + bytes(msgpack.packb(rows))
 
 
@@ -78,13 +81,15 @@ def _decode(payload: bytes) -> Value:
         parts[writer] = Part(seen, dict(zip(accumulate(numbers), entries, strict=True)))
         if in_clock:
             clock_writers.append(writer)
-    return Value(Kind(payload[KIND_AT]), parts, frozenset(clock_writers))
+    erased = frozenset(writer for writer, flag, *_ in rows if type(flag) is int)
+    return Value(Kind(payload[KIND_AT]), parts, frozenset(clock_writers), erased)
 
 
 def _is_valid(writer: Any, in_clock: Any, bounds: Any, numbers: Any, entries: Any) -> bool:
-    types = tuple(map(type, (writer, in_clock, bounds, numbers, entries)))
     return (
-        types == (bytes, bool, tuple, tuple, tuple)
+        tuple(map(type, (writer, bounds, numbers, entries))) == (bytes, tuple, tuple, tuple)
+        and isinstance(in_clock, int)
+        and in_clock in (0, 1)
         and _are_differences(bounds)
         and _are_differences(numbers)
         and are_valid(entries)

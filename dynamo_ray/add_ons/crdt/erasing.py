@@ -1,60 +1,41 @@
-"""Compacts the shared values that still hold removed items, for `node snapshot`.
+"""Takes removed items out of the siblings of a shared value, for the nodes (rule erased-values).
 
-A removal does not do that itself: each compaction of a value is a chance to write all its items
-again after a concurrent plain delete.
+A removal is a sibling of its own, so the item stays in an older sibling, and on the disks. A
+compaction would erase it too, but is a new write, which could undo a concurrent delete. So a node
+edits the older sibling, which keeps its dot. The siblings merge to the same value as before, but an
+expired one that has stayed only for its removals may then go.
+
+Of two copies of one version, a merge keeps the payload that sorts first (core/versions/merge.py).
+That is the edited one, because 0 and 1 sort before the booleans in msgpack, and a shorter array
+before a longer one.
 """
 
-import asyncio
-from collections.abc import AsyncIterable, Set
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 
-from dynamo_ray.add_ons.crdt.degraded import DegradedFlag
-from dynamo_ray.add_ons.crdt.deleting import readable
-from dynamo_ray.add_ons.crdt.key import CrdtKey, RawClient
-from dynamo_ray.add_ons.crdt.logic.erasing import leftovers
-from dynamo_ray.add_ons.crdt.logic.value import merge
-from dynamo_ray.core.node.erasure_steps import checksum
-from dynamo_ray.errors import DynamoError
-
-AT_ONCE = 16
-LATE = "the removed items of shared values are not all erased yet"
+from dynamo_ray.add_ons.crdt.encoding import decode, encode
+from dynamo_ray.add_ons.crdt.logic.header import is_shared
+from dynamo_ray.add_ons.crdt.logic.value import Part, Value, merge
+from dynamo_ray.errors import WrongTypeError
 
 
-async def erase_removed(
-    client: RawClient, every_key: AsyncIterable[bytes], checksums: Set[int], timeout_s: float
-) -> str:
-    """Erase the removed items of the keys with these `checksums`. Return a problem, or ""."""
-    failures: dict[bytes, DynamoError] = {}
+def without_removed_items(payloads: Sequence[bytes]) -> Iterator[dict[bytes, bytes]]:
+    """Yield {sibling: edited sibling} for each of a key's `payloads` that holds a removed entry.
 
-    async def erase_next(keys: list[bytes]) -> None:
-        while keys:
-            key = keys.pop()
-            try:
-                await _erase(client, key)
-            except DynamoError as error:
-                failures[key] = error
-
-    with suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s):
-            try:
-                keys = [key async for key in every_key if checksum(key) in checksums]
-            except DynamoError as error:
-                return f"the shared values cannot be listed ({error})"
-            await asyncio.gather(*(erase_next(keys) for _ in range(AT_ONCE)))
-        return _described(failures)
-    return _described(failures) or LATE
-
-
-async def _erase(client: RawClient, key: bytes) -> None:
-    siblings = list(map(readable, (await client.get(key)).values))
-    if leftovers(siblings):
-        await CrdtKey(client, key, merge(siblings).kind, None, DegradedFlag()).erase_removed()
-
-
-def _described(failures: dict[bytes, DynamoError]) -> str:
-    if not failures:
-        return ""
-    key = min(failures)
-    shown = key.decode(errors="backslashreplace")
-    others = f" and {len(failures) - 1:,} more" if len(failures) > 1 else ""
-    return f"removed items may be left in the shared value {shown!r}{others} ({failures[key]})"
+    An empty dict is yielded after other work on a sibling, so that the node can serve requests.
+    """
+    siblings, whole = {}, Value()
+    for payload in filter(is_shared, payloads):
+        with suppress(WrongTypeError):  # a damaged sibling stays as it is
+            siblings[payload] = decode(payload)
+            whole = merge([whole, siblings[payload]])
+        yield {}
+    for payload, sibling in siblings.items():
+        edited = {
+            writer: Part(part.seen, {at: one for at, one in part.entries.items() if at in live})
+            for writer, part in sibling.parts.items()
+            if not part.entries.keys() <= (live := whole.parts[writer].entries.keys())
+        }
+        erased = replace(sibling, parts=sibling.parts | edited, erased=sibling.erased.union(edited))
+        yield {payload: encode(erased)} if edited else {}

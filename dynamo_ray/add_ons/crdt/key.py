@@ -35,7 +35,6 @@ from dynamo_ray.add_ons.crdt.guard import OpenedKeys
 from dynamo_ray.add_ons.crdt.logic import policy
 from dynamo_ray.add_ons.crdt.logic.compaction import compact
 from dynamo_ray.add_ons.crdt.logic.entries import Edit, finds_all, names_to_remove, shown_kind
-from dynamo_ray.add_ons.crdt.logic.erasing import has_new_tombstone, has_record_of_delete, leftovers
 from dynamo_ray.add_ons.crdt.logic.expiry import kept_expiry_ms
 from dynamo_ray.add_ons.crdt.logic.header import compaction_notice, header, is_shared
 from dynamo_ray.add_ons.crdt.logic.names import BLOCK, block_of, reserved_dot
@@ -88,10 +87,6 @@ LATE_WRITE = (
 NOT_REPEATED = (
     "the shared value {key!r} is too large to rewrite, so an earlier removal that failed may still"
     " have fewer than W copies; remove more items, or raise the setting limits.value_bytes"
-)
-DELETE_UNDONE = (
-    "a plain delete ran while the value was compacted, so its items are back; delete it again with"
-    " `delete_key()`"
 )
 TOO_BUSY = "too many clients are changing this shared value at once"
 SHRINK = "remove enough items in one call, and use a key per item for larger collections"
@@ -175,10 +170,6 @@ class CrdtKey(NamedTuple):
         found = self.degraded.note(await self.client.get(self.key))
         await Deletion(self.client, self.key, self.kind, TimeBudget(None), self.degraded).run(found)
 
-    async def erase_removed(self) -> None:
-        """Compact the value until no sibling holds an item that has been removed so far."""
-        await _Change(self, Edit(), TimeBudget(None)).erase_removed()
-
 
 class LazyCrdtKey(CrdtKey):
     """A CrdtKey whose client connects at its first call."""
@@ -238,32 +229,6 @@ class _Change:
         finally:
             if self._lock is not None:
                 self._lock.end()
-
-    async def erase_removed(self) -> None:
-        left = leftovers(self._siblings(found := await self._get()).values())
-        is_deleted_meanwhile = False
-        for _ in range(TRIES):
-            if not left:
-                break
-            with suppress(TooManySiblingsError, _OldReadError):
-                siblings = self._siblings(found)
-                await self._replace(
-                    found, compact(self._kind, state_of(found), siblings.__getitem__)
-                )
-            before, found = state_of(found), await self._get()
-            held = leftovers(self._siblings(found).values())
-            if has_record_of_delete(state_of(found)):  # ours has stored the deleted items again
-                left, is_deleted_meanwhile = held, True
-            elif has_new_tombstone(before, state_of(found)):
-                # A tombstone does not say which of the items it was meant for.
-                raise BadRequestError(DELETE_UNDONE)
-            else:
-                left &= held  # a concurrent compaction may have stored them again
-        if left:
-            raise OverloadedError(1, TOO_BUSY)
-        if is_deleted_meanwhile:
-            deletion = Deletion(self._client, self._key, self._kind, self._budget, self._degraded)
-            await deletion.run(found, only_if_empty=True)
 
     async def _with_retries(self) -> Collection[Entry]:
         refusal: TooManySiblingsError | None = None
@@ -429,11 +394,14 @@ class _Change:
         return self._decoded
 
     def _relies_on_compaction(self, found: Found) -> bool:
-        """Return whether an item may be absent only in a compaction with fewer than W copies."""
+        """Return whether an item may be absent only by a write with fewer than W copies.
+
+        That is a compaction, or a removal whose item a node has erased (erasing.py).
+        """
         if self._edit.removes is None:
             return False
         siblings = self._siblings(found)
-        is_doubtful = any(
+        is_doubtful = any(one.erased for one in siblings.values()) or any(
             not (self._has_usual_quorum and self._seen([one.dot]) in siblings)
             for one in state_of(found).versions
             if one.payload in siblings and siblings[one.payload].clock_writers
@@ -480,7 +448,7 @@ class _Change:
         self, found: Found, should_compact: bool, must_compact: bool
     ) -> Collection[Entry]:
         compacted, change, removed = self._plan(found)
-        # Removed items stay in the older siblings, and on the disks, until a compaction.
+        # Removed items stay in the older siblings until a compaction, or a node's next search.
         held = sum(len(part.entries) for part in compacted.parts.values())
         if should_compact or 0 < held <= 2 * len(removed):
             try:

@@ -2,12 +2,13 @@
 
 A delete, an overwrite or an expiry is a record in a log. The old value stays in an earlier record
 or in the last snapshot, until a new snapshot has replaced both. Damage can move such a file to the
-quarantine just before that. So the three limits below must add up to less than a day.
+quarantine just before that. So the first four limits below must add up to less than a day.
 
 See the rule erased-values in docs/internals/invariants.md.
 """
 
 HOUR_S = 3600.0
+SEARCH_S = HOUR_S / 2  # between searches for the removed items of shared values
 SNAPSHOT_AFTER_S = 12 * HOUR_S  # from a record until a snapshot that covers it begins
 RELEASE_AFTER_S = HOUR_S  # from then until the old log goes, even if a put may still be retried
 QUARANTINE_S = 10 * HOUR_S

@@ -4,9 +4,9 @@ A snapshot writes what is in memory, and a node's memory may still have a value 
 elsewhere. So all nodes finish each step before any begins the next.
 """
 
-import zlib
-from collections.abc import Callable, Iterator, Mapping, Set
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import IntEnum
+from functools import partial
 from itertools import chain
 from typing import Any
 
@@ -15,43 +15,64 @@ from dynamo_ray.core.exact.ballots import content_in
 from dynamo_ray.core.exact.content import has_no_margin, is_over, lifetime_of
 from dynamo_ray.core.exact.metadata import META_KEY
 from dynamo_ray.core.exact.registers import PAGE_KEYS, has_keys
+from dynamo_ray.core.messages.effects import Effect, NodeEffect
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.node.status import is_rebuilt, repair_status, strays
-from dynamo_ray.core.versions.duplicate_puts import has_hidden_values
+from dynamo_ray.core.tombstones.local_steps import rewrite
+from dynamo_ray.core.tombstones.scanner import (
+    BYTES_PER_COST,
+    DECODE_COST,
+    STEP_COST,
+    may_have_clocks,
+    slices,
+)
+from dynamo_ray.core.versions.duplicate_puts import has_hidden_values, without_hidden_values
 from dynamo_ray.core.versions.garbage import FOR_EVER_MS, Due, Garbage, garbage_in
 from dynamo_ray.core.versions.shared_rows import SHARED_MAGIC
-from dynamo_ray.core.versions.version import hide_expired, is_simple
+from dynamo_ray.core.versions.version import decode, hide_expired, values, with_payloads
 
 ABSENCE_MS = 5000  # for how long a step waits for a node that is unreachable
+DECODED_BYTES_PER_COST = 8  # of a shared value, in the units of the scans
+NOTHING_DUE = Due(0, 0, 0, b"")
 Answers = Mapping[str, Mapping[str, Any]]  # by the name of the node
 
 
 class Step(IntEnum):
     HANDOFF = 1  # hints may hold deleted values, or the only tombstones
-    REPAIR = 2  # an owner may have missed a delete
-    SHARED = 3  # a shared value's siblings hold removed items until a client compacts them
+    REPAIR = 2  # an owner may have missed a delete, or an edit of the step SHARED
+    SHARED = 3  # a shared value's older siblings hold its removed items
     EXPIRY = 4  # an expired value stays in memory for some seconds, a hidden one for minutes
     FILES = 5  # new snapshots replace all older files
 
 
 class Preparation:
-    """One node's part of a step before FILES. It is over when `advance` returns None."""
+    """One node's part of a step before FILES. It is over when `advance` returns None.
 
-    def __init__(self, node: Node, step: Step, now_ms: int, wall_ms: int) -> None:
+    `without_removed` edits the siblings of a shared value (add_ons/crdt/erasing.py).
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        step: Step,
+        now_ms: int,
+        wall_ms: int,
+        without_removed: Callable[[Sequence[bytes]], Iterator[dict[bytes, bytes]]],
+    ) -> None:
         self._node = node
+        self._without_removed = without_removed
+        self._effects: list[Effect] = []
         self._began_ms = self._now_ms = self._all_seen_ms = now_ms
         self._began_wall_ms = wall_ms
         work = {
             Step.HANDOFF: self._hand_off,
             Step.REPAIR: self._repair,
-            Step.SHARED: self._find_shared,
+            Step.SHARED: self._erase_items,
             Step.EXPIRY: self._expire,
         }
         self._work = work[step]()
         self.absent = frozenset[bytes]()
         """The nodes for whose absence the step was given up."""
-        self.shared: list[int] = []
-        """The `checksum` of each key that has several siblings of a shared value."""
 
     def advance(self, now_ms: int, unreachable: frozenset[bytes]) -> str | None:
         """Do a slice of the work. Return what it waits for, or "" if it can go on at once."""
@@ -63,6 +84,11 @@ class Preparation:
             return "it cannot reach all other nodes"
         self.absent = unreachable
         return None
+
+    def take_effects(self) -> list[NodeEffect]:
+        """Return the effects of the last slice, which the caller must perform at once."""
+        effects, self._effects = self._effects, []
+        return self._node.finish(effects) if effects else []
 
     def _hand_off(self) -> Iterator[str]:
         while len(self._node.replica.hints) or strays(self._node) or has_others_keys(self._node):
@@ -81,15 +107,45 @@ class Preparation:
             while repair_status(node)["demanded"] or repairer.status()["unhealed"]:
                 yield "it has not compared its data with the other owners yet"
 
-    def _find_shared(self) -> Iterator[str]:
-        for states in self._node.replica.maps:
-            for number, key in enumerate(list(states), 1):
-                state = states.get(key)
-                if state and not is_simple(state) and state.count(SHARED_MAGIC) > 1:
-                    self.shared.append(checksum(key))
-                if number % PAGE_KEYS == 0:
-                    yield ""
-            yield ""
+    def _erase_items(self) -> Iterator[str]:
+        replica, incarnation, spent = self._node.replica, None, 0
+        # A failed append undoes the changes, and ends the incarnation.
+        while incarnation != replica.dots.prefix:
+            while not replica.dots.begun:
+                yield "it cannot write its log"
+            incarnation = replica.dots.prefix
+            # Of two different edits, a merge keeps only one. So one owner makes them all.
+            for partition in filter(self._node.background.reaper.leads, range(len(replica.maps))):
+                for cost in self._erase_items_in(partition):
+                    if (spent := spent + cost) >= STEP_COST:
+                        spent = 0
+                        yield ""
+            position = replica.queue.last
+            while not replica.queue.is_persisted(position):
+                yield "it has not logged the erasure of removed items yet"
+
+    def _erase_items_in(self, partition: int) -> Iterator[int]:
+        """Yield the cost of each step."""
+        states = self._node.replica.maps[partition]
+        for found, cost in slices(states, lambda: NOTHING_DUE) if may_have_clocks(states) else ():
+            yield cost
+            for key in found.long_clocks:
+                state = states.get(key, b"")
+                if state.count(SHARED_MAGIC) > 1:
+                    yield from self._erase_items_of(partition, key, state)
+                yield 1 + len(state) // BYTES_PER_COST
+
+    def _erase_items_of(self, partition: int, key: bytes, state: bytes) -> Iterator[int]:
+        replica, edited = self._node.replica, dict[bytes, bytes]()
+        payloads = values(decode(without_hidden_values(state)))
+        cost = DECODE_COST + len(state) // DECODED_BYTES_PER_COST // max(1, len(payloads))
+        for edit in self._without_removed(payloads):
+            edited |= edit
+            yield cost
+        edit_state = partial(with_payloads, edited=edited)
+        if edited and (effects := rewrite(replica, partition, [key], edit_state)):
+            self._effects += effects
+            replica.correct_others(key, partition)
 
     def _expire(self) -> Iterator[str]:
         hidden: dict[int, list[bytes]] = {}
@@ -130,11 +186,6 @@ class Preparation:
         return is_over(ttl_ms, has_no_margin(content), age_ms - (self._now_ms - self._began_ms))
 
 
-def checksum(key: bytes) -> int:
-    """Stand for a key in an answer, which travels through Ray and so may not be encrypted."""
-    return zlib.crc32(key)
-
-
 def _garbage(states: Any, wall_ms: int) -> Garbage:
     """Return the keys of a partition that are dead, have long clocks, or expired by `wall_ms`."""
     due = Due(wall_ms, FOR_EVER_MS, FOR_EVER_MS, b"")
@@ -156,34 +207,16 @@ def has_others_keys(node: Node) -> bool:
     return not held <= node.replica.owned
 
 
-def erase(
-    ask: Callable[[Step], Answers], compact: Callable[[Set[int]], str]
-) -> dict[str, dict[str, Any]]:
+def erase(ask: Callable[[Step], Answers]) -> dict[str, dict[str, Any]]:
     """Lead all nodes through the steps. Return each one's statistics, with any `problem`.
 
-    `ask` returns the answers of all nodes to a step. `compact` erases the removed items of the
-    shared values with the given checksums, and returns any problem. If a step fails, the nodes
-    still write their snapshots, which erase most values and shorten their logs.
+    `ask` returns the answers of all nodes to a step. If a step fails, the nodes still write their
+    snapshots, which erase most values and shorten their logs.
     """
     unprepared: dict[str, Mapping[str, Any]] = {}
-
-    def prepare(step: Step) -> Answers:
-        answers = {} if any("absent" in one for one in unprepared.values()) else ask(step)
-        for name, one in answers.items():
-            if "problem" in one or "absent" in one:
-                unprepared.setdefault(name, one)
-        return answers
-
-    prepare(Step.HANDOFF)
-    prepare(Step.REPAIR)
-    if shared := {
-        name: one["shared"] for name, one in prepare(Step.SHARED).items() if "shared" in one
-    }:
-        if problem := compact(set(chain.from_iterable(shared.values()))):
-            unprepared = {name: {"problem": problem} for name in shared} | unprepared
-        prepare(Step.HANDOFF)  # the compactions may have only W copies
-        prepare(Step.REPAIR)
-    prepare(Step.EXPIRY)
+    for step in Step.HANDOFF, Step.REPAIR, Step.SHARED, Step.REPAIR, Step.EXPIRY:
+        if not any("absent" in one for one in unprepared.values()):
+            unprepared = {name: one for name, one in ask(step).items() if one} | unprepared
     results = {name: dict(one) for name, one in ask(Step.FILES).items()}
     for name, answer in unprepared.items():
         if "problem" in answer:

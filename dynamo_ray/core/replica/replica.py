@@ -303,7 +303,7 @@ class Replica:
             return TOO_MANY_SIBLINGS
 
         if held is not None and has_hidden_more(state, held, delta):
-            self._corrections.add(key, partition)
+            self._corrections.add(key, partition, self.queue.next)
         self._store(key, partition, held, state, changes, removed, delta)
         self.dots.on_minted(key, dot, state, covered is not None)
         return MintedRow(Code.OK, delta, terms.context_after(minted))
@@ -339,7 +339,7 @@ class Replica:
         # A replay of `state` alone would not know which puts were replaced here.
         delta = merged if replaced_here else state
         if has_hidden_more(merged, held, state):
-            self._corrections.add(key, partition)
+            self._corrections.add(key, partition, self.queue.next)
         self._store(key, partition, held, merged, changes, removed, delta)
         self.dots.watch(key, held, merged)
 
@@ -536,12 +536,16 @@ class Replica:
                 effects += self.deliver(owner)
         return effects
 
+    def correct_others(self, key: bytes, partition: int) -> None:
+        """Send a key to its other owners, once all changes that are queued so far are logged."""
+        self._corrections.add(key, partition, self.queue.last)
+
     @property
     def has_corrections(self) -> bool:
         return bool(self._corrections.waiting)
 
     def corrections(self, ring: Ring, unreachable: frozenset[bytes]) -> list[Effect]:
-        """Tell the other owners about the duplicates of retried puts that were hidden here."""
+        """Tell the other owners about the duplicates and items that were hidden or erased here."""
         return self._corrections.send(ring, self.owned, unreachable)
 
     def delete(self, partition: int, key: bytes, owners: bytes, changes: Changes) -> None:

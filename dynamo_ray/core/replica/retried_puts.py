@@ -85,7 +85,7 @@ class Correction(NamedTuple):
 
 
 class Corrections:
-    """The keys in which this node has hidden a duplicate, which the other owners must hide too.
+    """The keys in which this node has hidden a duplicate or erased items, as the others must.
 
     A key waits until its change is logged, and is then sent once. Anti-entropy makes up for a loss.
     """
@@ -98,10 +98,10 @@ class Corrections:
         self._queue = queue
         self.waiting: dict[bytes, Correction] = {}
 
-    def add(self, key: bytes, partition: int) -> None:
-        """Note a key whose change will be in the next log record."""
+    def add(self, key: bytes, partition: int, position: int) -> None:
+        """Note a key whose change has this log position."""
         if len(self.waiting) < MAX_CORRECTIONS:
-            self.waiting[key] = Correction(partition, self._queue.next)
+            self.waiting[key] = Correction(partition, position)
 
     def send(
         self, ring: Ring, owned: frozenset[int], unreachable: frozenset[bytes]

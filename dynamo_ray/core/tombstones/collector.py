@@ -316,6 +316,9 @@ class Reaper:
     def _may_lead(self, partition: int) -> bool:
         if self._is_paused or self._queue.key_count >= MAX_WAITING_KEYS:
             return False
+        return self.leads(partition)
+
+    def leads(self, partition: int) -> bool:
         return self._ring.owners(partition)[0] == self._replica.node
 
     # ---- steps 1 to 3: the two rounds

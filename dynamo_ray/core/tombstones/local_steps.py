@@ -4,7 +4,8 @@ A node frees expired values on its own, but removes a tombstone or an unused clo
 all nodes have agreed. This module answers the requests of that agreement protocol (collector.py).
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import compress
 
 from dynamo_ray.core.messages.effects import Effect, Reply, ReplyTo
@@ -28,11 +29,20 @@ MAX_BLOCK_BYTES = 2 * 1024 * 1024
 
 def purge(replica: Replica, partition: int, keys: Sequence[bytes], expired_ms: int) -> list[Effect]:
     """Replace the values of these keys that had expired at `expired_ms` by their hashes."""
+    return rewrite(
+        replica, partition, keys, partial(hide_expired, now_ms=expired_ms, keeps_deletes=True)
+    )
+
+
+def rewrite(
+    replica: Replica, partition: int, keys: Sequence[bytes], edit: Callable[[bytes], bytes]
+) -> list[Effect]:
+    """Apply `edit` to the states of these keys. It may change only their payloads and kinds."""
     changes = Changes()
     of = replica.maps[partition]
     for key in keys:
         held = of.get(key)
-        if held is None or (state := hide_expired(held, expired_ms, keeps_deletes=True)) == held:
+        if held is None or (state := edit(held)) == held:
             continue
         kept_for = replica.hints.of(key)
         changes.add(partition, key, held, state, kept_for)

@@ -6,7 +6,7 @@ then for hidden values, at a fixed low pace. While the node has clients, a tick'
 cut into slices.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from math import ceil, inf
 from typing import Any
 
@@ -114,7 +114,7 @@ class Sweeper:
             if not _may_have_dead(states):
                 continue
             leads = reaper.takes_dead(partition)
-            for found, cost in self._slices(states):
+            for found, cost in slices(states, lambda: self._reaper.due):
                 kept += found.kept
                 useful = DEAD_KEY_COST * (len(found.droppable) + leads * len(found.dead))
                 if leads:
@@ -130,7 +130,9 @@ class Sweeper:
     def _scan_clocks(self) -> Iterator[int]:
         for partition, states in enumerate(self._replica.maps):
             leads = bool(states) and self._reaper.takes_clocks(partition)
-            for found, cost in self._slices(states) if _may_have_clocks(states) else ():
+            for found, cost in (
+                slices(states, lambda: self._reaper.due) if may_have_clocks(states) else ()
+            ):
                 yield cost
                 if not _may_have_dead(states):  # but a live key may have an expired sibling
                     yield from self._purge(partition, found.expired)
@@ -146,7 +148,7 @@ class Sweeper:
         every = self._reaper.due._replace(grace_ms=FOR_EVER_MS)
         for partition, states in enumerate(self._replica.maps):
             hidden = []
-            for found, cost in self._slices(states, every) if _may_have_clocks(states) else ():
+            for found, cost in slices(states, lambda: every) if may_have_clocks(states) else ():
                 yield cost
                 for key in (*found.dead, *found.long_clocks):
                     if has_hidden_values(state := states.get(key, b"")):
@@ -166,26 +168,26 @@ class Sweeper:
                 yield cost
                 batch, cost = [], 0
 
-    def _slices(self, states: Any, due: Due | None = None) -> Iterator[tuple[Garbage, int]]:
-        """Yield the garbage in each slice of a partition, with the cost of finding it."""
-        if isinstance(states, dict):
-            keys = list(states)
-            for at in range(0, len(keys), DICT_SLICE):
-                some = keys[at : at + DICT_SLICE]
-                found = garbage_in(states, some, due or self._reaper.due)
-                yield found, SLICE_COST + DICT_KEY_COST * len(some)
-            return
-        end = -1
-        while end:
-            end, *columns = states.garbage(end, TABLE_SLICE, *(due or self._reaper.due))
-            seen = min(TABLE_SLICE, len(states))
-            yield Garbage(*columns), SLICE_COST + seen // TABLE_KEYS_PER_COST
+
+def slices(states: Any, due: Callable[[], Due]) -> Iterator[tuple[Garbage, int]]:
+    """Yield the garbage in each slice of a partition, with the cost of finding it."""
+    if isinstance(states, dict):
+        keys = list(states)
+        for at in range(0, len(keys), DICT_SLICE):
+            some = keys[at : at + DICT_SLICE]
+            yield garbage_in(states, some, due()), SLICE_COST + DICT_KEY_COST * len(some)
+        return
+    end = -1
+    while end:
+        end, *columns = states.garbage(end, TABLE_SLICE, *due())
+        seen = min(TABLE_SLICE, len(states))
+        yield Garbage(*columns), SLICE_COST + seen // TABLE_KEYS_PER_COST
 
 
 def _may_have_dead(states: Any) -> bool:
     return bool(states if isinstance(states, dict) else states.tombstones or states.expiring)
 
 
-def _may_have_clocks(states: Any) -> bool:
+def may_have_clocks(states: Any) -> bool:
     """Return whether a partition may have a key with several writers or versions."""
     return bool(states if isinstance(states, dict) else states.unpacked)

@@ -1,8 +1,8 @@
 """Digests, which a node sends in place of large states that its coordinator has from elsewhere.
 
 A *digest* is a state without its payloads, and with another first byte. Nothing is hashed: a dot
-names one write, so two states with the same clock and the same version fields are equal. Digests
-exist only in replies to coordinators, and every parser of states rejects them.
+names one write, so two states with the same clock and the same version fields read the same.
+Digests exist only in replies to coordinators, and every parser of states rejects them.
 
 The first byte is 3, and the payloads' lengths stay.
 """

@@ -70,7 +70,7 @@ class Fate(IntEnum):
     DROPPABLE = 0  # it has expired, and needs no tombstone
     EXPIRED = 1  # it has an expired value to purge
     DEAD = 2  # it is due for joint removal
-    LONG_CLOCK = 3  # it is live, and its clock has several entries
+    LONG_CLOCK = 3  # it is live, and has several clock entries or versions
     KEPT = 4  # it is dead, but a backup may contain it
 
 
@@ -112,7 +112,7 @@ def fate_of(state: bytes, due: Due) -> Fate | None:
         return Fate.EXPIRED
     writers = {*held.clock.vector, *(dot.writer for dot in held.clock.beyond)}
     if is_live(state, DELETED_MS):
-        return Fate.LONG_CLOCK if len(writers) > 1 else None
+        return Fate.LONG_CLOCK if len(writers) > 1 or len(held.versions) > 1 else None
     expiry_ms = max((x.expiry_ms for x in held.versions if x.kind == Kind.PURGED), default=0)
     if expiry_ms and expiry_ms > due.expired_ms:  # purged by a wrong clock; others have the value
         return None

@@ -107,7 +107,8 @@ def _merge_pieces(
     kept = dict(our_versions)
     for dot in gone:
         del kept[dot]
-    # A value beats its purged copy, which may come from a node whose clock was wrong.
+    # A value beats its purged copy, which may come from a node whose clock was wrong. A shared
+    # value without its removed items beats the copy with them (add_ons/crdt/erasing.py).
     for dot in [
         dot for dot, version in kept.items() if their_versions.get(dot, version) != version
     ]:

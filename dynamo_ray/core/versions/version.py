@@ -14,7 +14,7 @@ that writer's latest version. Merges and puts read such states at fixed offsets,
 """
 
 import struct
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from enum import IntEnum
 from functools import lru_cache
 from itertools import pairwise
@@ -354,6 +354,13 @@ def hide_puts(state: bytes, puts: Collection[bytes]) -> bytes:
         _purged_cached(version) if version[PUT_ID] in puts else version for version in versions
     ]
     return _with_versions(state, shown)
+
+
+def with_payloads(state: bytes, edited: Mapping[bytes, bytes]) -> bytes:
+    """Return `state` with each payload that is a key of `edited` replaced. The dots stay."""
+    held = decode(state)
+    versions = (one._replace(payload=edited.get(one.payload, one.payload)) for one in held.versions)
+    return encode(State(held.clock, tuple(versions)))
 
 
 def digest(state: bytes) -> bytes:

@@ -43,7 +43,8 @@ static Fate fate_of(const Block *block, const Due *due) {
         if (kind == PURGED) expiry = Py_MAX(expiry, its);
         changed = Py_MAX(changed, read_u64(version.fields + WALL_IN_VERSION));
     }
-    if (end > DELETED_MS) return state.writer_count > 1 ? LONG_CLOCK : NOTHING;
+    if (end > DELETED_MS)
+        return state.writer_count > 1 || state.version_count > 1 ? LONG_CLOCK : NOTHING;
     if (expiry && !has_passed(expiry, due->expired_ms)) return NOTHING;
     if (has_passed(Py_MAX(changed, expiry), due->grace_ms)) return DEAD;
     for (size_t i = mark_count(&state); i < state.writer_count; i++)

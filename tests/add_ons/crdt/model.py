@@ -5,12 +5,14 @@ merge, hide duplicates and prune clocks.
 """
 
 import types
+from collections import ChainMap
 from itertools import count
 from typing import NamedTuple
 
 from dynamo_ray.add_ons.crdt import encoding
 from dynamo_ray.add_ons.crdt.async_types import AsyncSharedDict, AsyncSharedFlag, AsyncSharedSet
 from dynamo_ray.add_ons.crdt.degraded import DegradedFlag
+from dynamo_ray.add_ons.crdt.erasing import without_removed_items
 from dynamo_ray.add_ons.crdt.key import CrdtKey
 from dynamo_ray.add_ons.crdt.logic.header import compaction_notice
 from dynamo_ray.add_ons.crdt.logic.value import Kind
@@ -154,6 +156,13 @@ class Copies:
 
     def copy(self, source, target):
         self.receive(target, self.states[source])
+
+    def erase(self, node):
+        """Erase the removed items at `node`, and return whether there were any."""
+        if held := self.states[node]:
+            edits = without_removed_items([one.payload for one in self.versions(node)])
+            self.states[node] = version.with_payloads(held, ChainMap(*edits))
+        return self.states[node] != held
 
     def converge(self):
         while len(set(self.states)) > 1:

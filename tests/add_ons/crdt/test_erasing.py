@@ -5,9 +5,16 @@ import asyncio
 import pytest
 
 from dynamo_ray import CONCURRENT
+from dynamo_ray.add_ons.crdt.logic.header import header
+from dynamo_ray.add_ons.crdt.logic.value import Kind
 from dynamo_ray.client.async_client import AsyncClient
+from dynamo_ray.core.membership.ring import partition_of
+from dynamo_ray.core.node.erasure_steps import Step
+from dynamo_ray.core.replica.replica import Replica
+from dynamo_ray.storage.errors import AppendFailedError
+from tests.add_ons.crdt.model import GET, Call, Copies
 from tests.add_ons.crdt.requests import LARGE, on_cluster, slow_compactions, twenty_writers
-from tests.server.node.erasing import files_with, snapshot_all
+from tests.server.node.erasing import files_with, pass_hours, snapshot_all
 
 pytestmark = pytest.mark.extended
 
@@ -103,80 +110,173 @@ async def test_items_that_a_compaction_stored_after_delete_key_are_erased(
 
 
 @on_cluster()
-async def test_erasure_keeps_the_expiry_and_concurrent_changes(cluster, client, monkeypatch):
+async def test_erasure_keeps_the_expiry(cluster, client, monkeypatch):
     await client.shared_set("set", ttl_s=1000).update([SECRET, 1])
     before_compaction(monkeypatch, lambda: other.discard(SECRET))
     other = (await cluster.connect()).shared_set("set")
     await client.shared_set("set").discard(1)
     expiry_ms = (await client.get("set")).expiry_ms
-    before_compaction(monkeypatch, lambda: other.add(2))
     await assert_erased(cluster)
-    assert await other.read() == {2} and (await client.get("set")).expiry_ms == expiry_ms
+    assert await other.read() == set() and (await client.get("set")).expiry_ms == expiry_ms
 
 
 @on_cluster()
 async def test_value_without_removed_items_is_not_rewritten(cluster, client):
     for item in LARGE, 1, 2:
         await client.shared_set("set").add(item)
+    before = (await client.get("set")).values
     assert await snapshot_all(cluster) == {}
-    assert len((await client.get("set")).values) == 3
+    assert (await client.get("set")).values == before
 
 
 @on_cluster(value_bytes=10_000)
-async def test_snapshot_names_a_value_that_is_too_large_to_rewrite(cluster, client):
+async def test_value_that_is_too_large_to_compact_is_erased(cluster, client):
     items = client.shared_set("set")
     for item in SECRET, LARGE, LARGE.upper():
         await items.add(item)
     await items.discard(SECRET)
-    problem = (await snapshot_all(cluster))["n1"]
-    assert "in the shared value 'set' (" in problem and "limits.value_bytes" in problem
-    await items.discard(LARGE)
+    await assert_erased(cluster)
+    assert await items.read() == {LARGE, LARGE.upper()}
+
+
+@pytest.mark.parametrize("other", [b"plain", header(Kind.SET) + b"\x91damaged"])
+@on_cluster()
+async def test_sibling_that_is_no_shared_value_is_kept(cluster, client, other):
+    await removed_from_large_set(client)
+    await (await cluster.connect()).put("set", other, CONCURRENT)
+    await assert_erased(cluster)
+    assert other in (await client.get("set")).values
+
+
+async def removed_from_large_set(client):
+    await asyncio.sleep(5)  # for the search that follows the nodes' start
+    await (items := client.shared_set("set")).update([*KEPT, SECRET])
+    await items.discard(SECRET)
+    return items
+
+
+@on_cluster()
+async def test_delete_with_a_context_from_before_the_erasure_removes_all(cluster, client):
+    await removed_from_large_set(client)
+    other = await cluster.connect()
+    before = await other.get("set")
+    await assert_erased(cluster)
+    await other.delete("set", before.context)
+    assert not (await other.get("set")).found
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@on_cluster()
+async def test_removed_item_leaves_the_files_within_a_day(cluster, client, restarts):
+    await removed_from_large_set(client)
+    assert files_with(cluster.folder, SECRET.encode())
+    for _ in range(24):
+        if restarts:
+            await cluster.kill_all()
+        await pass_hours(1)
+        if restarts:
+            await cluster.start_all()
+            await asyncio.sleep(3)
+    assert files_with(cluster.folder, SECRET.encode()) == []
+    await cluster.kill_all()
+    await cluster.start_all()
+    assert await (await cluster.connect()).shared_set("set").read() == KEPT
+
+
+@on_cluster()
+async def test_command_erases_at_owners_that_are_not_sent_the_edit(cluster, client, monkeypatch):
+    monkeypatch.setattr(Replica, "correct_others", lambda *_: None)
+    await removed_from_large_set(client)
     await assert_erased(cluster)
 
 
-@on_cluster()
-async def test_snapshot_names_a_value_with_a_plain_sibling_and_keeps_that(cluster, client):
-    await (items := client.shared_set("set")).update([*KEPT, SECRET])
-    await items.discard(SECRET)
-    await (await cluster.connect()).put("set", b"plain", CONCURRENT)
-    assert "in the shared value 'set' (" in (await snapshot_all(cluster))["n1"]
-    assert b"plain" in (await client.get("set")).values
+def states_of(cluster, key=b"set"):
+    maps = (one.node.replica.maps for one in cluster.nodes.values())
+    return [states[key] for of_node in maps for states in of_node if key in states]
+
+
+def leader_of(cluster, key=b"set"):
+    ring = cluster.nodes["n1"].ring
+    first = ring.owners(partition_of(key, ring.partitions))[0]
+    return next(one for one in cluster.nodes.values() if one.me == first)
 
 
 @on_cluster()
-async def test_snapshot_fails_if_the_time_ends_during_a_compaction(cluster, client, monkeypatch):
-    await (items := client.shared_set("set")).update([*KEPT, SECRET])
-    await items.discard(SECRET)
-    slow_compactions(monkeypatch, 30)
-    assert "not all erased yet" in (await snapshot_all(cluster, 20))["n1"]
+async def test_only_the_first_owner_erases_and_the_others_follow_at_once(cluster, client):
+    await removed_from_large_set(client)
+    for node in set(cluster.nodes.values()) - {leader_of(cluster)}:
+        assert await node.erasure.run(Step.SHARED, 10) == {}
+    assert all(SECRET.encode() in state for state in states_of(cluster))
+    assert await leader_of(cluster).erasure.run(Step.SHARED, 10) == {}
+    await asyncio.sleep(2)
+    first, *others = states_of(cluster)
+    assert others == [first, first] and SECRET.encode() not in first
 
 
-async def snapshot_beside(cluster, client, monkeypatch, delete):
-    """Call `delete` with another client between the read and the write of the compaction."""
+@on_cluster()
+async def test_erasure_is_repeated_if_a_failed_append_undoes_it(cluster, client, monkeypatch):
+    await removed_from_large_set(client)
+    await asyncio.sleep(1)
+    node = leader_of(cluster)
 
-    async def write_back(*arguments):
+    def fail_once(*_):
         monkeypatch.undo()
-        await delete(other)
-        return await AsyncClient._write_back(*arguments)
+        raise AppendFailedError(True, "No space left on device")
 
-    other = await cluster.connect()
-    await client.shared_set("set").update([*KEPT, SECRET, "gone"])
-    await client.shared_set("set").discard("gone")
-    with monkeypatch.context() as monkeypatch:
-        monkeypatch.setattr(AsyncClient, "_write_back", write_back)
-        return await snapshot_all(cluster)
+    monkeypatch.setattr(node.storage.store, "append_columns", fail_once)
+    assert await node.erasure.run(Step.SHARED, 30) == {}
+    assert node.storage.store.append_columns is not fail_once
+    assert any(SECRET.encode() not in state for state in states_of(cluster))
 
 
-@on_cluster()
-async def test_snapshot_does_not_undo_a_concurrent_delete_key(cluster, client, monkeypatch):
-    problems = await snapshot_beside(
-        cluster, client, monkeypatch, lambda other: other.shared_set("set").delete_key()
-    )
-    assert problems == {} and not (await client.get("set")).found
-    assert files_with(cluster.folder, SECRET.encode()) == []
+def large_set_with_erased_item(copies):
+    """Give all nodes a large set, and remove an item from it at node 0 alone, which erases it."""
+    copies.run(copies.set.update([*KEPT, SECRET]))
+    copies.converge()
+    copies.run(copies.set.discard(SECRET))
+    assert copies.erase(0)
 
 
-@on_cluster()
-async def test_snapshot_fails_if_it_has_undone_a_plain_delete(cluster, client, monkeypatch):
-    problems = await snapshot_beside(cluster, client, monkeypatch, lambda one: one.delete("set"))
-    assert "'set'" in str(problems) and "delete it again with `delete_key()`" in str(problems)
+def test_repeated_removal_does_not_rely_on_one_node_that_has_erased_the_item():
+    large_set_with_erased_item(copies := Copies())
+    call = Call(copies.set.discard(SECRET))
+    while call.request is not None:
+        request = call.request
+        if request is GET:
+            call.answer(copies.get(0, 1))
+        else:
+            call.answer(copies.mint(request, 1)[0])
+    assert copies.shows(1, 2) == KEPT  # without node 0
+
+
+def test_removal_after_a_pruning_is_not_forgotten_because_its_item_was_erased():
+    copies = Copies()
+    copies.run(copies.set.add(SECRET), node=1)
+    copies.converge()
+    copies.run(copies.set.update(KEPT))
+    copies.run(copies.set.discard("absent"))  # which compacts
+    copies.prune()
+    copies.run(copies.set.discard(SECRET))
+    assert copies.erase(0)
+    copies.run(copies.set.difference_update(range(90)), node=2)  # a compaction with the item
+    copies.run(copies.set.difference_update(range(90)))
+    assert SECRET not in copies.shows(0, 2)
+
+
+@pytest.mark.parametrize("is_idle", [True, False])
+def test_erased_value_still_drops_the_records_of_old_writers(is_idle):
+    copies = Copies()
+    copies.run(copies.set.update([LARGE, *range(20), "item 0"]))
+    for number in range(1, 31):
+        copies.restart(0)
+        copies.run(copies.set.add(f"item {number}"))
+        copies.run(copies.set.discard("absent"))  # which compacts after an erasure
+        copies.run(copies.set.discard(f"item {number - 1}"))
+        assert copies.erase(0)
+        copies.converge()
+        if is_idle:
+            copies.prune()
+        for _ in range(3):
+            copies.sweep()
+            copies.now_ms += 40_000
+    assert len(copies.value(0).parts) < 15

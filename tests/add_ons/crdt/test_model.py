@@ -6,6 +6,7 @@ from random import Random
 import pytest
 
 from dynamo_ray.add_ons.crdt.logic import compaction, policy
+from dynamo_ray.core.versions.merge import merge
 from dynamo_ray.core.versions.version import Kind
 from tests.add_ons.crdt.model import GET, GRACE_S, NODES, Call, Copies
 
@@ -170,6 +171,20 @@ class BusyHistory(History):
             self.counts["pruned in use" if step.is_busy else "pruned"] += 1
 
 
+class Erasing:
+    """Makes a history's nodes erase removed items, each at its own times."""
+
+    def copy(self, step):
+        node = self.node()
+        held, shown = self.copies.states[node], self.copies.shows(node)
+        if self.copies.erase(node):
+            self.counts["erased"] += 1
+            erased = self.copies.states[node]
+            assert self.copies.shows(node) == shown and not self.copies.erase(node)
+            assert merge(held, erased) == merge(erased, held) == erased
+        super().copy(step)
+
+
 def additions(events, *unless):
     """Return the (item, id) of each addition in `events` that has no event of these verbs."""
     added = {one[1:] for one in events if one[0] == "added"}
@@ -212,6 +227,13 @@ def test_replicas_match_the_reference_set_if_the_clock_is_pruned_during_use(monk
     counts = run_histories(monkeypatch, range(len(seeds)), history=BusyHistory)
     for case in ("pruned in use", "pruned", "_forgettable"):
         assert counts[case] >= len(seeds) // 4, counts
+
+
+@pytest.mark.parametrize("usual", [History, BusyHistory])
+def test_replicas_match_the_reference_set_while_nodes_erase_items(monkeypatch, seeds, usual):
+    history = type("ErasingHistory", (Erasing, usual), {})
+    counts = run_histories(monkeypatch, range(len(seeds)), history=history)
+    assert counts["erased"] >= len(seeds) // 2
 
 
 def test_set_compaction_keeps_an_item_that_was_added_again_after_its_last_removal(

@@ -7,7 +7,7 @@ from dynamo_ray.core.node.erasure_steps import Step, erase
 WRITTEN = {"records": 1}
 
 
-def results_of(answers, compact=None):
+def results_of(answers):
     asked = []
 
     def ask(step):
@@ -15,20 +15,13 @@ def results_of(answers, compact=None):
         usual = WRITTEN if step is Step.FILES else {}
         return {name: answers.get((step, name), usual) for name in ("n1", "n2")}
 
-    return erase(ask, compact), asked
+    return erase(ask), asked
 
 
 def test_all_nodes_finish_each_step_in_order():
     results, asked = results_of({})
     assert results == {"n1": WRITTEN, "n2": WRITTEN}
-    assert asked == [Step.HANDOFF, Step.REPAIR, Step.SHARED, Step.EXPIRY, Step.FILES]
-
-
-def test_compactions_reach_all_owners_before_the_files_are_written():
-    found = {(Step.SHARED, "n1"): {"shared": [1, 2]}, (Step.SHARED, "n2"): {"shared": [2, 3]}}
-    results, asked = results_of(found, lambda checksums: f"left {sorted(checksums)}")
-    assert results["n1"] == results["n2"] == {**WRITTEN, "problem": "left [1, 2, 3]"}
-    assert asked[2:] == [Step.SHARED, Step.HANDOFF, Step.REPAIR, Step.EXPIRY, Step.FILES]
+    assert asked == [Step.HANDOFF, Step.REPAIR, Step.SHARED, Step.REPAIR, Step.EXPIRY, Step.FILES]
 
 
 @pytest.mark.parametrize("step", [Step.HANDOFF, Step.REPAIR, Step.SHARED, Step.EXPIRY])

@@ -1,7 +1,6 @@
 """Helpers that search the nodes' files for values, and run `node snapshot` without Ray."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Set
 from pathlib import Path
 from typing import Any
 
@@ -36,20 +35,15 @@ async def snapshot_all(cluster: Loopback, timeout_s: float = 100) -> dict[str, s
             return {"problem": "it is not running"}
         return await cluster.nodes[name].erasure.run(step, timeout_s)
 
-    def on_loop(work: Callable[[], Awaitable[Any]]) -> Any:
-        answer = runtime.Answer()
-        loop.call_soon_threadsafe(
-            lambda: asyncio.ensure_future(work()).add_done_callback(answer.set_result)
-        )
-        return answer.result(10 * timeout_s).result()
-
     def ask(step: Step) -> Answers:
-        answers = on_loop(lambda: asyncio.gather(*(run(name, step) for name in names)))
-        return dict(zip(names, answers, strict=True))
+        answer = runtime.Answer()
 
-    async def compact(checksums: Set[int]) -> str:
-        client = await cluster.connect()
-        return await client._erase_removed(client.keys(), checksums, timeout_s)
+        def begin() -> None:
+            answers = asyncio.gather(*(run(name, step) for name in names))
+            answers.add_done_callback(answer.set_result)
 
-    results = await asyncio.to_thread(erase, ask, lambda some: on_loop(lambda: compact(some)))
+        loop.call_soon_threadsafe(begin)
+        return dict(zip(names, answer.result(10 * timeout_s).result(), strict=True))
+
+    results = await asyncio.to_thread(erase, ask)
     return {name: one["problem"] for name, one in results.items() if "problem" in one}

@@ -51,6 +51,7 @@ def _forgettable(merged: Value, values: Sequence[Value], in_clock: frozenset[byt
         for value in values
         if not value.clock_writers <= in_clock
         for writer, part in value.parts.items()
+        if writer not in value.erased  # those removals are later than the sibling
         if writer not in in_clock and not part.entries and part == merged.parts[writer]
     }
 

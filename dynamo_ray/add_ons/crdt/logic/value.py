@@ -52,6 +52,8 @@ class Value:
     # The writer ids in the key's vector clock at the last compaction. If one of them is missing at
     # the next compaction, the clock has been pruned in between.
     clock_writers: frozenset[bytes] = frozenset()
+    # The writers whose removed entries a node has taken out since then (crdt/erasing.py).
+    erased: frozenset[bytes] = frozenset()
 
     def entries(self) -> Iterator[Entry]:
         """Iterate over the CRDT's entries. An entry added several times may be repeated."""
