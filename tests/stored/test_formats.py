@@ -72,6 +72,11 @@ FORMATS = {
     "6d366d5a": ("the date of a snapshot", "dated_snapshot", "test_dated_snapshot.py"),
     "6ca47d57": ("the key redis_consistency", "redis_consistency", "test_redis_consistency.py"),
     "cd019394": ("CLUSTER.json of format 3", "cluster_format3", "test_redis_consistency.py"),
+    "9e58fb70": (
+        "erased items of shared values",
+        "shared_clock/erased.bin",
+        "test_shared_clock.py",
+    ),
 }
 # Runs each file's tests until they have opened its samples, and prints the samples that are left.
 RECORDER = """

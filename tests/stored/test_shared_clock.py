@@ -3,11 +3,13 @@
 `shared_clock/state.bin` is the state of a set, and is never regenerated. One writer was dated at
 61 s. Another, whose item is live, was put back in the clock at 111 s.
 `deleted.bin` is a set after `delete_key`, and `rewritten.bin` a concurrent copy with its item.
+`erased.bin` is a set whose removed item a node has erased.
 """
 
 from pathlib import Path
 
 from dynamo_ray import shared_contents
+from dynamo_ray.add_ons.crdt import encoding
 from dynamo_ray.client.results import Found
 from dynamo_ray.core.versions import pruning
 from dynamo_ray.core.versions.duplicate_puts import visible_state
@@ -31,3 +33,12 @@ def test_stored_delete_of_a_shared_value_still_removes_its_items() -> None:
     assert fate_of(deleted, Due(1 << 42, 1 << 42, 2, b"")) == Fate.KEPT
     for state, items in ((deleted, None), (copy, {"eve"}), (merge(deleted, copy), set())):
         assert shared_contents(Found(visible_state(state, 1 << 42), b"", False).value) == items
+
+
+def test_stored_sibling_from_which_a_node_has_erased_an_item_keeps_the_others() -> None:
+    state = (Path(__file__).parent / "shared_clock" / "erased.bin").read_bytes()
+    assert shared_contents(Found(state, b"", False).value) == {"x" * 5000, "milk", "tea"}
+    assert [bool(encoding.decode(one.payload).erased) for one in decode(state).versions] == [
+        True,
+        False,
+    ]
