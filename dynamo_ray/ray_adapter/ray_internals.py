@@ -297,16 +297,17 @@ def kv_put(key: str, value: str | bytes, namespace: bytes, overwrite: bool = Tru
     return bool(_ray(KV)._internal_kv_put(key, value, overwrite=overwrite, namespace=namespace))
 
 
+@_needs_store
 def kv_random(key: str, size: int, namespace: bytes) -> Callable[[], bytes]:
     """Return a function that reads `key` from Ray's store, after storing random bytes if it is new.
 
     The function is pickled by value, so it also runs where dynamo-ray is not installed.
     """
+    put, get = _ray(KV)._internal_kv_put, _ray(KV)._internal_kv_get
 
     def read() -> bytes:
-        store = importlib.import_module(f"ray.{KV}")
-        store._internal_kv_put(key, os.urandom(size), overwrite=False, namespace=namespace)
-        return bytes(store._internal_kv_get(key, namespace=namespace))
+        put(key, os.urandom(size), overwrite=False, namespace=namespace)
+        return bytes(get(key, namespace=namespace))
 
     return read
 

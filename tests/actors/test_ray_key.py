@@ -132,7 +132,7 @@ def test_member_hands_the_key_over_while_the_head_runs_no_task(fake):
 
 
 def test_actor_on_the_head_needs_no_package_of_ours():
-    pickled = ray.cloudpickle.dumps((key_holder.KeyHolder, ray_key._read_stored))
+    pickled = ray.cloudpickle.dumps((key_holder.KeyHolder, ray_key._reader()))
     blocked = "import sys; sys.modules.update(dynamo_ray=None, cryptography=None)"
     code = (
         f"{blocked}; import pickle; kind, read = pickle.load(sys.stdin.buffer); kind(read).hello()"

@@ -7,7 +7,7 @@ If the head cannot run our tasks, an actor that needs no package hands it over (
 """
 
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Any
 
@@ -25,7 +25,6 @@ MEMBERS_S = 0.5  # how long the members may take before the head is asked too
 HEAD_S = 120.0  # the head may have to build the caller's runtime_env
 HOLDER_S = 60.0
 _known: dict[bytes | None, Key] = {}  # by id, because a process can move to another Ray
-_read_stored = ray_internals.kv_random("key", KEY_BYTES, NAMESPACE)  # only for Ray's head
 ray.cloudpickle.register_pickle_by_value(key_holder)  # type: ignore[no-untyped-call]
 
 
@@ -36,11 +35,16 @@ def get(members: Iterable[Any] = ()) -> Key:
     """
     wanted = ray_internals.kv_get("id", NAMESPACE)
     if (key := _known.get(wanted)) is None:
-        key = Key(_read_stored() if scheduling.is_on_head() else _exchanged(wanted, members))
+        key = Key(_reader()() if scheduling.is_on_head() else _exchanged(wanted, members))
         if wanted is None:
             ray_internals.kv_put("id", key.id, NAMESPACE, overwrite=False)
         _known[key.id] = key
     return key
+
+
+def _reader() -> Callable[[], bytes]:
+    """Return the function that reads the key from Ray's store. Only Ray's head may call that."""
+    return ray_internals.kv_random("key", KEY_BYTES, NAMESPACE)
 
 
 def _exchanged(wanted: bytes | None, members: Iterable[Any]) -> bytes:
@@ -54,6 +58,8 @@ def _exchanged(wanted: bytes | None, members: Iterable[Any]) -> bytes:
     ray.cancel(task)
     if raw := _from_bare_head():
         return raw
+    if sealed := next(_answers(calls, HOLDER_S), None):  # a member may only have been slow
+        return me.open(sealed)
     raise StepFailedError(
         "Ray's head has not handed over the key that protects the cluster's secret; check that the"
         " head is up, and that it runs tasks and actors"
@@ -63,7 +69,7 @@ def _exchanged(wanted: bytes | None, members: Iterable[Any]) -> bytes:
 def _from_bare_head() -> bytes:
     """Return the key, or b"". Unlike a task, this takes a new process on the head."""
     options, environment = scheduling.helper(scheduling.ON_HEAD), scheduling.bare_environment()
-    holder = scheduling.create_actor(key_holder.KeyHolder, options, [_read_stored], environment)
+    holder = scheduling.create_actor(key_holder.KeyHolder, options, [_reader()], environment)
     tunnel = key_holder.Tunnel(is_server=True)
     try:
         for hello in _answers([holder.hello.remote()], HOLDER_S):
@@ -86,7 +92,7 @@ def _answers(calls: list[Any], within_s: float, until: Any = None) -> Iterator[b
 
 
 def _from_head(public: bytes) -> bytes:
-    return seal_for(public, _read_stored())
+    return seal_for(public, _reader()())
 
 
 def _from_member(_actor: Any, wanted: bytes | None, public: bytes) -> bytes:
