@@ -5,6 +5,7 @@ from contextlib import AbstractContextManager
 from typing import Protocol
 
 from dynamo_ray.add_ons.crdt.sim import plan as shared_plan
+from dynamo_ray.add_ons.crdt.sim.checks import is_edit_of
 from dynamo_ray.add_ons.crdt.sim.clients import SharedWorkload
 from dynamo_ray.add_ons.crdt.sim.history import NO_CALLS as NO_CALLS
 from dynamo_ray.add_ons.crdt.sim.history import SharedCounts as SharedCounts
@@ -39,6 +40,7 @@ class AddOns:
     def __init__(self, cluster: SimCluster, exact: ExactWorkload) -> None:
         self._cluster = cluster
         self.shared = SharedWorkload(cluster)
+        cluster.history.is_edit_of = is_edit_of
         self.ordinary_keys = self.shared.keys
         self.on_ordinary_keys: list[AddOnWorkload] = [self.shared]
         self.on_exact_keys: list[AddOnWorkload] = [

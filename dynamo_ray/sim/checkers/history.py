@@ -1,6 +1,6 @@
 """The history of a simulated run: client operations, and the versions that nodes create and log."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import NamedTuple
@@ -9,7 +9,15 @@ from dynamo_ray.core.versions.clock import Clock, Dot
 from dynamo_ray.core.versions.duplicate_puts import marked_puts
 from dynamo_ray.core.versions.mint import CONCURRENT, stored_put_id
 from dynamo_ray.core.versions.self_contained import last_expiry_ms
-from dynamo_ray.core.versions.version import Kind, State, Version, had_context, is_expired, purged
+from dynamo_ray.core.versions.version import (
+    Kind,
+    State,
+    Version,
+    had_context,
+    is_expired,
+    purged,
+    value_hash,
+)
 from dynamo_ray.core.versions.version import decode as _decode
 from dynamo_ray.sim.black_box.calls import FAILED as FAILED
 from dynamo_ray.sim.black_box.calls import OK as OK
@@ -175,6 +183,9 @@ class History:
     unowned: dict[int, int] = field(default_factory=dict)
     lost: set[int] = field(default_factory=set)
     zombie_reads: dict[bytes, list[int]] = field(default_factory=dict)
+    is_edit_of: Callable[[bytes, bytes], bool] = lambda payload, value: False
+    """Whether a payload is a value from which a node has erased removed items."""
+    edits: dict[bytes, bytes] = field(default_factory=dict)  # those seen so far, by their hashes
 
     @property
     def keys(self) -> set[bytes]:
@@ -262,10 +273,31 @@ class History:
             write = self.by_dot.get((key, version.dot))
             if write is not None:
                 self.known_at.setdefault((node, key), set()).add(write)
-            if known != version and purged(known) != purged(version):
+            if known != version and not self._are_alike(known, version, write):
                 self.violation(
                     "dots", at, f"{node} logged a second, different version for {version.dot}"
                 )
+
+    def _are_alike(self, a: Version, b: Version, number: int | None) -> bool:
+        if purged(a) == purged(b):
+            return True
+        value = next((one.value for one in self.writes if one.number == number), None)
+        has_same_fields = purged(a)._replace(payload=b"") == purged(b)._replace(payload=b"")
+        return has_same_fields and self.holds(a, value) and self.holds(b, value)
+
+    def holds(self, version: Version, value: bytes | None) -> bool:
+        """Return whether `version` has `value`, its hash, or what an erasure has left of it."""
+        if value is None or version.kind == Kind.TOMBSTONE:
+            return value is None and version.kind == Kind.TOMBSTONE
+        if version.kind == Kind.PURGED:
+            edit = self.edits.get(version.payload)
+            return version.payload == value_hash(value) or bool(
+                edit and self.is_edit_of(edit, value)
+            )
+        if version.payload != value and self.is_edit_of(version.payload, value):
+            self.edits[value_hash(version.payload)] = version.payload
+            return True
+        return version.payload == value
 
     def on_reaped(self, key: bytes, reaped: ReapEvent, others: Mapping[str, bytes]) -> None:
         """Record that a node garbage-collected data of `key`, and check that this was safe.

@@ -27,7 +27,7 @@ from dynamo_ray.core.versions.duplicate_puts import (
 )
 from dynamo_ray.core.versions.merge import merge
 from dynamo_ray.core.versions.mint import CONCURRENT
-from dynamo_ray.core.versions.version import Kind, State, Version, hide_expired, is_expired, purged
+from dynamo_ray.core.versions.version import Kind, State, Version, hide_expired, is_expired
 from dynamo_ray.sim.checkers.history import (
     FAILED,
     OK,
@@ -187,7 +187,7 @@ def nothing_invented(oracle: Oracle) -> Iterable[str]:
                 is_duplicate = version.put_id in replaced_puts(whole.clock)
             if is_purged and not is_duplicate:
                 yield f"{where} shows write {write.number} of {key!r} as expired, but it has no TTL"
-            if not _matches_write(version, write):
+            if not oracle.history.holds(version, write.value):
                 yield f"{where} shows write {write.number} of {key!r} with the wrong value"
 
 
@@ -538,12 +538,3 @@ def ms(at_us: int) -> int:
 
 def _reader(read: Read) -> str:
     return f"{read.client}'s read at {read.ended / 1e6:.6f} s"
-
-
-def _matches_write(version: Version, write: Write) -> bool:
-    if write.value is None:
-        return version.kind == Kind.TOMBSTONE
-    if version.kind == Kind.VALUE:
-        return version.payload == write.value
-    whole = version._replace(kind=int(Kind.VALUE), payload=write.value)
-    return version.kind == Kind.PURGED and purged(whole).payload == version.payload

@@ -2,6 +2,8 @@
 
 from collections.abc import Iterable, Sequence
 
+from dynamo_ray.add_ons.crdt.encoding import decode
+from dynamo_ray.add_ons.crdt.logic.header import is_shared
 from dynamo_ray.add_ons.crdt.sim.history import (
     Assigned,
     Events,
@@ -58,6 +60,18 @@ def failures_invisible(model: Model) -> Iterable[str]:
     for call in model.calls:
         if call.outcome == FAILED and call in included:
             yield f"{call} was reported as failed, but a read includes it"
+
+
+def is_edit_of(payload: bytes, value: bytes) -> bool:
+    """Return whether `payload` is `value` without some entries. Reads show if they were live."""
+    if not (is_shared(payload) and is_shared(value)):
+        return False
+    edited, whole = decode(payload), decode(value)
+    if (edited.parts.keys(), edited.clock_writers) != (whole.parts.keys(), whole.clock_writers):
+        return False
+    pairs = ((part, whole.parts[writer]) for writer, part in edited.parts.items())
+    is_part = all(a.seen == b.seen and a.entries.items() <= b.entries.items() for a, b in pairs)
+    return is_part and edited.kind == whole.kind and bool(edited.erased)
 
 
 def _acknowledged(model: Model) -> Iterable[tuple[SharedCall, Events]]:
