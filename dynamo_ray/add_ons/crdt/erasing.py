@@ -26,7 +26,7 @@ def without_removed_items(payloads: Sequence[bytes]) -> Iterator[dict[bytes, byt
     An empty dict is yielded after other work on a sibling, so that the node can serve requests.
     """
     siblings, whole = {}, Value()
-    for payload in filter(is_shared, payloads):
+    for payload in sorted(filter(is_shared, payloads), key=len):  # or each merge would be long
         with suppress(WrongTypeError):  # a damaged sibling stays as it is
             siblings[payload] = decode(payload)
             whole = merge([whole, siblings[payload]])

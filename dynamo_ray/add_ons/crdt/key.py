@@ -401,7 +401,9 @@ class _Change:
         if self._edit.removes is None:
             return False
         siblings = self._siblings(found)
-        is_doubtful = any(one.erased for one in siblings.values()) or any(
+        if any(one.erased for one in siblings.values()):
+            return True
+        is_doubtful = any(
             not (self._has_usual_quorum and self._seen([one.dot]) in siblings)
             for one in state_of(found).versions
             if one.payload in siblings and siblings[one.payload].clock_writers

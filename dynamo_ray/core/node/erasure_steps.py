@@ -4,7 +4,7 @@ A snapshot writes what is in memory, and a node's memory may still have a value 
 elsewhere. So all nodes finish each step before any begins the next.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from enum import IntEnum
 from functools import partial
 from itertools import chain
@@ -33,6 +33,8 @@ from dynamo_ray.core.versions.version import decode, hide_expired, values, with_
 
 ABSENCE_MS = 5000  # for how long a step waits for a node that is unreachable
 DECODED_BYTES_PER_COST = 8  # of a shared value, in the units of the scans
+TRIES = 3  # after as many compactions, a shared value has no item that was removed before them
+MOVING = "partitions keep moving between the nodes; wait until the ring has settled"
 NOTHING_DUE = Due(0, 0, 0, b"")
 Answers = Mapping[str, Mapping[str, Any]]  # by the name of the node
 
@@ -73,6 +75,8 @@ class Preparation:
         self._work = work[step]()
         self.absent = frozenset[bytes]()
         """The nodes for whose absence the step was given up."""
+        self.unsearched = set(range(len(node.replica.maps))) if step is Step.SHARED else set()
+        """The partitions that SHARED has left to other nodes."""
 
     def advance(self, now_ms: int, unreachable: frozenset[bytes]) -> str | None:
         """Do a slice of the work. Return what it waits for, or "" if it can go on at once."""
@@ -120,6 +124,8 @@ class Preparation:
                     if (spent := spent + cost) >= STEP_COST:
                         spent = 0
                         yield ""
+                if self._node.background.reaper.leads(partition):
+                    self.unsearched.discard(partition)
             position = replica.queue.last
             while not replica.queue.is_persisted(position):
                 yield "it has not logged the erasure of removed items yet"
@@ -130,22 +136,30 @@ class Preparation:
         for found, cost in slices(states, lambda: NOTHING_DUE) if may_have_clocks(states) else ():
             yield cost
             for key in found.long_clocks:
-                state = states.get(key, b"")
-                if state.count(SHARED_MAGIC) > 1:
-                    yield from self._erase_items_of(partition, key, state)
+                for _ in range(TRIES):
+                    state = states.get(key, b"")
+                    if state.count(SHARED_MAGIC) < 2:
+                        break
+                    if (yield from self._erase_items_of(partition, key, state)):
+                        break
                 yield 1 + len(state) // BYTES_PER_COST
 
-    def _erase_items_of(self, partition: int, key: bytes, state: bytes) -> Iterator[int]:
+    def _erase_items_of(
+        self, partition: int, key: bytes, state: bytes
+    ) -> Generator[int, None, bool]:
+        """Return False if a sibling that needs an edit has changed meanwhile."""
         replica, edited = self._node.replica, dict[bytes, bytes]()
         payloads = values(decode(without_hidden_values(state)))
         cost = DECODE_COST + len(state) // DECODED_BYTES_PER_COST // max(1, len(payloads))
         for edit in self._without_removed(payloads):
             edited |= edit
             yield cost
-        edit_state = partial(with_payloads, edited=edited)
-        if edited and (effects := rewrite(replica, partition, [key], edit_state)):
+        if not edited or not (held := replica.maps[partition].get(key)):
+            return True
+        if effects := rewrite(replica, partition, [key], partial(with_payloads, edited=edited)):
             self._effects += effects
             replica.correct_others(key, partition)
+        return edited.keys() <= set(values(decode(held)))
 
     def _expire(self) -> Iterator[str]:
         hidden: dict[int, list[bytes]] = {}
@@ -216,7 +230,8 @@ def erase(ask: Callable[[Step], Answers]) -> dict[str, dict[str, Any]]:
     unprepared: dict[str, Mapping[str, Any]] = {}
     for step in Step.HANDOFF, Step.REPAIR, Step.SHARED, Step.REPAIR, Step.EXPIRY:
         if not any("absent" in one for one in unprepared.values()):
-            unprepared = {name: one for name, one in ask(step).items() if one} | unprepared
+            answers = _search_all(ask) if step is Step.SHARED else ask(step)
+            unprepared = {name: one for name, one in answers.items() if one} | unprepared
     results = {name: dict(one) for name, one in ask(Step.FILES).items()}
     for name, answer in unprepared.items():
         if "problem" in answer:
@@ -227,3 +242,14 @@ def erase(ask: Callable[[Step], Answers]) -> dict[str, dict[str, Any]]:
         if absent := sorted(set(answer.get("absent", ())) - failed):
             results[name].setdefault("problem", f"it cannot reach {', '.join(absent)}")
     return results
+
+
+def _search_all(ask: Callable[[Step], Answers]) -> Answers:
+    """Take the step SHARED, and repeat it if a partition has changed its first owner meanwhile."""
+    for _ in range(TRIES):
+        answers = ask(Step.SHARED)
+        if failed := {name: one for name, one in answers.items() if one.keys() - {"unsearched"}}:
+            return failed
+        if not set.intersection(*(set(one.get("unsearched", ())) for one in answers.values())):
+            return {}
+    return {name: {"problem": MOVING} for name in answers}

@@ -71,7 +71,7 @@ class ErasureDriver:
         return bool(has_others_keys(self._node) or has_files or has_quarantine)
 
     async def run(self, step: Step, timeout_s: float) -> dict[str, Any]:
-        """Carry out a step. Return a failure, or else what FILES writes."""
+        """Carry out a step. Return a failure, or else what SHARED leaves or FILES writes."""
         if not self._disk_check.may_serve:
             return {"problem": "it is still checking whether its disk is an old copy"}
         if step is Step.FILES:
@@ -86,7 +86,7 @@ class ErasureDriver:
             if work.absent:
                 return {"absent": sorted(map(self._name, work.absent))}
             if awaited is None:
-                return {}
+                return {"unsearched": sorted(work.unsearched)} if work.unsearched else {}
             if runtime.monotonic() >= ends_s:
                 return {"problem": awaited or "it has not searched all keys for old values yet"}
             rest_s = REST * (runtime.monotonic() - began_s)  # long if the process was paused
@@ -95,7 +95,7 @@ class ErasureDriver:
     async def _search(self) -> None:
         began_s, pause_s = runtime.monotonic(), RETRY_S
         try:
-            if not await self.run(Step.SHARED, inf):
+            if (await self.run(Step.SHARED, inf)).keys() <= {"unsearched"}:
                 pause_s = SEARCH_S
         finally:
             self._search_s = began_s + pause_s

@@ -5,12 +5,14 @@ import asyncio
 import pytest
 
 from dynamo_ray import CONCURRENT
+from dynamo_ray.add_ons.crdt.erasing import without_removed_items
 from dynamo_ray.add_ons.crdt.logic.header import header
 from dynamo_ray.add_ons.crdt.logic.value import Kind
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.core.membership.ring import partition_of
-from dynamo_ray.core.node.erasure_steps import Step
+from dynamo_ray.core.node.erasure_steps import Preparation, Step
 from dynamo_ray.core.replica.replica import Replica
+from dynamo_ray.core.versions.version import decode, values
 from dynamo_ray.storage.errors import AppendFailedError
 from tests.add_ons.crdt.model import GET, Call, Copies
 from tests.add_ons.crdt.requests import LARGE, on_cluster, slow_compactions, twenty_writers
@@ -205,9 +207,9 @@ def leader_of(cluster, key=b"set"):
 async def test_only_the_first_owner_erases_and_the_others_follow_at_once(cluster, client):
     await removed_from_large_set(client)
     for node in set(cluster.nodes.values()) - {leader_of(cluster)}:
-        assert await node.erasure.run(Step.SHARED, 10) == {}
+        assert "problem" not in await node.erasure.run(Step.SHARED, 10)
     assert all(SECRET.encode() in state for state in states_of(cluster))
-    assert await leader_of(cluster).erasure.run(Step.SHARED, 10) == {}
+    assert "problem" not in await leader_of(cluster).erasure.run(Step.SHARED, 10)
     await asyncio.sleep(2)
     first, *others = states_of(cluster)
     assert others == [first, first] and SECRET.encode() not in first
@@ -224,9 +226,30 @@ async def test_erasure_is_repeated_if_a_failed_append_undoes_it(cluster, client,
         raise AppendFailedError(True, "No space left on device")
 
     monkeypatch.setattr(node.storage.store, "append_columns", fail_once)
-    assert await node.erasure.run(Step.SHARED, 30) == {}
+    assert "problem" not in await node.erasure.run(Step.SHARED, 30)
     assert node.storage.store.append_columns is not fail_once
     assert any(SECRET.encode() not in state for state in states_of(cluster))
+
+
+@on_cluster()
+async def test_search_repeats_a_key_that_an_older_search_has_edited_meanwhile(cluster, client):
+    items = await removed_from_large_set(client)
+    await items.add(LARGE.upper() * 8)  # which makes each step a slice of its own
+    node = leader_of(cluster)
+
+    def begun():
+        work = Preparation(node.node, Step.SHARED, 0, 0, without_removed_items)
+        assert work.advance(0, frozenset()) == ""
+        return work
+
+    older = begun()
+    await items.discard(1)
+    for work in older, begun():
+        while work.advance(0, frozenset()) is not None:
+            node.perform(work.take_effects())
+            await asyncio.sleep(0.1)
+    (state,) = (one[b"set"] for one in node.node.replica.maps if b"set" in one)
+    assert not any(without_removed_items(values(decode(state))))
 
 
 def large_set_with_erased_item(copies):
@@ -237,8 +260,11 @@ def large_set_with_erased_item(copies):
     assert copies.erase(0)
 
 
-def test_repeated_removal_does_not_rely_on_one_node_that_has_erased_the_item():
+@pytest.mark.parametrize("is_added_again", [False, True])
+def test_repeated_removal_does_not_rely_on_one_node_that_has_erased_the_item(is_added_again):
     large_set_with_erased_item(copies := Copies())
+    if is_added_again:
+        copies.run(copies.set.add(SECRET))
     call = Call(copies.set.discard(SECRET))
     while call.request is not None:
         request = call.request

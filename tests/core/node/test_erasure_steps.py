@@ -39,3 +39,11 @@ def test_node_that_is_down_is_reported_once_and_awaited_once():
     results, asked = results_of({**down, (Step.HANDOFF, "n1"): {"absent": ["n2"]}})
     assert results == {"n1": WRITTEN, "n2": {"problem": "down"}}
     assert asked == [Step.HANDOFF, Step.FILES]
+
+
+@pytest.mark.parametrize(("by_n2", "times"), [([0], 1), ([0, 1], 3)])
+def test_partition_that_no_node_has_searched_is_asked_for_again(by_n2, times):
+    left = {(Step.SHARED, "n1"): {"unsearched": [1]}, (Step.SHARED, "n2"): {"unsearched": by_n2}}
+    results, asked = results_of(left)
+    assert asked.count(Step.SHARED) == times
+    assert ("keep moving" in results["n1"].get("problem", "")) == (times > 1)
