@@ -29,7 +29,13 @@ from dynamo_ray.core.tombstones.scanner import (
 from dynamo_ray.core.versions.duplicate_puts import has_hidden_values, without_hidden_values
 from dynamo_ray.core.versions.garbage import FOR_EVER_MS, Due, Garbage, garbage_in
 from dynamo_ray.core.versions.shared_rows import SHARED_MAGIC
-from dynamo_ray.core.versions.version import decode, hide_expired, values, with_payloads
+from dynamo_ray.core.versions.version import (
+    EMPTY_CLOCK,
+    decode,
+    hide_expired,
+    values,
+    with_payloads,
+)
 
 ABSENCE_MS = 5000  # for how long a step waits for a node that is unreachable
 DECODED_BYTES_PER_COST = 8  # of a shared value, in the units of the scans
@@ -136,19 +142,16 @@ class Preparation:
         for found, cost in slices(states, lambda: NOTHING_DUE) if may_have_clocks(states) else ():
             yield cost
             for key in found.long_clocks:
-                for _ in range(TRIES):
-                    state = states.get(key, b"")
-                    if state.count(SHARED_MAGIC) < 2:
-                        break
-                    if (yield from self._erase_items_of(partition, key, state)):
+                state = states.get(key, b"")
+                for _ in range(TRIES if state.count(SHARED_MAGIC) > 1 else 0):
+                    if (yield from self._erase_items_of(partition, key)):
                         break
                 yield 1 + len(state) // BYTES_PER_COST
 
-    def _erase_items_of(
-        self, partition: int, key: bytes, state: bytes
-    ) -> Generator[int, None, bool]:
+    def _erase_items_of(self, partition: int, key: bytes) -> Generator[int, None, bool]:
         """Return False if a sibling that needs an edit has changed meanwhile."""
         replica, edited = self._node.replica, dict[bytes, bytes]()
+        state = replica.maps[partition].get(key) or EMPTY_CLOCK
         payloads = values(decode(without_hidden_values(state)))
         cost = DECODE_COST + len(state) // DECODED_BYTES_PER_COST // max(1, len(payloads))
         for edit in self._without_removed(payloads):
@@ -246,6 +249,7 @@ def erase(ask: Callable[[Step], Answers]) -> dict[str, dict[str, Any]]:
 
 def _search_all(ask: Callable[[Step], Answers]) -> Answers:
     """Take the step SHARED, and repeat it if a partition has changed its first owner meanwhile."""
+    answers: Answers = {}
     for _ in range(TRIES):
         answers = ask(Step.SHARED)
         if failed := {name: one for name, one in answers.items() if one.keys() - {"unsearched"}}:
